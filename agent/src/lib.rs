@@ -17,8 +17,7 @@ pub mod cap_address;
 pub mod cluster;
 #[doc(hidden)]
 pub mod daemon;
-#[doc(hidden)]
-pub mod decide;
+
 #[doc(hidden)]
 pub mod failover;
 #[doc(hidden)]
@@ -44,6 +43,8 @@ pub mod vms;
 pub use agent::Agent;
 #[doc(inline)]
 pub use landfall_api::shapes as surface;
+#[doc(hidden)]
+pub use landfall_decide as decide;
 #[doc(inline)]
 pub use landfall_vm::{VmService, attach, config, service as vm_service};
 pub use seams::Seams;

@@ -15,6 +15,7 @@ pub enum Suite {
     Store,
     Replica,
     Vm,
+    Decide,
     Agent,
     Simulation,
     Views,
@@ -28,14 +29,24 @@ impl Suite {
             Self::Store => "landfall_store",
             Self::Replica => "landfall_replica",
             Self::Vm => "landfall_vm",
+            Self::Decide => "landfall_decide",
             Self::Agent => "landfall_agent",
             Self::Simulation => "simulation",
             Self::Views => "views",
         }
     }
 
-    const ALL: [Self; 8] =
-        [Self::Proto, Self::Wire, Self::Store, Self::Replica, Self::Vm, Self::Agent, Self::Simulation, Self::Views];
+    const ALL: [Self; 9] = [
+        Self::Proto,
+        Self::Wire,
+        Self::Store,
+        Self::Replica,
+        Self::Vm,
+        Self::Decide,
+        Self::Agent,
+        Self::Simulation,
+        Self::Views,
+    ];
 }
 
 /// A built one: the program, and the folder that its tests run in.

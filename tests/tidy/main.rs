@@ -99,10 +99,10 @@ fn decisions_take_everything_as_arguments() {
     for word in
         ["tokio::spawn(f)", "use std::time::Instant;", "HashMap::new()", "std::fs::read(p)", "SystemTime::now()"]
     {
-        assert_eq!(rules::decisions(&planted("agent/src/decide/a.rs", word)).len(), 1, "{word}");
+        assert_eq!(rules::decisions(&planted("agent/decide/src/a.rs", word)).len(), 1, "{word}");
     }
     assert!(rules::decisions(&planted("agent/src/send/a.rs", "use tokio::spawn;")).is_empty());
-    assert!(rules::decisions(&planted("agent/src/decide/a.rs", "// no tokio here")).is_empty());
+    assert!(rules::decisions(&planted("agent/decide/src/a.rs", "// no tokio here")).is_empty());
 }
 
 #[test]

@@ -11,7 +11,7 @@ const LINES_MAX: usize = 450;
 const FUNCTION_LINES_MAX: usize = 70;
 
 /// Each layer and what it must not know.
-const LAYERS: [(&str, &[&str]); 8] = [
+const LAYERS: [(&str, &[&str]); 9] = [
     (
         "proto/",
         &[
@@ -31,7 +31,8 @@ const LAYERS: [(&str, &[&str]); 8] = [
     ),
     ("agent/vm/", &["landfall_store", "landfall_api", "landfall_cli", "landfall_agent", "landfall_kit"]),
     ("agent/api/", &["landfall_store", "landfall_cli", "landfall_agent", "landfall_kit"]),
-    ("agent/cli/", &["landfall_store", "landfall_agent", "landfall_kit"]),
+    ("agent/decide/", &["landfall_cli", "landfall_agent", "landfall_kit"]),
+    ("agent/cli/", &["landfall_store", "landfall_decide", "landfall_agent", "landfall_kit"]),
     ("agent/src/", &["landfall_kit"]),
     ("tests/kit/", &["landfall_replica", "landfall_vm", "landfall_api", "landfall_cli", "landfall_agent"]),
 ];
@@ -129,7 +130,7 @@ pub fn agent_order(tree: &Tree) -> Vec<Trespass> {
 pub fn vm_services(tree: &Tree) -> Vec<Trespass> {
     const SRC: &str = "agent/vm/src/";
     const STARTERS: [&str; 2] = ["agent/src/main.rs", "agent/vm/src/attach/process.rs"];
-    let sources = tree.sources("agent/src/").chain(tree.sources(SRC));
+    let sources = tree.sources("agent/src/").chain(tree.sources("agent/decide/")).chain(tree.sources(SRC));
     let mut breaches = Vec::new();
     for (path, text) in sources.filter(|(path, _)| !is_test(path) && !STARTERS.contains(path)) {
         let module = if path.starts_with(SRC) { module_of(SRC, path) } else { Vec::new() };
@@ -198,7 +199,7 @@ pub fn unfinished(tree: &Tree) -> Vec<Trespass> {
 
 pub fn decisions(tree: &Tree) -> Vec<Trespass> {
     let mut breaches = Vec::new();
-    for (path, text) in tree.sources("agent/src/decide").filter(|(path, _)| !is_test(path)) {
+    for (path, text) in tree.sources("agent/decide").filter(|(path, _)| !is_test(path)) {
         for (number, line) in code_lines(without_tests(text)) {
             let found = NOT_IN_DECISIONS.iter().find(|word| names(line, word));
             breaches.extend(found.map(|word| Trespass::new(path, number, format!("a decision names {word}"))));
@@ -318,7 +319,9 @@ const FAILOVER_TABLES: [&str; 6] = ["promotions", "departures", "rivals", "retur
 
 pub fn failover_tables(tree: &Tree) -> Vec<Trespass> {
     let mut breaches = Vec::new();
-    for (path, text) in tree.sources("agent/src/").filter(|(path, _)| !is_test(path)) {
+    for (path, text) in
+        tree.sources("agent/src/").chain(tree.sources("agent/decide/")).filter(|(path, _)| !is_test(path))
+    {
         for (number, line) in code_lines(without_tests(text)) {
             // A primary has a field `rivals` of its own.
             let line = line.replace("primary.rivals", "");

@@ -1,0 +1,258 @@
+//! What is still to be moved away from a drained node, where to, and what has to stay.
+//!
+//! A replica that the node receives goes to a member of its in-sync set that could go on in its place, by one commit;
+//! else another node copies it, chosen like the node of a new replica. A further copy that the node has is replaced by
+//! [`crate::keep::copies`], which takes a drained node for one that cannot go on. VMs that run at the node stay.
+
+use std::collections::BTreeSet;
+
+use landfall_proto::id::MemberId;
+use landfall_proto::model::Replica;
+
+use crate::keep::copies::complaint;
+use crate::keep::placement::{self, Candidate, NodeState, PlacementRequest};
+
+/// What a drained node has to do with a replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Tie {
+    /// Nothing.
+    None,
+    /// Another node is to receive it: immediately if that node has a copy, else after copying it.
+    Hold(MemberId),
+    /// Another node is to be filled with it, since there is nothing yet that could be copied.
+    Fill(MemberId),
+    /// It is on its way.
+    UnderWay,
+    /// It stays, for this reason.
+    Stays(String),
+}
+
+/// What is going on with a replica besides.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Use {
+    /// It is failed over.
+    pub promoted: bool,
+    /// A test failover of it runs.
+    pub tested: bool,
+    /// The disks that the VM had at this node are being imported.
+    pub returning: bool,
+}
+
+/// What `member`, which is drained, has to do with `replica`. `down` are the members that are considered dead; `seed`
+/// decides among those that will do.
+pub fn tie(
+    replica: &Replica,
+    member: MemberId,
+    candidates: &[Candidate],
+    down: &BTreeSet<MemberId>,
+    usage: Use,
+    seed: [u8; 32],
+) -> Tie {
+    let receives = replica.receiver() == member;
+    if !receives && !replica.in_sync.contains(&member) {
+        return Tie::None;
+    }
+    if usage.promoted {
+        let what = match receives {
+            true => "it is failed over and runs there; with --restart it is shut down and starts on another host",
+            false => "it is failed over, and its copies stay where they are",
+        };
+        return Tie::Stays(what.to_owned());
+    }
+    let up = |candidate: &Candidate| candidate.state == NodeState::Up && !down.contains(&candidate.member);
+    let fit = |candidate: &&Candidate| up(candidate) && complaint(candidate, &replica.storage).is_none();
+    let others = || candidates.iter().filter(|candidate| candidate.member != member);
+    if !receives {
+        return match chosen(replica, others().filter(|one| !replica.in_sync.contains(&one.member)), down, seed) {
+            _ if replica.joiner.is_some() => Tie::UnderWay,
+            Ok(_) => Tie::UnderWay,
+            Err(why) => Tie::Stays(format!("no other host can take this copy ({why})")),
+        };
+    }
+    if usage.tested {
+        return Tie::Stays(
+            "a test failover of it is running: end it first with `landfall failover test VM --stop`".to_owned(),
+        );
+    }
+    if usage.returning {
+        return Tie::Stays("the VM's old disks on that host are being turned into a replica".to_owned());
+    }
+    if replica.handover.is_some() {
+        return Tie::UnderWay;
+    }
+    let may_be_filled = replica.seeding == Some(member) || !replica.acknowledged;
+    if let Some(heir) = others().find(|one| replica.in_sync.contains(&one.member) && fit(one))
+        && replica.acknowledged
+    {
+        return Tie::Hold(heir.member);
+    }
+    let free = others().filter(|one| !replica.in_sync.contains(&one.member));
+    match chosen(replica, free, down, seed) {
+        Ok(to) if may_be_filled => Tie::Fill(to),
+        Ok(to) => Tie::Hold(to),
+        Err(why) => Tie::Stays(format!("no other host can take it ({why})")),
+    }
+}
+
+/// The node that has `replica` beside `member`: it receives it, has every acknowledged byte of it, and is up. Nothing
+/// of the replica is lost or stands still while `member` is off.
+pub fn kept_by(
+    replica: &Replica,
+    member: MemberId,
+    candidates: &[Candidate],
+    down: &BTreeSet<MemberId>,
+) -> Option<MemberId> {
+    let at = replica.receiver();
+    let up = candidates.iter().any(|one| one.member == at && one.state == NodeState::Up) && !down.contains(&at);
+    (at != member && up && replica.acknowledged && replica.in_sync.contains(&at)).then_some(at)
+}
+
+/// Whether the cluster can still decide without `member`. `voters` says of each whether it answers.
+pub fn decides_without(member: MemberId, voters: &[(MemberId, bool)]) -> bool {
+    let left = voters.iter().filter(|(voter, answers)| *answers && *voter != member).count();
+    left * 2 > voters.len()
+}
+
+/// One of `free` that can take the replica, or why none can.
+fn chosen<'a>(
+    replica: &Replica,
+    free: impl Iterator<Item = &'a Candidate>,
+    down: &BTreeSet<MemberId>,
+    seed: [u8; 32],
+) -> Result<MemberId, String> {
+    let mut free: Vec<Candidate> = free.cloned().collect();
+    for candidate in free.iter_mut().filter(|candidate| down.contains(&candidate.member)) {
+        candidate.state = NodeState::Down;
+    }
+    let request = PlacementRequest::of(replica, None);
+    let (chosen, passed_over) = placement::choose(&free, &request, seed);
+    chosen.ok_or_else(|| match passed_over.is_empty() {
+        true => "there is none".to_owned(),
+        false => placement::told(&passed_over),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::{Position, UnixMillis};
+    use landfall_proto::model::{Handover, Joiner};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn id(number: u64) -> MemberId {
+        MemberId::from_number(number)
+    }
+
+    fn candidate(number: u64) -> Candidate {
+        Candidate { drained: number == 1, ..placement::candidate(number) }
+    }
+
+    fn replica(holder: u64, in_sync: &[u64]) -> Replica {
+        Replica {
+            holder: id(holder),
+            in_sync: in_sync.iter().map(|number| id(*number)).collect(),
+            acknowledged: true,
+            storage: "default".parse().unwrap(),
+            ..crate::keep::copies::sample()
+        }
+    }
+
+    fn tied(replica: &Replica, candidates: &[Candidate], usage: Use) -> Tie {
+        tie(replica, id(1), candidates, &BTreeSet::new(), usage, [7; 32])
+    }
+
+    #[test]
+    fn a_member_of_the_set_takes_over_before_anybody_copies() {
+        let all = [candidate(1), candidate(2), candidate(3)];
+        assert_eq!(tied(&replica(1, &[1, 3]), &all, Use::default()), Tie::Hold(id(3)));
+        assert_eq!(tied(&replica(2, &[2, 3]), &all, Use::default()), Tie::None);
+        // It cannot: somebody copies.
+        let ill = [candidate(1), candidate(2), Candidate { drained: true, ..candidate(3) }];
+        assert_eq!(tied(&replica(1, &[1, 3]), &ill, Use::default()), Tie::Hold(id(2)));
+        let down = BTreeSet::from([id(3)]);
+        assert_eq!(tie(&replica(1, &[1, 3]), id(1), &all, &down, Use::default(), [7; 32]), Tie::Hold(id(2)));
+    }
+
+    #[test]
+    fn what_has_no_point_yet_is_begun_elsewhere() {
+        let all = [candidate(1), candidate(2)];
+        let begun = Replica { acknowledged: false, ..replica(1, &[1]) };
+        assert_eq!(tied(&begun, &all, Use::default()), Tie::Fill(id(2)));
+        let filling = Replica { seeding: Some(id(1)), ..replica(9, &[9]) };
+        assert_eq!(tied(&filling, &all, Use::default()), Tie::Fill(id(2)));
+    }
+
+    #[test]
+    fn what_cannot_go_stays_with_its_reason() {
+        let all = [candidate(1), candidate(2)];
+        let alone = [candidate(1), Candidate { witness: true, ..candidate(9) }];
+        let usages = [
+            (Use { promoted: true, ..Use::default() }, "failed over"),
+            (Use { tested: true, ..Use::default() }, "test failover"),
+            (Use { returning: true, ..Use::default() }, "turned into a replica"),
+        ];
+        for (usage, word) in usages {
+            let Tie::Stays(why) = tied(&replica(1, &[1, 2]), &all, usage) else { panic!("{word}") };
+            assert!(why.contains(word), "{why}");
+        }
+        let Tie::Stays(why) = tied(&replica(1, &[1]), &alone, Use::default()) else { panic!() };
+        assert!(why.contains("r9: ") && why.contains("witness"), "{why}");
+        let Tie::Stays(why) = tied(&replica(1, &[1]), &all[..1], Use::default()) else { panic!() };
+        assert!(why.contains("there is none"), "{why}");
+        let Tie::Stays(why) = tied(&replica(2, &[1, 2]), &all, Use::default()) else { panic!() };
+        assert!(why.contains("this copy"), "{why}");
+    }
+
+    #[test]
+    fn a_node_may_be_off_where_another_one_goes_on_with_each_replica_and_the_cluster_decides() {
+        let all = [candidate(1), candidate(2)];
+        let kept = |replica: &Replica, down: &[u64]| {
+            kept_by(replica, id(1), &all, &down.iter().map(|number| id(*number)).collect())
+        };
+        assert_eq!(kept(&replica(2, &[1, 2]), &[]), Some(id(2)));
+        assert_eq!(kept(&replica(1, &[1, 2]), &[]), None, "it receives the replica itself");
+        assert_eq!(kept(&replica(2, &[1]), &[]), None, "the other one lacks something");
+        assert_eq!(kept(&replica(2, &[1, 2]), &[2]), None, "the other one is gone");
+        let voters = |answer: [bool; 3]| [1, 2, 3].map(id).into_iter().zip(answer).collect::<Vec<_>>();
+        assert!(decides_without(id(1), &voters([true; 3])) && decides_without(id(1), &voters([false, true, true])));
+        assert!(!decides_without(id(1), &voters([true, true, false])));
+        assert!(!decides_without(id(1), &voters([true; 3])[..2]), "of two voters each one is needed");
+        assert!(decides_without(id(9), &voters([true; 3])), "no voter at all");
+    }
+
+    #[test]
+    fn what_is_on_its_way_is_waited_for() {
+        let all = [candidate(1), candidate(2), candidate(3)];
+        let handover = Some(Handover { to: id(3), since: UnixMillis(0), begun: Position::default() });
+        assert_eq!(tied(&Replica { handover, ..replica(1, &[1]) }, &all, Use::default()), Tie::UnderWay);
+        let joiner = Some(Joiner { member: id(3), begun: Position::default() });
+        assert_eq!(tied(&Replica { joiner, ..replica(2, &[1, 2]) }, &all[..2], Use::default()), Tie::UnderWay);
+        assert_eq!(tied(&replica(2, &[1, 2]), &all, Use::default()), Tie::UnderWay);
+    }
+
+    proptest! {
+        #[test]
+        fn what_is_moved_away_goes_to_a_node_that_can_have_it(
+            holder in 1u64..5,
+            others in prop::collection::btree_set(1u64..5, 0..4),
+            acknowledged in any::<bool>(),
+            ill in prop::collection::btree_set(2u64..5, 0..3),
+            lost in prop::collection::btree_set(2u64..5, 0..3),
+            seed in any::<[u8; 32]>(),
+        ) {
+            let mut candidates: Vec<Candidate> = (1..5).map(candidate).collect();
+            for one in candidates.iter_mut().filter(|one| ill.contains(&one.member.number())) {
+                one.vm_service_fault = Some("it is stopped".to_owned());
+            }
+            let in_sync: Vec<u64> = others.into_iter().chain([holder]).filter(|_| acknowledged).collect();
+            let replica = Replica { acknowledged, ..replica(holder, &in_sync) };
+            let down: BTreeSet<MemberId> = lost.iter().map(|number| id(*number)).collect();
+            let tied = tie(&replica, id(1), &candidates, &down, Use::default(), seed);
+            prop_assert_eq!(tied == Tie::None, holder != 1 && !in_sync.contains(&1));
+            if let Tie::Hold(to) | Tie::Fill(to) = tied {
+                prop_assert!(to != id(1) && !ill.contains(&to.number()) && !down.contains(&to), "{}", to);
+            }
+        }
+    }
+}

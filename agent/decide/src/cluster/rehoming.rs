@@ -1,0 +1,246 @@
+//! Where a replica goes whose receiver is dead, or alive but unable to take it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use landfall_proto::id::{MemberId, StorageName, VmId};
+use landfall_proto::message::control::StagingFaults;
+use landfall_proto::model::Replica;
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::seam::Time;
+
+/// How long to wait, and for what.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Patience {
+    /// A receiver that is alive but cannot stage for this long is replaced like a dead one.
+    pub down_after: Duration,
+    /// Delay before a replica with no surviving copy is sent again.
+    pub without_copy: Duration,
+}
+
+/// What is known about the nodes that one replica could be on.
+#[derive(Clone, Debug, Default)]
+pub struct Nodes {
+    /// Members that are up.
+    pub up: BTreeSet<MemberId>,
+    /// Members considered dead, and since when.
+    pub down: BTreeMap<MemberId, Time>,
+    /// What has not been able to stage on members that are up.
+    pub unable: BTreeMap<MemberId, Unable>,
+    /// Members that flap. They take over only if no other member has the data.
+    pub quarantined: BTreeSet<MemberId>,
+}
+
+/// What cannot stage on one member, and since when. One replica's fault is that replica's alone; a storage location's
+/// is every replica's that lies there.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unable {
+    /// Its storage locations.
+    pub storage: BTreeMap<StorageName, Time>,
+    /// Replicas that it receives.
+    pub replicas: BTreeMap<VmId, Time>,
+}
+
+impl Unable {
+    /// Records the member's current faults: a continuing one keeps its start time, and a vanished one is dropped.
+    pub fn heard(&mut self, faults: &StagingFaults, now: Time) {
+        let since = |before: Option<&Time>| before.copied().unwrap_or(now);
+        self.storage = faults.storage.iter().map(|(name, _)| (name.clone(), since(self.storage.get(name)))).collect();
+        self.replicas = faults.replicas.iter().map(|(vm, _)| (*vm, since(self.replicas.get(vm)))).collect();
+    }
+
+    /// Since when `replica` cannot be staged there.
+    pub fn since(&self, replica: &Replica) -> Option<Time> {
+        let (storage, own) = (self.storage.get(&replica.storage), self.replicas.get(&replica.vm.id));
+        storage.into_iter().chain(own).min().copied()
+    }
+}
+
+impl Nodes {
+    /// Since when `member`, which is up, cannot stage `replica`.
+    fn unable_since(&self, member: MemberId, replica: &Replica) -> Option<Time> {
+        self.unable.get(&member).and_then(|unable| unable.since(replica))
+    }
+}
+
+/// What to do about a replica whose receiver is gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rehome {
+    /// This member has every acknowledged byte and takes over.
+    Assign(MemberId),
+    /// Nobody has: fill another node.
+    Seed {
+        /// The member that did not answer, and is not chosen.
+        instead_of: MemberId,
+    },
+}
+
+/// What to do now about `replica`, if anything. Which node is seeded is placement's business.
+pub fn rehome(replica: &Replica, nodes: &Nodes, patience: Patience, now: Time) -> Option<Rehome> {
+    let calmest = |fit: &mut dyn Iterator<Item = &MemberId>| {
+        fit.copied().min_by_key(|member| (nodes.quarantined.contains(member), *member))
+    };
+    let able = |member: &MemberId| nodes.up.contains(member) && nodes.unable_since(*member, replica).is_none();
+    if replica.seeding.is_some() {
+        // A returning member takes the replica back: what it has was acknowledged, what is being filled was not.
+        if let Some(back) = calmest(&mut replica.in_sync.iter().filter(|member| able(member))) {
+            return Some(Rehome::Assign(back));
+        }
+    }
+    let receiver = replica.receiver();
+    let gone_since =
+        nodes.down.get(&receiver).copied().or_else(|| {
+            nodes.unable_since(receiver, replica).filter(|since| now.since(*since) >= patience.down_after)
+        })?;
+    let set = if planted::is(Bug::RehomedToAnyNode) { &nodes.up } else { &replica.in_sync };
+    if let Some(copy) = calmest(&mut set.iter().filter(|member| **member != receiver && able(member))) {
+        return Some(Rehome::Assign(copy));
+    }
+    let waited = now.since(gone_since) >= patience.without_copy || planted::is(Bug::RehomedWithoutPatience);
+    let nothing_to_lose = !replica.acknowledged || replica.seeding == Some(receiver);
+    (waited || nothing_to_lose).then_some(Rehome::Seed { instead_of: receiver })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn at(ms: u64) -> Time {
+        Time(Duration::from_millis(ms))
+    }
+
+    fn id(number: u64) -> MemberId {
+        MemberId::from_number(number)
+    }
+
+    fn replica(holder: u64, in_sync: &[u64], seeding: Option<u64>, acknowledged: bool) -> Replica {
+        Replica {
+            holder: id(holder),
+            in_sync: in_sync.iter().map(|n| id(*n)).collect(),
+            seeding: seeding.map(id),
+            acknowledged,
+            ..crate::keep::copies::sample()
+        }
+    }
+
+    fn patience() -> Patience {
+        Patience { down_after: Duration::from_secs(5), without_copy: Duration::from_secs(900) }
+    }
+
+    #[test]
+    fn a_copy_takes_over_at_once_and_without_one_the_primary_is_not_asked_early() {
+        let nodes = |up: &[u64], down: &[(u64, u64)]| Nodes {
+            up: up.iter().map(|n| id(*n)).collect(),
+            down: down.iter().map(|(n, since)| (id(*n), at(*since))).collect(),
+            unable: BTreeMap::new(),
+            ..Nodes::default()
+        };
+        let two = replica(1, &[1, 2], None, true);
+        assert_eq!(rehome(&two, &nodes(&[2, 3], &[(1, 0)]), patience(), at(5_000)), Some(Rehome::Assign(id(2))));
+        let one = replica(1, &[1], None, true);
+        assert_eq!(rehome(&one, &nodes(&[2], &[(1, 0)]), patience(), at(899_999)), None);
+        assert_eq!(
+            rehome(&one, &nodes(&[2], &[(1, 0)]), patience(), at(900_000)),
+            Some(Rehome::Seed { instead_of: id(1) })
+        );
+        let fresh = replica(1, &[], None, false);
+        assert_eq!(
+            rehome(&fresh, &nodes(&[2], &[(1, 0)]), patience(), at(5_000)),
+            Some(Rehome::Seed { instead_of: id(1) })
+        );
+        let seeding = replica(1, &[1], Some(2), true);
+        assert_eq!(rehome(&seeding, &nodes(&[1, 2], &[]), patience(), at(0)), Some(Rehome::Assign(id(1))));
+    }
+
+    fn faults(storage: &[&str], replicas: &[u128]) -> StagingFaults {
+        StagingFaults::new(
+            storage.iter().map(|name| (name.parse().unwrap(), "read-only".to_owned())),
+            replicas.iter().map(|vm| (VmId(uuid::Uuid::from_u128(*vm)), "damaged".to_owned())),
+        )
+    }
+
+    #[test]
+    fn a_fault_moves_only_what_has_it() {
+        let here = replica(1, &[1, 2], None, true);
+        let mut other = here.clone();
+        other.vm.id = VmId(uuid::Uuid::from_u128(8));
+        let mut elsewhere = here.clone();
+        elsewhere.storage = "fast".parse().unwrap();
+        let mut unable = Unable::default();
+        let moved = |unable: &Unable, replica: &Replica| {
+            let unable = BTreeMap::from([(id(1), unable.clone())]);
+            let nodes = Nodes { up: BTreeSet::from([id(1), id(2)]), unable, ..Nodes::default() };
+            rehome(replica, &nodes, patience(), at(5_000)) == Some(Rehome::Assign(id(2)))
+        };
+        unable.heard(&faults(&[], &[7]), at(0));
+        assert!(moved(&unable, &here) && !moved(&unable, &other));
+        unable.heard(&faults(&["default"], &[]), at(0));
+        assert!(moved(&unable, &here) && moved(&unable, &other) && !moved(&unable, &elsewhere));
+        unable.heard(&faults(&[], &[]), at(1_000));
+        assert!(!moved(&unable, &here));
+        // A fault that went and came back has not lasted.
+        unable.heard(&faults(&[], &[7]), at(2_000));
+        unable.heard(&faults(&["fast"], &[7]), at(4_000));
+        assert!(!moved(&unable, &here));
+        assert_eq!((unable.since(&here), unable.since(&elsewhere)), (Some(at(2_000)), Some(at(2_000))));
+        assert_eq!(unable.since(&other), None);
+    }
+
+    #[test]
+    fn a_member_that_cannot_stage_this_replica_does_not_take_it_over() {
+        let two = replica(1, &[1, 2], None, true);
+        let mut unable = Unable::default();
+        unable.heard(&faults(&[], &[7]), at(0));
+        let mut nodes = Nodes {
+            up: BTreeSet::from([id(2)]),
+            down: BTreeMap::from([(id(1), at(0))]),
+            unable: BTreeMap::from([(id(2), unable.clone())]),
+            ..Nodes::default()
+        };
+        assert_eq!(rehome(&two, &nodes, patience(), at(5_000)), None);
+        unable.heard(&faults(&[], &[8]), at(0));
+        nodes.unable.insert(id(2), unable);
+        assert_eq!(rehome(&two, &nodes, patience(), at(5_000)), Some(Rehome::Assign(id(2))));
+    }
+
+    #[test]
+    fn a_member_that_comes_and_goes_takes_over_where_no_other_has_the_data() {
+        let three = replica(1, &[1, 2, 3], None, true);
+        let mut nodes = Nodes {
+            up: BTreeSet::from([id(2), id(3)]),
+            down: BTreeMap::from([(id(1), at(0))]),
+            quarantined: BTreeSet::from([id(2)]),
+            ..Nodes::default()
+        };
+        assert_eq!(rehome(&three, &nodes, patience(), at(5_000)), Some(Rehome::Assign(id(3))));
+        nodes.up.remove(&id(3));
+        assert_eq!(rehome(&three, &nodes, patience(), at(5_000)), Some(Rehome::Assign(id(2))));
+    }
+
+    proptest! {
+        /// R13: a new holder comes only from the in-sync set.
+        #[test]
+        fn only_a_live_member_of_the_set_is_ever_assigned(
+            holder in 1u64..5, set in 0u8..16, up in 0u8..16, unable in 0u8..16, seeding in 0u64..5,
+            acknowledged in any::<bool>(), now in 0u64..2_000_000
+        ) {
+            let bits = |mask: u8| (1..5u64).filter(move |n| mask >> (n - 1) & 1 == 1);
+            let members: Vec<u64> = bits(set).collect();
+            let replica = replica(holder, &members, Some(seeding).filter(|s| *s > 0), acknowledged);
+            let nodes = Nodes {
+                up: bits(up).map(id).collect(),
+                down: (1..5).filter(|n| !bits(up).any(|u| u == *n)).map(|n| (id(n), at(0))).collect(),
+                unable: bits(unable)
+                    .map(|n| (id(n), Unable { storage: [(replica.storage.clone(), at(0))].into(), ..Unable::default() }))
+                    .collect(),
+                ..Nodes::default()
+            };
+            if let Some(Rehome::Assign(to)) = rehome(&replica, &nodes, patience(), at(now)) {
+                prop_assert!(replica.in_sync.contains(&to) && nodes.up.contains(&to));
+                prop_assert!(!nodes.unable.contains_key(&to));
+            }
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! What each host of a site does about a VM that it is not responsible for (R18).
+
+use std::collections::BTreeSet;
+
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::model::{PromotionId, Side};
+use landfall_store::State;
+use landfall_store::state::VmRecord;
+
+/// What the hosts of a site say of one VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sighting {
+    /// Those that run it.
+    pub runs_on: Vec<MemberId>,
+    /// Those that have it, and do not run it.
+    pub off_on: Vec<MemberId>,
+}
+
+impl Sighting {
+    /// Whether the VM runs at this site. It is off only if `last_host` says so, and no other one runs it.
+    pub fn runs(&self, last_host: Option<MemberId>) -> Option<bool> {
+        if !self.runs_on.is_empty() {
+            return Some(true);
+        }
+        last_host.is_some_and(|host| self.off_on.contains(&host)).then_some(false)
+    }
+}
+
+/// Whether `host` must keep `vm` from starting.
+pub fn is_barred(state: &State, vm: VmId, host: MemberId) -> bool {
+    let record = state.vm(vm);
+    match record.replica {
+        Some(_) => held_promotion(&record, host).is_none(),
+        None => state.is_locked(vm),
+    }
+}
+
+/// The failover that gives `host` the right to run `vm`.
+pub fn held_promotion(vm: &VmRecord<'_>, host: MemberId) -> Option<PromotionId> {
+    vm.promotion.filter(|promotion| promotion.holder == host && !promotion.state.is_over()).map(|one| one.id)
+}
+
+/// Whether a VM that `host` has as its own is what the VM left there when it went to another site. The host that makes a
+/// replica of the old disks sets its definition aside itself.
+pub fn is_old_copy(vm: &VmRecord<'_>, host: MemberId) -> bool {
+    let is_taking_it_in = |holder| vm.returning.is_some() && holder == host;
+    vm.lineage.is_some() && vm.replica.is_some_and(|replica| !is_taking_it_in(replica.holder))
+}
+
+/// Whether this site has committed that its own copies of `vm` end: it has given the VM up, or the VM is coming here.
+pub fn must_give_way(state: &State, vm: VmId) -> bool {
+    let record = state.vm(vm);
+    let has_chosen_other = record.rival.is_some_and(|rival| rival.keep == Some(Side::There))
+        || record.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There));
+    let is_arriving = state.site.run_of(vm).is_some_and(|(run, _)| run.arrives && run.goal.has_two_halves());
+    let is_replaced = record.replica.is_some() && record.lineage.is_some() && (is_arriving || record.is_pinned());
+    record.is_released() || has_chosen_other || is_replaced
+}
+
+/// How a failed-over VM has come to a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Arrival {
+    /// Whether that host has started it. Otherwise somebody has migrated it there.
+    pub was_started_here: bool,
+    /// Whether `cluster recover` may have lost the record of its failover.
+    pub may_be_forgotten: bool,
+}
+
+/// Whether the failover of a VM that `host` has was taken back by a commit, without that host having been asked.
+pub fn is_given_up(vm: &VmRecord<'_>, host: MemberId, came: Arrival) -> bool {
+    if vm.replica.is_none() || vm.returning.is_some() || vm.is_right_unknown() {
+        return false;
+    }
+    match vm.promotion {
+        Some(promotion) if promotion.holder == host => false,
+        Some(promotion) if !came.was_started_here => promotion.state.is_over(),
+        _ => !came.may_be_forgotten,
+    }
+}
+
+/// The host that has the images with which `vm` has left its home, if it is among the `live` ones.
+pub fn host_of_images(state: &State, vm: VmId, live: &BTreeSet<MemberId>) -> Option<MemberId> {
+    let definition = state.home_definition(vm).filter(|one| Some(one.left_by) == state.left_by(vm))?;
+    let host = state.member_named(&definition.node)?.id;
+    (live.contains(&host) && !state.drained.contains(&host)).then_some(host)
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::{Root, UnixMillis};
+    use landfall_proto::model::{FailoverKind, PointName, Promotion, PromotionState};
+
+    use super::*;
+    use crate::keep::copies::tests::replica;
+
+    #[test]
+    fn a_vm_is_off_only_if_its_last_host_says_so_and_no_other_runs_it() {
+        let [last, other] = [1, 2].map(MemberId::from_number);
+        let runs = |runs_on: &[MemberId], off_on: &[MemberId]| {
+            Sighting { runs_on: runs_on.to_vec(), off_on: off_on.to_vec() }.runs(Some(last))
+        };
+        assert_eq!(runs(&[], &[last]), Some(false));
+        assert_eq!(runs(&[other], &[last]), Some(true));
+        assert_eq!(runs(&[], &[other]), None);
+    }
+
+    #[test]
+    fn a_failed_over_vm_is_never_stopped_because_a_record_is_missing() {
+        let (state, replica) = (State::default(), replica(&[1]));
+        let promotion = |state| Promotion {
+            id: PromotionId(1),
+            parent: None,
+            kind: FailoverKind::Unplanned,
+            point: PointName { sequence: 1, root: Root([0; 32]) },
+            holder: replica.holder,
+            order: None,
+            state,
+            started_at: UnixMillis(0),
+            loss: Default::default(),
+        };
+        let is_stopped = |promotion: Option<Promotion>, came| {
+            let vm = VmRecord { replica: Some(&replica), promotion: promotion.as_ref(), ..state.vm(replica.vm.id) };
+            is_given_up(&vm, MemberId::from_number(2), came)
+        };
+        let migrated = Arrival { was_started_here: false, may_be_forgotten: false };
+        assert!(!is_stopped(Some(promotion(PromotionState::Running)), migrated));
+        assert!(is_stopped(Some(promotion(PromotionState::Withdrawing)), migrated));
+        let started = Arrival { was_started_here: true, may_be_forgotten: false };
+        assert!(is_stopped(None, started));
+        assert!(!is_stopped(None, Arrival { may_be_forgotten: true, ..started }));
+    }
+}

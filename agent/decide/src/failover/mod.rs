@@ -1,0 +1,281 @@
+//! What a failover does next, and what it starts.
+
+pub mod hosts;
+pub mod network;
+pub mod next_task;
+pub mod own_disks;
+pub mod own_points;
+pub mod pending_start;
+pub mod seed;
+pub mod switch;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::message::control::{Consistency, HandOffRequest, Point, PointState, RunFigures};
+use landfall_proto::message::reading::Note;
+use landfall_proto::message::rewind::TrailFigures;
+use landfall_proto::model::{
+    DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Primary, Promotion, PromotionId, Replica, RunStep,
+    SiteRun, VmSpec,
+};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::state::VmRecord;
+
+use crate::vms::reason::CHECK_LOG;
+use landfall_api::shapes::words::Step;
+
+/// What the primary's cluster asks the replica's, by what it has committed.
+pub fn wish(state: DepartureState) -> Option<HandOffRequest> {
+    match state {
+        DepartureState::Preparing => None,
+        DepartureState::Released(_) => Some(HandOffRequest::Take),
+        DepartureState::Recalling(_) => Some(HandOffRequest::Decline),
+        DepartureState::Departed(_) => Some(HandOffRequest::Look),
+    }
+}
+
+/// The same for `vm`. The other cluster can never take a VM of which it runs a branch, and until it declines, the open
+/// hand-over bars the way home.
+pub fn wish_for(vm: &VmRecord<'_>) -> Option<HandOffRequest> {
+    let wish = wish(vm.departure?.state)?;
+    Some(if wish == HandOffRequest::Take && vm.rival.is_some() { HandOffRequest::Decline } else { wish })
+}
+
+/// Whether the node that has shut `vm` down must not release it yet. A VM that has failed in its run waits for the
+/// cancel that follows: otherwise it would leave alone.
+pub fn is_held(state: &State, vm: VmId) -> bool {
+    let has_failed = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.step == RunStep::Failed);
+    let mut leaving = state.site.active().map(|(_, run)| run).filter(|run| !run.arrives);
+    state.site.holds_release(vm) || leaving.any(|run| has_failed(run) && state.refuse_released(run).is_ok())
+}
+
+/// What the primary's cluster commits on an answer. An answer may be old: taken can become declined, never the reverse.
+pub fn learned(id: PromotionId, state: DepartureState, answer: HandOff) -> Option<FailoverStep> {
+    match answer {
+        HandOff::Taken if matches!(state, DepartureState::Departed(_)) => None,
+        HandOff::Taken => Some(FailoverStep::Departed { id }),
+        HandOff::Declined => Some(FailoverStep::Reinstate { id }),
+        HandOff::Open => None,
+    }
+}
+
+/// The last content of a VM that was off and locked when its newest acknowledged point was `before`. The next change
+/// set may have been taken earlier; the one after it cannot. From the point `off_since` on, the VM was off at each
+/// instant. That counts even if its guest crashed or was saved, and the points are only crash-consistent.
+pub fn last_content(before: u64, off_since: Option<u64>, acknowledged: Option<&Point>) -> Option<PointName> {
+    let point = acknowledged?;
+    let settled = point.sequence >= before.saturating_add(2);
+    let was_off = point.consistency == Consistency::Off || off_since.is_some_and(|first| point.sequence >= first);
+    let sure = was_off && point.state == PointState::Listed;
+    (settled && sure).then_some(PointName { sequence: point.sequence, root: point.root })
+}
+
+/// What the `notes` of a VM's service have against shutting it down for a planned failover.
+pub fn obstacles<'a>(vm: &'a VmSpec, notes: impl IntoIterator<Item = Note> + 'a) -> impl Iterator<Item = Refusal> + 'a {
+    let is_obstacle = |note: &Note| {
+        matches!(note.code.as_str(), "vm_transient" | "vm_saved" | "vm_cannot_write" | "disk_not_defined")
+    };
+    notes.into_iter().filter(is_obstacle).map(move |Note { code, message, remedy, .. }| {
+        Refusal::new(Class::Refused, &code, format!("{}: {message}", vm.name)).field("vm").remedy(remedy)
+    })
+}
+
+/// The obstacle to a move or a restore of a VM that is paused at its own site: its last changes would not be sent.
+pub fn paused(primary: &Primary) -> Option<Refusal> {
+    let VmSpec { id, name, .. } = &primary.vm;
+    let refusal = || Refusal::new(Class::Refused, "paused", format!("the replication of {name} is paused")).field("vm");
+    primary.paused.map(|_| refusal().remedy(format!("resume it first: `landfall vm resume {id}`")))
+}
+
+/// What failing over to `chosen` gives up, `now` by the wall clock in milliseconds.
+pub fn loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
+    let newer = points.iter().filter(|point| point.sequence > chosen.sequence);
+    Loss {
+        millis: now.saturating_sub(chosen.taken_at.0),
+        bytes: newer.fold(0, |sum, point| sum.saturating_add(point.bytes)),
+    }
+}
+
+/// What the ticks after `chosen` have changed, if `trail` lists all of them. A listed point counts all since the one before
+/// it, so the points alone say too much of a tick between them.
+pub fn bytes_after(trail: &TrailFigures, chosen: &Point) -> Option<u64> {
+    let reaches_back = trail.rows.first()?.sequence <= chosen.sequence.saturating_add(trail.rows.first()?.ticks);
+    let has_gap = trail.gaps.iter().any(|gap| gap.to > chosen.taken_at);
+    let later = trail.rows.iter().filter(|row| row.sequence > chosen.sequence);
+    (reaches_back && !has_gap).then(|| later.fold(0, |sum: u64, row| sum.saturating_add(row.bytes)))
+}
+
+/// Why a failed-over VM does not run, if an operator must know: it could not start, or has stopped. Nothing is wrong
+/// with a VM that has no command, which another program starts, or that is still being prepared.
+pub fn not_running(replica: &Replica, promotion: &Promotion, run: &RunFigures) -> Option<Refusal> {
+    let expected = !replica.vm.launch.command.is_empty() && !promotion.state.is_over();
+    if !expected || Step::of(&run.step) == Some(Step::Running) {
+        return None;
+    }
+    let why = match &run.fault {
+        Some(fault) => fault.clone(),
+        None if Step::of(&run.step) == Some(Step::Stopped) => {
+            Refusal::new(Class::Failed, "vm_stopped", "it has stopped").remedy(CHECK_LOG)
+        }
+        None => return None,
+    };
+    Some(Refusal { message: format!("it is failed over and does not run: {}", why.message), ..why })
+}
+
+/// The command of a launch over other images: wherever it names one of the primary's, the failover's stands instead.
+pub fn command(launch: &Launch, images: &BTreeMap<DiskTarget, PathBuf>) -> Vec<String> {
+    let mut pairs: Vec<(&str, String)> = launch
+        .images
+        .iter()
+        .filter_map(|image| Some((image.path.as_str(), images.get(&image.target)?.to_string_lossy().into_owned())))
+        .collect();
+    // The longest first: one path may begin another.
+    pairs.sort_by_key(|(path, _)| std::cmp::Reverse(path.len()));
+    launch.command.iter().map(|part| replaced(part, &pairs)).collect()
+}
+
+/// `text` with every whole path of `pairs` replaced.
+fn replaced(text: &str, pairs: &[(&str, String)]) -> String {
+    let mut out = String::with_capacity(text.len());
+    let mut rest = text;
+    let mut before: Option<char> = None;
+    'text: while let Some(first) = rest.chars().next() {
+        if before.is_none_or(|before| !is_part_of_path(before)) {
+            for (path, image) in pairs {
+                if let Some(after) = rest.strip_prefix(path)
+                    && after.chars().next().is_none_or(|next| !is_part_of_path(next))
+                {
+                    out.push_str(image);
+                    before = path.chars().last();
+                    rest = after;
+                    continue 'text;
+                }
+            }
+        }
+        out.push(first);
+        before = Some(first);
+        rest = &rest[first.len_utf8()..];
+    }
+    out
+}
+
+/// Whether a path that ends or begins beside this character would be another one.
+fn is_part_of_path(letter: char) -> bool {
+    letter.is_alphanumeric() || matches!(letter, '/' | '.' | '-' | '_' | '~')
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::{Root, UnixMillis};
+    use landfall_proto::model::LaunchImage;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn point(sequence: u64, consistency: Consistency) -> Point {
+        Point {
+            sequence,
+            taken_at: UnixMillis(sequence * 1000),
+            consistency,
+            bytes: 100,
+            root: Root([1; 32]),
+            copies: Vec::new(),
+            state: PointState::Listed,
+            stays: true,
+            verified_at: None,
+        }
+    }
+
+    #[test]
+    fn only_a_change_set_that_was_begun_after_the_stop_is_the_last() {
+        assert_eq!(last_content(5, None, None), None);
+        assert_eq!(last_content(5, None, Some(&point(6, Consistency::Off))), None);
+        assert_eq!(last_content(5, None, Some(&point(7, Consistency::Crash))), None);
+        for (off_since, last) in [(7, Some(7)), (8, None)] {
+            let crashed = last_content(5, Some(off_since), Some(&point(7, Consistency::Crash)));
+            assert_eq!(crashed.map(|point| point.sequence), last);
+        }
+        let unsure = Point { state: PointState::Unconfirmed, ..point(7, Consistency::Off) };
+        assert_eq!(last_content(5, None, Some(&unsure)), None);
+        assert_eq!(last_content(5, None, Some(&point(7, Consistency::Off))).unwrap().sequence, 7);
+    }
+
+    #[test]
+    fn the_loss_is_the_age_of_the_point_and_what_came_after_it() {
+        let points: Vec<Point> = (1..=4).map(|sequence| point(sequence, Consistency::Crash)).collect();
+        assert_eq!(loss(&points, &points[1], 9_500), Loss { millis: 7_500, bytes: 200 });
+        assert_eq!(loss(&points, &points[3], 0), Loss { millis: 0, bytes: 0 });
+    }
+
+    #[test]
+    fn a_command_finds_its_images_wherever_it_names_them() {
+        let image = |target: &str, path: &str| LaunchImage {
+            target: target.parse().unwrap(),
+            path: path.to_owned(),
+            raw: true,
+        };
+        let launch = Launch {
+            command: [
+                "./guest",
+                "disk.raw",
+                "-drive",
+                "file=disk.raw,format=raw",
+                "/shared/disk.raw",
+                "mydisk.raw",
+                "disk.raw.bak",
+                "sh -c 'x disk.raw;y \"/shared/disk.raw\"'",
+                "ünï disk.raw",
+            ]
+            .map(str::to_owned)
+            .to_vec(),
+            images: vec![image("vda", "disk.raw"), image("vdb", "/shared/disk.raw")],
+        };
+        let images = BTreeMap::from([("vda".parse().unwrap(), "/r/a".into()), ("vdb".parse().unwrap(), "/r/b".into())]);
+        assert_eq!(
+            command(&launch, &images),
+            [
+                "./guest",
+                "/r/a",
+                "-drive",
+                "file=/r/a,format=raw",
+                "/r/b",
+                "mydisk.raw",
+                "disk.raw.bak",
+                "sh -c 'x /r/a;y \"/r/b\"'",
+                "ünï /r/a",
+            ]
+        );
+    }
+
+    #[test]
+    fn what_is_learned_moves_a_departure_forward_only() {
+        let (id, point) = (PromotionId(1), PointName { sequence: 1, root: Root([0; 32]) });
+        assert_eq!(wish(DepartureState::Preparing), None);
+        assert_eq!(learned(id, DepartureState::Released(point), HandOff::Open), None);
+        assert_eq!(learned(id, DepartureState::Recalling(point), HandOff::Taken), Some(FailoverStep::Departed { id }));
+        assert_eq!(learned(id, DepartureState::Departed(point), HandOff::Taken), None);
+        assert_eq!(
+            learned(id, DepartureState::Departed(point), HandOff::Declined),
+            Some(FailoverStep::Reinstate { id })
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn every_whole_path_is_replaced_and_no_part_of_another(
+            parts in prop::collection::vec((0usize..4, prop::sample::select(vec![" ", "=", ",", "'", ":"])), 1..12),
+        ) {
+            let text = |disk: &str| -> String {
+                let words = [disk, "x", "disk.raw.bak", "mydisk.raw"];
+                parts.iter().map(|(word, between)| format!("{}{between}", words[*word])).collect()
+            };
+            let image = LaunchImage { target: "vda".parse().unwrap(), path: "disk.raw".to_owned(), raw: true };
+            let launch = Launch { command: vec![text("disk.raw")], images: vec![image] };
+            let images = BTreeMap::from([("vda".parse().unwrap(), "/r/a".into())]);
+            prop_assert_eq!(command(&launch, &images), [text("/r/a")]);
+        }
+    }
+}

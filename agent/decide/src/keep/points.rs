@@ -1,0 +1,157 @@
+//! Which change sets stay as recovery points, and which replica is read back next.
+//!
+//! As in Hyper-V the newest point is listed with a number of older ones an hour apart; what changed between them
+//! becomes part of the next one. The holder decides it by its own monotonic clock: order and retention go by sequence,
+//! the senders' clocks are display.
+
+use std::time::Duration;
+
+use landfall_api::shapes::Utc;
+use landfall_proto::id::{MemberId, UnixMillis, VmId};
+use landfall_proto::message::point::{Point, PointState};
+
+use crate::vms::reason::{Reasons, Verdict};
+
+/// Whether a change set that is applied now stays as a point. `since` is how long ago the last one that stays was
+/// applied; `None` if there is none. Half a cycle of `frequency` too early is as good as half a cycle too late.
+pub fn stays(since: Option<Duration>, interval: Duration, frequency: Duration) -> bool {
+    since.is_none_or(|since| since + frequency.min(interval) / 2 >= interval)
+}
+
+/// The assumed age of the last point that stays, if the holder did not see it applied because it got the replica from
+/// another node or has restarted. The senders' clocks give the time until the newest point, at most one interval.
+pub fn credited(newest: UnixMillis, last: UnixMillis, interval: Duration) -> Duration {
+    Duration::from_millis(newest.0.saturating_sub(last.0)).min(interval)
+}
+
+/// How many seconds of a VM would be lost if it were brought up now: the age of the newest of `points`, oldest first,
+/// that can be. `None` if none can.
+pub fn recoverable_rpo(points: &[Point], now: UnixMillis) -> Option<u64> {
+    Some(now.0.saturating_sub(recoverable(points)?.taken_at.0) / 1000)
+}
+
+/// The newest of `points`, oldest first, that can be brought up.
+pub fn recoverable(points: &[Point]) -> Option<&Point> {
+    points.iter().rev().find(|point| point.state == PointState::Listed)
+}
+
+/// The nodes whose copies have `point` whole, as far as they know: each lists the same content, and no damage in it.
+pub fn whole_at<'a>(point: &Point, copies: impl Iterator<Item = (MemberId, &'a [Point])>) -> Vec<MemberId> {
+    let is_whole = |other: &Point| {
+        (other.sequence, other.root) == (point.sequence, point.root) && other.state == PointState::Listed
+    };
+    copies.filter(|(_, points)| points.iter().any(is_whole)).map(|(member, _)| member).collect()
+}
+
+fn has_passed(span: Duration, since: UnixMillis, now: UnixMillis) -> bool {
+    u128::from(now.0.saturating_sub(since.0)) >= span.as_millis()
+}
+
+/// The replicas that are due to be read back, given when the oldest byte of each was read; the oldest first.
+pub fn due(read_at: impl Iterator<Item = (VmId, UnixMillis)>, now: UnixMillis, interval: Duration) -> Vec<VmId> {
+    let mut due: Vec<_> = read_at.filter(|(_, at)| has_passed(interval, *at, now)).map(|(vm, at)| (at, vm)).collect();
+    due.sort();
+    due.into_iter().map(|(_, vm)| vm).collect()
+}
+
+/// `verdict`, with a warning if the oldest byte was read too long ago. A reading begins after one `interval`, and may
+/// take another.
+pub fn with_read_back(vm: VmId, read_at: UnixMillis, now: UnixMillis, interval: Duration, verdict: Verdict) -> Verdict {
+    if !has_passed(interval.saturating_mul(2), read_at, now) {
+        return verdict;
+    }
+    let mut reasons = Reasons::of(vm);
+    reasons.extend(verdict.details);
+    let message = format!("parts of its replica have not been read back since {}", Utc(read_at));
+    reasons.warning("read_back_overdue", message, "landfall settings show");
+    let remedy = "wait if Landfall was just upgraded; otherwise raise scrub_rate or scrub_interval with `landfall \
+                  settings set`, and end test failovers, during which nothing is read";
+    reasons.mended_by(Some(remedy.to_owned()));
+    reasons.verdict(verdict.state)
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::Root;
+    use landfall_proto::message::point::Consistency;
+
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn a_point_stays_an_hour_after_the_last_one_to_half_a_cycle() {
+        let stays =
+            |since: u64, frequency: u64| stays(Some(Duration::from_secs(since)), HOUR, Duration::from_secs(frequency));
+        assert!(super::stays(None, HOUR, HOUR), "the first one");
+        assert!(!stays(3570, 30) && stays(3585, 30) && stays(3600, 30));
+        assert!(!stays(2700, 900) && stays(3599, 900), "the fourth of four, even if it comes a moment early");
+        let small = Duration::from_millis(1);
+        assert!(super::stays(Some(small), small, Duration::from_secs(30)));
+        assert!(!super::stays(Some(Duration::ZERO), small, Duration::from_secs(30)));
+        assert!(super::stays(Some(Duration::ZERO), Duration::ZERO, Duration::from_secs(30)));
+    }
+
+    fn point(sequence: u64, state: PointState) -> Point {
+        Point {
+            sequence,
+            taken_at: UnixMillis(sequence * 60_000),
+            consistency: Consistency::Crash,
+            bytes: 0,
+            root: Root([1; 32]),
+            copies: Vec::new(),
+            state,
+            stays: true,
+            verified_at: None,
+        }
+    }
+
+    #[test]
+    fn a_copy_has_a_point_whole_where_it_lists_that_content_and_no_damage() {
+        let (damaged, listed) = (PointState::Damaged, PointState::Listed);
+        let other_content = Point { root: Root([2; 32]), ..point(3, listed) };
+        let copies = [
+            vec![point(2, listed), point(3, damaged)],
+            vec![point(3, listed)],
+            vec![other_content],
+            vec![point(3, PointState::Unreachable)],
+            vec![],
+            vec![point(3, listed), point(4, damaged)],
+        ];
+        let copies = (1..).map(MemberId::from_number).zip(copies.iter().map(Vec::as_slice));
+        assert_eq!(whole_at(&point(3, damaged), copies), [2, 6].map(MemberId::from_number));
+    }
+
+    #[test]
+    fn what_would_be_lost_is_counted_from_the_newest_point_that_can_be_brought_up() {
+        let lost = |states: &[PointState]| {
+            let points: Vec<Point> = (1..).zip(states).map(|(sequence, state)| point(sequence, *state)).collect();
+            recoverable_rpo(&points, UnixMillis(200_000))
+        };
+        let (listed, damaged) = (PointState::Listed, PointState::Damaged);
+        assert_eq!(lost(&[listed, listed, listed]), Some(20));
+        assert_eq!(lost(&[listed, damaged, PointState::Unreachable]), Some(140));
+        assert_eq!([lost(&[damaged, damaged]), lost(&[])], [None, None]);
+    }
+
+    #[test]
+    fn a_new_holder_goes_on_from_what_the_points_say_and_never_waits_for_more_than_an_interval() {
+        let at = |seconds: u64| UnixMillis(seconds * 1000);
+        assert_eq!(credited(at(5000), at(4000), HOUR), Duration::from_secs(1000));
+        assert_eq!(credited(at(50_000), at(4000), HOUR), HOUR);
+        assert_eq!(credited(at(3000), at(4000), HOUR), Duration::ZERO, "a clock that was set back");
+    }
+
+    #[test]
+    fn a_replica_is_due_after_one_interval_and_overdue_after_two() {
+        let (vm, hours) = (|number| VmId(uuid::Uuid::from_u128(number)), |hours: u64| UnixMillis(hours * 3_600_000));
+        let read = [(1, 9), (2, 5), (3, 10), (4, 99)].map(|(number, at)| (vm(number), hours(at)));
+        assert_eq!(due(read.into_iter(), hours(10), HOUR), [vm(2), vm(1)]);
+        let codes = |at| {
+            let well = Reasons::of(vm(1)).verdict(landfall_api::shapes::vm::ReplicationState::Replicating);
+            let details = with_read_back(vm(1), hours(at), hours(10), HOUR, well).details;
+            details.into_iter().map(|detail| detail.code).collect::<Vec<_>>()
+        };
+        assert_eq!((codes(9), codes(8)), (vec![], vec!["read_back_overdue".to_owned()]));
+    }
+}

@@ -1,0 +1,72 @@
+//! Which findings are causes, and which only follow from them: at night, people read the causes first.
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::feature;
+use landfall_proto::id::{Fqdn, UnixMillis};
+use landfall_proto::model::Replica;
+use landfall_store::state::State;
+
+use crate::vms::health::{POINT_LATE, SENDER_SILENT};
+use crate::vms::view::RUNS_TWICE;
+
+/// No node of the cluster that runs a VM answers the cluster of its replica.
+pub const PRIMARY_SILENT: &str = "primary_silent";
+/// The same, about that cluster.
+pub const PEER_SILENT: &str = "peer_silent";
+
+/// The finding about a silent peer.
+pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
+    let mut remedy =
+        "find out whether that site is down, or only the line to it; in that case its VMs still run".to_owned();
+    let waits = |replica: &Replica| replica.primary == *cap && !state.vm(replica.vm.id).is_failed_over();
+    if state.level >= feature::RUNS && state.replicas.values().any(waits) {
+        remedy += &format!(". If it is down, `landfall site failover {cap}` starts them all here");
+    }
+    Finding {
+        level: Level::Critical,
+        code: PEER_SILENT.to_owned(),
+        about: cap.to_string(),
+        message: format!("none of its hosts has answered since {}", Utc(since)),
+        remedy,
+    }
+}
+
+/// `findings` without those that only follow from another one. VMs that may be down come first.
+pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
+    let about =
+        |code: &str| findings.iter().filter(|one| one.code == code).map(|one| one.about.as_str()).collect::<Vec<_>>();
+    let (down, silent, orphans) = (about("node_down"), about(PEER_SILENT), about(PRIMARY_SILENT));
+    let peers = state.peers.values().filter(|peer| silent.contains(&peer.list.cap.as_str()));
+    let gone: Vec<&str> =
+        peers.flat_map(|peer| &peer.list.members).map(|member| member.fqdn.as_str()).chain(down.clone()).collect();
+    let follows = |finding: &Finding| match finding.code.as_str() {
+        "unreachable_control" | "unreachable_data" | "no_answer" => {
+            let ends = finding.line().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);
+            ends.iter().any(|end| gone.contains(&end.as_str()))
+        }
+        "quorum_at_risk" => !down.is_empty(),
+        POINT_LATE => orphans.contains(&finding.about.as_str()),
+        _ => false,
+    };
+    let mut causes: Vec<Finding> = findings.iter().filter(|finding| !follows(finding)).cloned().collect();
+    causes.sort_by_key(|finding| match finding.code.as_str() {
+        // Without a majority, no other remedy for a failed-over VM works.
+        "no_quorum" if state.failovers().any(|vm| vm.is_failed_over()) => 0,
+        // Its one command serves all those VMs.
+        PEER_SILENT if orphans.len() > 1 => 1,
+        RUNS_TWICE => 1,
+        PRIMARY_SILENT | SENDER_SILENT => 2,
+        _ => 3,
+    });
+    causes
+}
+
+/// Seconds for people, rounded up: a loss is never made to look smaller.
+pub fn span(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds.div_ceil(60)),
+        _ => format!("{} h", seconds.div_ceil(3600)),
+    }
+}

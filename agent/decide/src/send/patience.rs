@@ -1,0 +1,81 @@
+//! For how long an instant of a VM is held. Storage that is slower than expected gets longer after each expiry.
+
+use std::time::Duration;
+
+use landfall_proto::model::DiskSpec;
+use landfall_proto::{Class, Refusal};
+use landfall_vm::standstill::hold_for;
+
+use crate::operations::causes::span;
+
+/// The longest hold. Other jobs of the VM wait for it, and a dead agent's instant lasts so long.
+const HOLD_MOST: Duration = Duration::from_secs(3600);
+
+/// What one sender has learnt of the VM's storage.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Patience(Duration);
+
+impl Patience {
+    /// The hold for an instant of `disks`.
+    pub fn hold(self, disks: &[DiskSpec]) -> Duration {
+        hold_for(disks).max(self.0)
+    }
+
+    /// The cause of a reading that has failed after `took`: if its `hold` had ended, the failure only follows from that.
+    pub fn explain(&mut self, failure: Refusal, hold: Duration, took: Duration) -> Refusal {
+        if !has_expired(hold, took) {
+            return failure;
+        }
+        self.0 = (hold * 2).min(HOLD_MOST);
+        let message = format!("its disks were not read within {}", span(hold.as_secs()));
+        Refusal::new(Class::Failed, "not_one_instant", message).remedy(match hold < HOLD_MOST {
+            true => format!("no action is needed: the next try may take {}", span(self.0.as_secs())),
+            false => "move the VM to faster storage, or exclude its slowest disk".to_owned(),
+        })
+    }
+}
+
+/// Whether a `hold` has ended by the time that a reading `took`. The service's clock began a moment before ours.
+pub fn has_expired(hold: Duration, took: Duration) -> bool {
+    took >= hold - hold / 10
+}
+
+/// A fault that has kept a VM without a point for some intervals. It must not say any more that no action is needed.
+pub fn lasting(fault: Refusal) -> Refusal {
+    let Some(rest) = fault.remedy.as_deref().and_then(|remedy| remedy.strip_prefix("no action is needed")) else {
+        return fault;
+    };
+    let look =
+        rest.split_once("; ").map_or("`landfall doctor` and `journalctl -u landfall` show more", |(_, look)| look);
+    let remedy = format!("it is tried again, but no recovery point is made meanwhile; {look}");
+    fault.remedy(remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_that_lasts_names_what_to_look_at() {
+        let remedy = |text| lasting(Refusal::new(Class::Failed, "vm_busy", "busy").remedy(text)).remedy.unwrap();
+        assert!(
+            remedy("no action is needed: it ends; `virsh domjobinfo VM` shows it")
+                .ends_with("meanwhile; `virsh domjobinfo VM` shows it")
+        );
+        assert!(remedy("no action is needed: it is tried again").contains("`landfall doctor`"));
+        assert_eq!(remedy("end the job"), "end the job");
+    }
+
+    #[test]
+    fn only_an_expiry_makes_the_next_hold_longer_and_names_the_time() {
+        let mut patience = Patience::default();
+        let closed = || Refusal::new(Class::Failed, "nbd", "the connection was closed");
+        let first = patience.hold(&[]);
+        assert_eq!(patience.explain(closed(), first, first / 2), closed());
+        assert_eq!(patience.hold(&[]), first);
+        assert_eq!(patience.explain(closed(), first, first).message, "its disks were not read within 5 s");
+        assert_eq!(patience.hold(&[]), first * 2);
+        patience.explain(closed(), HOLD_MOST, HOLD_MOST);
+        assert_eq!(patience.hold(&[]), HOLD_MOST);
+    }
+}

@@ -1,0 +1,85 @@
+//! Whether a move or a failback fits into the file systems of both sites. The figures come from the sizes of files.
+
+use std::collections::BTreeMap;
+
+use landfall_proto::id::Fqdn;
+use landfall_proto::message::room::{DiskLoad, RoomNeed};
+use landfall_proto::{Class, Refusal};
+
+use crate::failover::own_disks::File;
+use crate::keep::share::size;
+
+/// The most file systems that one refusal names.
+const NAMED_MAX: usize = 12;
+
+/// One need for each file system.
+pub fn add_up(needs: Vec<RoomNeed>) -> Vec<RoomNeed> {
+    let mut sums = BTreeMap::<_, RoomNeed>::new();
+    for need in needs.into_iter().filter(|need| total(need) > 0) {
+        let empty = RoomNeed { lasting_bytes: 0, ..need.clone() };
+        let sum = sums.entry((need.node, need.file_system)).or_insert(empty);
+        sum.available_bytes = sum.available_bytes.min(need.available_bytes);
+        sum.lasting_bytes = sum.lasting_bytes.saturating_add(need.lasting_bytes);
+        sum.passing_bytes = sum.passing_bytes.max(need.passing_bytes);
+    }
+    sums.into_values().collect()
+}
+
+fn total(need: &RoomNeed) -> u64 {
+    need.lasting_bytes.saturating_add(need.passing_bytes)
+}
+
+/// The figures of each file system of `site` that is too small for all `needs`.
+pub fn shortages(site: &Fqdn, needs: Vec<RoomNeed>) -> Vec<String> {
+    let figures = |need: &RoomNeed| {
+        // Another site may have chosen the text.
+        let folder: String = need.folder.chars().filter(|letter| !letter.is_control()).take(200).collect();
+        format!(
+            "the file system of {folder} on {} at {site} needs up to {}, and has {} to spare",
+            need.node,
+            size(total(need)),
+            size(need.available_bytes)
+        )
+    };
+    add_up(needs).iter().filter(|need| total(need) > need.available_bytes).map(figures).collect()
+}
+
+/// Why a run with these `shortages` does not begin.
+pub fn refusal(shortages: &[String]) -> Option<Refusal> {
+    let named = shortages.chunks(NAMED_MAX).next()?.join("; ");
+    Some(Refusal::new(Class::Refused, "no_room", format!("the VMs do not fit: {named}")).remedy(
+        "free or add room there, or move fewer VMs with --except. --overcommit begins anyway: replication then waits \
+         for room, and a VM whose images cannot grow runs from its replica's files",
+    ))
+}
+
+/// The most by which the old image `file` grows if it gets the writes of an outage.
+pub fn growth(load: &DiskLoad, file: &File) -> u64 {
+    let unallocated = load.data_bytes.saturating_sub(file.allocated_bytes);
+    if file.keeps_old_data { load.written_bytes } else { load.written_bytes.min(unallocated) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_lasts_adds_up_on_each_file_system_and_what_passes_counts_once() {
+        let need = |node: &str, file_system, gibibytes: u64| RoomNeed {
+            node: node.parse().unwrap(),
+            file_system,
+            folder: "/pool".to_owned(),
+            available_bytes: 40 << 30,
+            lasting_bytes: gibibytes << 30,
+            passing_bytes: 10 << 30,
+        };
+        let site = "home.example.com".parse().unwrap();
+        let mut needs = vec![need("p1", 1, 15), need("p1", 1, 15), need("p1", 2, 30), need("p2", 1, 30)];
+        assert_eq!(refusal(&shortages(&site, needs.clone())), None);
+        needs.push(need("p1", 1, 1));
+        assert_eq!(
+            shortages(&site, needs),
+            ["the file system of /pool on p1 at home.example.com needs up to 41.0 GiB, and has 40.0 GiB to spare"]
+        );
+    }
+}

@@ -1,0 +1,314 @@
+//! How a site stands as a whole: what comes next with each peer, when a drill is due, and what `doctor` says of it.
+
+pub mod capacity;
+pub mod fit;
+pub mod readiness;
+pub mod report;
+pub mod run;
+pub mod run_view;
+pub mod steps;
+pub mod way_back;
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::doctor::{self, Finding};
+use landfall_api::shapes::next::Need;
+use landfall_api::shapes::run::{RunResult, RunState, RunStatus};
+use landfall_api::shapes::site::{SiteAction, SitePeer, SiteStatus, SiteStep, UnprotectedVm};
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::level::Level;
+use landfall_proto::model::{Goal, Replica, SiteRun, StepOutcome};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use crate::failover::network::{cannot_readdress, passed_over};
+use crate::site::run_view::{NOTHING_PROVEN, noun, state_of, vms};
+
+/// For so long after its time a drill still begins. Later it would take memory during the working day.
+const DRILL_WINDOW_MS: u64 = 6 * 3600 * 1000;
+
+/// For so long a run that was given up is a finding.
+const GIVEN_UP_MS: u64 = 24 * 3600 * 1000;
+
+/// The latest drill of `peer` that has its result.
+pub fn last_drill<'a>(state: &'a State, peer: &Fqdn) -> Option<(u64, &'a SiteRun)> {
+    let has_result = |run: &SiteRun| matches!(state_of(run), RunState::Succeeded | RunState::Failed);
+    state.site.runs_with(peer).find(|(_, run)| run.goal == Goal::Drill && has_result(run))
+}
+
+/// The latest time of the schedule up to `until`, if the schedule and a replica of `peer` were there by then.
+fn scheduled(state: &State, peer: &Fqdn, until: UnixMillis) -> Option<UnixMillis> {
+    let time = state.resolved_settings().drill?.last(until);
+    let changes = state.settings.history.iter().filter(|change| change.changes.contains_key("drill"));
+    let mut replicas = state.replicas.values().filter(|replica| replica.primary == *peer);
+    let has_replica = replicas.any(|replica| replica.created_at <= time && !state.vm(replica.vm.id).is_pinned());
+    (has_replica && changes.map(|change| change.at).all(|at| at <= time)).then_some(time)
+}
+
+/// Whether the schedule wants a drill of `peer` now. Peers take turns, since they share the memory.
+pub fn is_drill_due(state: &State, peer: &Fqdn, now: UnixMillis) -> bool {
+    let has_begun = |time| state.site.runs_with(peer).any(|(_, run)| run.goal == Goal::Drill && run.begun_at >= time);
+    let is_free = state.site.active().all(|(_, run)| run.peer != *peer && run.goal != Goal::Drill);
+    is_free && scheduled(state, peer, now).is_some_and(|time| now.0 - time.0 < DRILL_WINDOW_MS && !has_begun(time))
+}
+
+/// When a drill of `peer` should have begun, if none has run since.
+pub fn overdue_since(state: &State, peer: &Fqdn, now: UnixMillis) -> Option<UnixMillis> {
+    let time = scheduled(state, peer, UnixMillis(now.0.saturating_sub(DRILL_WINDOW_MS)))?;
+    let counts =
+        |run: &SiteRun| run.goal == Goal::Drill && run.begun_at >= time && state_of(run) != RunState::Cancelled;
+    (!state.site.runs_with(peer).any(|(_, run)| counts(run))).then_some(time)
+}
+
+/// The VMs that were failed over from `peer` to their home.
+pub fn home_again<'a>(state: &'a State, peer: &'a Fqdn) -> impl Iterator<Item = VmId> + 'a {
+    let is_it = move |vm: &VmId| state.homes.contains(vm) && state.vm(*vm).peer() == Some(peer);
+    state.failovers().filter(|vm| vm.promotion.is_some()).map(|vm| vm.id).filter(is_it)
+}
+
+/// How many VMs one run with `peer` takes.
+pub fn run_limit(state: &State, peer: &Fqdn) -> usize {
+    SiteRun::vms_max(state.peers.get(peer).map_or(state.level, |peer| peer.list.level.0.min(state.level)))
+}
+
+/// What helps if there are more VMs than the `most` of a run.
+pub fn past_limit(most: usize) -> &'static str {
+    match most < SiteRun::VMS_MAX_SINCE_5 {
+        true => "upgrade every host of both sites: one run can then handle 2,000 VMs",
+        false => "replicate the others to another site",
+    }
+}
+
+/// Why a run of `time` leaves a VM out that is gone from its site. Ransomware deletes VMs too, so that must look meant.
+pub fn deleted(state: &State, replica: &Replica, time: UnixMillis, day_ms: u64) -> Option<Refusal> {
+    let vm = replica.vm.id;
+    let since = state.gone_since(vm).filter(|since| *since <= time)?;
+    let succeeds = |other: &Replica| {
+        let is_later = (replica.created_at..=time).contains(&other.created_at) && other.acknowledged;
+        other.primary == replica.primary
+            && other.vm.name == replica.vm.name
+            && state.gone_since(other.vm.id).is_none()
+            && is_later
+    };
+    let why = match state.replicas.values().any(succeeds) {
+        true => "another VM has its name now".to_owned(),
+        false if time.0 - since.0 >= day_ms => {
+            format!("it has been gone from its site since {:.10}", Utc(since).to_string())
+        }
+        false => return None,
+    };
+    let start = format!("`landfall failover unplanned {vm}` starts it");
+    Some(
+        Refusal::new(Class::Refused, "vm_gone", format!("{why}; {start}"))
+            .remedy(format!("if it was deleted on purpose: `landfall vm disable {vm}`")),
+    )
+}
+
+fn step(need: Need, action: SiteAction, sentence: String) -> Option<SiteStep> {
+    Some(SiteStep { need, action, sentence })
+}
+
+/// What comes next with one peer.
+pub fn next_with(state: &State, peer: &SitePeer) -> Option<SiteStep> {
+    let (cap, is_silent) = (&peer.cap, peer.silent_since.is_some());
+    let with = if state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
+    let failback = format!("`landfall site failback{with}`");
+    let records = || state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
+    let related = || records().filter(|vm| vm.peer() == Some(cap));
+    let guests = || state.guests().filter(|(_, home)| *home == cap).map(|(vm, _)| state.vm(vm));
+    // These run at their home again, and only there can a failback begin.
+    let is_left = guests().any(|vm| vm.rival.is_some());
+    let is_split = guests().any(|vm| vm.is_failed_over()) || related().any(|vm| vm.is_home && vm.rival.is_some());
+    let is_back = home_again(state, cap).next().is_some();
+    let is_abroad =
+        guests().next().is_some() || related().any(|vm| vm.lineage.is_some() && vm.is_home && vm.replica.is_some());
+    let may_take_over = is_silent && peer.received > 0 && state.refuse_run(cap, Goal::Failover).is_ok();
+    match state.site.active().find(|(_, run)| run.peer == *cap) {
+        _ if may_take_over && peer.failed_over == 0 => step(
+            Need::Due,
+            SiteAction::Failover,
+            format!("if {cap} is down, bring its VMs up here: `landfall site failover {cap}`"),
+        ),
+        Some((_, run)) => step(
+            Need::Waiting,
+            SiteAction::Status,
+            format!("a {} is under way: `landfall site status`", noun(run.goal)),
+        ),
+        None if is_left => step(
+            if is_silent { Need::Waiting } else { Need::Due },
+            SiteAction::Status,
+            format!("protect the VMs that are home again: `landfall site failback` at {cap}"),
+        ),
+        None if (is_split || is_back) && is_silent => {
+            let meanwhile = "until then, `landfall site protect --to SITE` protects the VMs at a third site";
+            let for_good = if is_split { "; if it is gone for good: `landfall site adopt`" } else { "" };
+            step(Need::Waiting, SiteAction::Failback, format!("once {cap} is back: {failback}; {meanwhile}{for_good}"))
+        }
+        None if is_back => {
+            step(Need::Due, SiteAction::Failback, format!("protect the VMs that are home again: {failback}"))
+        }
+        None if is_split => {
+            step(Need::Due, SiteAction::Failback, format!("protect the VMs again and bring them home: {failback}"))
+        }
+        None if is_abroad && is_silent => {
+            step(Need::Waiting, SiteAction::Failback, format!("once {cap} is back: {failback}"))
+        }
+        None if is_abroad => step(
+            Need::Optional,
+            SiteAction::Failback,
+            format!("when a restart suits you, bring the VMs home: {failback}"),
+        ),
+        None if peer.received > 0 => step(
+            Need::Optional,
+            SiteAction::Drill,
+            format!("`landfall site drill{with}` proves that its VMs boot here"),
+        ),
+        None => None,
+    }
+}
+
+/// The most urgent step of the site.
+pub fn next(state: &State, peers: &[SitePeer], unprotected: &[UnprotectedVm]) -> Option<SiteStep> {
+    let count = unprotected.iter().filter(|vm| !vm.is_exempt && vm.fault.is_none()).count();
+    let protect =
+        step(Need::Optional, SiteAction::Protect, format!("{} without a replica: `landfall site protect`", vms(count)));
+    let protect = protect.filter(|_| count > 0 && !peers.is_empty() && state.site.protection.is_none());
+    let homeless = state.guests().find(|(_, home)| !state.peers.contains(home)).and_then(|(_, home)| {
+        let ways = "pair it again, or another site for `landfall site failback --to SITE`; or `landfall site adopt`";
+        step(Need::Waiting, SiteAction::Failback, format!("VMs of {home} run here, which is not paired: {ways}"))
+    });
+    peers.iter().filter_map(|peer| peer.next.clone()).chain(homeless).chain(protect).min_by_key(|step| step.action)
+}
+
+fn warning(code: &str, about: &impl ToString, message: String, remedy: impl Into<String>) -> Finding {
+    Finding {
+        level: doctor::Level::Warning,
+        code: code.to_owned(),
+        about: about.to_string(),
+        message,
+        remedy: remedy.into(),
+    }
+}
+
+/// The first of `names`, and how many more there are.
+pub fn named(names: &[String]) -> String {
+    let more = if names.len() > 8 { format!(" and {} more", names.len() - 8) } else { String::new() };
+    names[..names.len().min(8)].join(", ") + &more
+}
+
+/// What `doctor` finds.
+pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for vm in site.unprotected.iter().filter(|vm| site.protection.is_some() && !vm.is_exempt) {
+        let why = vm.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
+        let first = vm.fault.as_ref().and_then(|fault| fault.remedy.as_deref());
+        let first = first.unwrap_or("a new VM gets a replica after ten minutes, or now with `landfall site protect`");
+        let remedy = format!("{first}; `landfall vm disable {}` exempts it", vm.uuid);
+        found.push(warning("vm_unprotected", &vm.name, format!("it has no replica{why}"), remedy));
+    }
+    for (vm, at) in state.site.ended.iter() {
+        let Some(Replica { vm: spec, primary, .. }) = state.replicas.get(vm) else { continue };
+        let message =
+            format!("{primary} has ended its replication at {}; the replica stays for its kept points", Utc(*at));
+        let remedy = format!("if that was intended, end it here too: `landfall vm disable {vm}`");
+        found.push(warning("replication_ended", &spec.name, message, remedy));
+    }
+    for replica in state.replicas.values() {
+        found.extend(cannot_readdress(state, replica).map(|(why, remedy)| {
+            let message = format!("it has failover addresses, but {why}: only cloud-init could set them");
+            warning("addresses_out_of_reach", &replica.vm.name, message, remedy.to_owned())
+        }));
+        found.extend(passed_over(state, replica).into_iter().map(|message| {
+            let remedy = "change the adapter's model to virtio at the VM's site; Windows needs the virtio driver first";
+            warning("addresses_out_of_reach", &replica.vm.name, message, remedy.to_owned())
+        }));
+    }
+    site.peers.iter().for_each(|peer| found.extend(of_peer(state, peer, now)));
+    found
+}
+
+/// The names of the VMs that have failed in `drill` and still count. A step that fails for the whole run fails them all.
+fn failed_in(drill: &RunStatus, counts: impl Fn(VmId) -> bool) -> Vec<String> {
+    let by_step = drill.fault.as_ref().is_some_and(|fault| fault.code == StepOutcome::FAILED);
+    let failed = drill.vms.iter().filter(|vm| vm.result == RunResult::Failed || (by_step && vm.started_at.is_some()));
+    failed.filter(|vm| counts(vm.uuid)).map(|vm| vm.name.clone()).collect()
+}
+
+fn of_peer(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
+    let (cap, mut found) = (&peer.cap, Vec::new());
+    if !peer.without_memory.is_empty() {
+        let message = format!("this site lacks the memory to start {}", named(&peer.without_memory));
+        found.push(warning(
+            "site_too_small",
+            cap,
+            message,
+            "add memory or a host; `landfall site status` shows the figures",
+        ));
+    }
+    let (count, most) = (peer.sent.max(peer.received) as usize, run_limit(state, cap));
+    if count > most {
+        let message = format!("{count} VMs replicate with that site, but one run can handle only {most}");
+        found.push(warning("run_too_large", cap, message, past_limit(most)));
+    }
+    let failed =
+        peer.drill.as_ref().map(|drill| failed_in(drill, |vm| state.replicas.contains(&vm))).unwrap_or_default();
+    if let Some(id) = peer.drill.as_ref().and_then(|drill| drill.id).filter(|_| !failed.is_empty()) {
+        let remedy =
+            format!("`landfall site report {id} > drill.html` shows why; fix that, then run `landfall site drill`");
+        found.push(warning("drill_failed", cap, format!("its last drill has failed for {}", named(&failed)), remedy));
+    }
+    if let Some(time) = peer.drill_overdue_since {
+        let remedy = "run it now, which also shows any obstacle: `landfall site drill`";
+        found.push(warning("drill_overdue", cap, format!("the drill of {time} has not run"), remedy));
+    }
+    let is_recent = |ended: Utc| now.0.saturating_sub(ended.0.0) < GIVEN_UP_MS;
+    let lately = peer.run.as_ref().filter(|run| run.ended_at.is_some_and(is_recent));
+    if let Some((run, fault)) = lately.and_then(|run| {
+        Some((
+            run,
+            run.fault.as_ref().filter(|fault| {
+                fault.code != NOTHING_PROVEN && (run.goal != Goal::Drill || fault.code != StepOutcome::FAILED)
+            })?,
+        ))
+    }) {
+        found.push(warning("run_given_up", cap, run.summary.clone(), fault.remedy.clone().unwrap_or_default()));
+    }
+    found
+}
+
+/// What `doctor` advises without counting it. `runs_commands` says that this node starts whatever a primary names.
+pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let staying: Vec<String> = site.unprotected.iter().filter(|vm| !vm.is_exempt).map(|vm| vm.name.clone()).collect();
+    if let Some((_, home)) = state.guests().next().filter(|_| !staying.is_empty()) {
+        let message =
+            format!("its VMs run here; a failback would leave these VMs behind without a replica: {}", named(&staying));
+        let remedy =
+            "`landfall site failback --with VM` takes a VM along; `landfall vm disable VM` marks it as staying here";
+        found.push(warning("vm_stays_behind", home, message, remedy));
+    }
+    for peer in site.peers.iter().filter(|peer| peer.received > 0) {
+        let cap = &peer.cap;
+        if state.resolved_settings().keep_days > 0 && (runs_commands || state.is_trusted(cap)) {
+            let remedy = match runs_commands {
+                true => "keep its replicas on libvirt hosts, which never run a primary's commands".to_owned(),
+                false => format!("`landfall authorization add {cap} --untrusted`"),
+            };
+            let message =
+                "by a planned failover, that site can run programs here, and so erase its kept points".to_owned();
+            found.push(warning("kept_points_exposed", cap, message, remedy));
+        }
+        let drilled = peer.drill.iter().flat_map(|drill| &drill.vms);
+        let unproven: Vec<String> =
+            drilled.filter(|vm| vm.result == RunResult::Unproven).map(|vm| vm.name.clone()).collect();
+        if !unproven.is_empty() {
+            let remedy = "install QEMU's guest agent, or name a port: `landfall vm set VM --port PORT`";
+            found.push(warning(
+                "vm_unproven",
+                cap,
+                format!("these VMs have never been seen to boot: {}", named(&unproven)),
+                remedy,
+            ));
+        }
+    }
+    found
+}

@@ -1,0 +1,209 @@
+//! Whether one site could take over from another: the only place that decides it.
+
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::next::Phase;
+use landfall_api::shapes::readiness::{Readiness, Verdict};
+use landfall_api::shapes::run::RunState;
+use landfall_api::shapes::site::{SitePeer, SiteStatus};
+use landfall_api::shapes::vm::{Health, VmStatus};
+use landfall_proto::message::reading::Note;
+use landfall_store::State;
+
+use super::named;
+use super::run_view::vms;
+use crate::operations::causes::{PRIMARY_SILENT, span};
+use crate::vms::failed_over::{POINTS_STOPPED, SINGLE_COPY};
+use crate::vms::health::{HOLDER_SILENT, POINT_LATE};
+
+/// All that the verdicts depend on.
+#[derive(Clone, Copy, Debug)]
+pub struct Seen<'a> {
+    /// What is committed.
+    pub state: &'a State,
+    /// The site and its peers.
+    pub site: &'a SiteStatus,
+    /// Every VM.
+    pub vms: &'a [VmStatus],
+    /// The storage locations with less room than their reserve.
+    pub short_room: &'a [Finding],
+    /// What the VM services have found.
+    pub notes: &'a [Note],
+}
+
+/// The reasons of one verdict.
+struct Against<'a> {
+    peer: &'a SitePeer,
+    reasons: Vec<Finding>,
+}
+
+impl Against<'_> {
+    fn add(&mut self, level: Level, code: &str, message: String, remedy: &str) {
+        let about = self.peer.cap.to_string();
+        self.reasons.push(Finding { level, code: code.to_owned(), about, message, remedy: remedy.to_owned() });
+    }
+
+    /// Adds "`what`: their names", if there are such VMs.
+    fn of_vms<'a>(
+        &mut self,
+        (level, code): (Level, &str),
+        what: &str,
+        such: impl Iterator<Item = &'a String>,
+        remedy: &str,
+    ) {
+        let names: Vec<String> = such.cloned().collect();
+        if !names.is_empty() {
+            self.add(level, code, format!("{what}: {}", named(&names)), remedy);
+        }
+    }
+}
+
+impl Seen<'_> {
+    /// One verdict for each direction in which VMs replicate.
+    pub fn verdicts(&self) -> Vec<Readiness> {
+        let both = |peer| [true, false].into_iter().filter_map(move |receives| self.verdict(peer, receives));
+        self.site.peers.iter().flat_map(both).collect()
+    }
+
+    /// Whether the failed-over VMs would outlive their hosts.
+    pub fn host_loss(&self) -> Option<Readiness> {
+        let all: Vec<&VmStatus> = self.vms.iter().filter(|vm| self.state.vm(vm.uuid).is_failed_over()).collect();
+        let replicas = || all.iter().filter_map(|vm| self.state.replicas.get(&vm.uuid));
+        let interval = replicas().map(|replica| u32::from(replica.frequency)).max()?;
+        let here = self.state.cap()?;
+        let reason = |code: &str, what: &str| {
+            let is_noted = |vm: &VmStatus| self.notes.iter().any(|note| note.vm == vm.uuid && note.code == code);
+            let has_it = |vm: &&&VmStatus| is_noted(vm) || vm.health_details.iter().any(|detail| detail.code == code);
+            let names: Vec<String> = all.iter().filter(has_it).map(|vm| vm.name.clone()).collect();
+            (!names.is_empty()).then(|| Finding {
+                level: Level::Critical,
+                code: code.to_owned(),
+                about: here.to_string(),
+                message: format!("{what}: {}", named(&names)),
+                remedy: "`landfall doctor` says why".to_owned(),
+            })
+        };
+        let reasons = [
+            reason(HOLDER_SILENT, "on a host that does not answer"),
+            reason(SINGLE_COPY, "on one host alone"),
+            reason(POINTS_STOPPED, "without new recovery points of all disks"),
+        ];
+        let reasons: Vec<Finding> = reasons.into_iter().flatten().collect();
+        let (verdict, cost) = if !reasons.is_empty() {
+            (Verdict::NotReady, "more of the failed-over VMs' writes than one interval".to_owned())
+        } else if !self.state.knows_own_points() {
+            (Verdict::NotReady, "all that its failed-over VMs have written: a host runs an older version".to_owned())
+        } else if all.iter().any(|vm| !self.state.makes_own_points(vm.uuid)) {
+            (Verdict::NotReady, "all that its failed-over VMs have written: their points have not begun".to_owned())
+        } else if replicas().any(|replica| replica.in_sync.len() == 1) {
+            (Verdict::NotReady, "all that its failed-over VMs have written here: they have no second copy".to_owned())
+        } else {
+            (Verdict::Ready, format!("about {} of the writes of its failed-over VMs", span(interval.into())))
+        };
+        let sentence = format!("The loss of a host would cost {cost}");
+        Some(Readiness { from: here.clone(), to: here.clone(), verdict, sentence, reasons })
+    }
+
+    fn verdict(&self, peer: &SitePeer, receives: bool) -> Option<Readiness> {
+        let phases: &[Phase] = if receives { &[Phase::Receiving, Phase::Returning] } else { &[Phase::Sending] };
+        let is_meant = |vm: &&VmStatus| {
+            let is_over = self.state.site.ended.contains(&vm.uuid);
+            vm.connection_point.as_ref() == Some(&peer.cap)
+                && vm.phase.is_some_and(|phase| phases.contains(&phase))
+                && !is_over
+        };
+        let all: Vec<&VmStatus> = self.vms.iter().filter(is_meant).collect();
+        all.first()?;
+        let mut against = Against { peer, reasons: Vec::new() };
+        self.of_replication(&mut against, &all, receives);
+        if receives {
+            self.of_this_site(&mut against, &all);
+        }
+        self.of_drills(&mut against, &all, receives);
+        let mut reasons = against.reasons;
+        reasons.sort_by_key(|reason| std::cmp::Reverse(reason.level));
+        let (here, name) = (self.state.cap()?.clone(), &peer.cluster);
+        let (verdict, sentence) = match (reasons.first().map(|worst| worst.level), receives) {
+            (None, true) => (Verdict::Ready, format!("This site could take over from {name} now")),
+            (None, false) => (Verdict::Ready, format!("Every VM is protected at {name}, and has booted there")),
+            (Some(Level::Critical), true) => {
+                (Verdict::NotReady, format!("This site could not take over all of {name}"))
+            }
+            (Some(Level::Critical), false) => {
+                (Verdict::NotReady, format!("{name} could not take over all of this site"))
+            }
+            (_, true) => (Verdict::Unproven, format!("This site could take over from {name}, but that is not proven")),
+            (_, false) => (Verdict::Unproven, format!("Every VM is protected at {name}, but that is not proven")),
+        };
+        let (from, to) = if receives { (peer.cap.clone(), here) } else { (here, peer.cap.clone()) };
+        Some(Readiness { from, to, verdict, sentence, reasons })
+    }
+
+    fn of_replication(&self, against: &mut Against<'_>, all: &[&VmStatus], receives: bool) {
+        let (peer, own) = (against.peer, self.site.unprotected.iter().filter(|vm| !vm.is_exempt));
+        // A peer below level 5 does not say which of them are exempt.
+        let theirs = self.state.site.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
+        let (count, site) = if receives { (theirs, peer.cluster.as_str()) } else { (own.count(), "this site") };
+        if count > 0 {
+            let remedy = format!("`landfall site protect` at {site}; with --except for those that need none");
+            against.add(
+                Level::Critical,
+                "vm_unprotected",
+                format!("{} of {site} without a replica", vms(count)),
+                &remedy,
+            );
+        }
+        let names = |are: fn(&VmStatus) -> bool| all.iter().filter(move |vm| are(vm)).map(|vm| &vm.name);
+        let doctor = "`landfall doctor` says why";
+        let has_none = |vm: &VmStatus| vm.recoverable_rpo_seconds.is_none() || vm.phase == Some(Phase::Returning);
+        against.of_vms((Level::Critical, "no_point"), "no recovery point to start from", names(has_none), doctor);
+        let is_late = |vm: &VmStatus| vm.health_details.iter().any(|detail| detail.code == POINT_LATE);
+        against.of_vms((Level::Critical, POINT_LATE), "the newest point is late", names(is_late), doctor);
+        // That its site is silent is what a takeover is for.
+        let is_broken = |vm: &VmStatus| {
+            vm.health_details.iter().any(|one| one.severity == Health::Critical && one.code != PRIMARY_SILENT)
+        };
+        against.of_vms((Level::Critical, "vm_critical"), "a critical fault", names(is_broken), doctor);
+    }
+
+    fn of_this_site(&self, against: &mut Against<'_>, all: &[&VmStatus]) {
+        let short = against.peer.without_memory.iter();
+        against.of_vms((Level::Critical, "site_too_small"), "not enough memory", short, "add memory or a host");
+        if let Some(short) = self.short_room.first() {
+            against.add(Level::Critical, "room_short", short.message.clone(), &short.remedy);
+        }
+        let lacking = all.iter().filter(|vm| self.notes.iter().any(|note| note.vm == vm.uuid && is_lack(note)));
+        let what = "a network or a device is missing here";
+        against.of_vms(
+            (Level::Critical, "missing_here"),
+            what,
+            lacking.map(|vm| &vm.name),
+            "`landfall doctor` says which",
+        );
+    }
+
+    fn of_drills(&self, against: &mut Against<'_>, all: &[&VmStatus], receives: bool) {
+        let peer = against.peer;
+        let remedy = format!("`landfall site drill` at {}", if receives { "this site" } else { peer.cluster.as_str() });
+        let drill = peer.drill.as_ref().filter(|drill| receives && drill.state == RunState::Failed);
+        let failed = drill.iter().flat_map(|drill| super::failed_in(drill, |id| all.iter().any(|vm| vm.uuid == id)));
+        let failed: Vec<String> = failed.collect();
+        against.of_vms(
+            (Level::Critical, "drill_failed"),
+            "failed in the last drill",
+            failed.iter(),
+            "`landfall site report` shows why",
+        );
+        // A drill leaves a VM that is off as it is.
+        let runs =
+            |vm: &VmStatus| self.state.site.plans.get(&vm.uuid).is_none_or(|plan| plan.profile.off_since.is_none());
+        let unproven = all.iter().filter(|vm| vm.proven_at.is_none() && runs(vm)).map(|vm| &vm.name);
+        against.of_vms((Level::Warning, "vm_unproven"), "not yet seen to boot in a drill", unproven, &remedy);
+        if peer.drill_overdue_since.is_some() && receives {
+            against.add(Level::Warning, "drill_overdue", "a scheduled drill has not run".to_owned(), &remedy);
+        }
+    }
+}
+
+fn is_lack(note: &Note) -> bool {
+    matches!(note.code.as_str(), "adapter_unconnected" | "untrusted_definition")
+}

@@ -1,0 +1,251 @@
+//! The two halves of a move or a failback. Each site commits its own half, and reads the other's.
+//!
+//! Until the release any failure takes the whole run back, so the VMs of a site are never split between two sites by it.
+
+use landfall_api::shapes::words::Step;
+use landfall_proto::Refusal;
+use landfall_proto::model::{FailoverStep, Goal, Progress, PromotionState, RunStep, RunVm, SiteRun};
+use landfall_store::state::{Phase, departure_in};
+use landfall_vm::service::{MISSING_AT_REPLICA, TRIAL_FAILED};
+
+use super::{
+    FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, Other, SILENT_MINUTES, Situation, advance, ended_otherwise, failure,
+    last_step, node_silent, see_status,
+};
+use crate::failover::hosts::host_of_images;
+
+/// A percentage is committed in steps of this size.
+const PERCENT_STEP: u8 = 5;
+
+/// The first fault of a run, with the name of its VM.
+fn first_fault(run: &SiteRun) -> Option<Refusal> {
+    let of_vm = |row: &RunVm| {
+        let fault = row.progress.fault.clone()?;
+        Some(Refusal { message: format!("{}: {}", row.name, fault.message), ..fault })
+    };
+    run.fault.clone().or_else(|| run.taking_part().find_map(of_vm))
+}
+
+fn all_at(run: &SiteRun, step: RunStep) -> bool {
+    run.taking_part().all(|row| (step..RunStep::Done).contains(&row.progress.step))
+}
+
+impl Situation<'_> {
+    fn half(&self) -> Option<&SiteRun> {
+        if let Other::Half(half) = self.other { Some(half) } else { None }
+    }
+
+    fn there(&self, row: &RunVm) -> Option<&Progress> {
+        Some(&self.half()?.row(row.vm)?.progress)
+    }
+
+    /// The other site's silence, once that has lasted for `minutes`.
+    fn silence(&self, minutes: u64) -> Option<Refusal> {
+        let is_silent = matches!(self.other, Other::Silent(millis) if *millis >= minutes * self.minute_ms);
+        let remedy = "check that site and the line to it; `landfall site status` shows what is left to do";
+        is_silent.then(|| failure("peer_silent", format!("{} does not answer", self.run.peer), remedy))
+    }
+
+    fn has_begun_to_stop(&self) -> bool {
+        self.run.taking_part().any(|row| row.progress.step >= RunStep::Stopping)
+    }
+
+    /// What concerns all VMs at once, until they are released.
+    pub(super) fn of_both_halves(&self) -> Option<Order> {
+        if !self.run.goal.has_two_halves() || self.run.moves_in() || self.state.refuse_released(self.run).is_err() {
+            return None;
+        }
+        let (peer, again) = (&self.run.peer, "the VMs run where they did; repeat the command");
+        let is_late = self.run.options.start_at.is_some_and(|start| self.has_passed(start, ORDER_MINUTES));
+        let why = match self.other {
+            _ if self.run.has_failed() => first_fault(self.run),
+            Other::Half(half) if half.ended_at.is_some() => first_fault(half),
+            Other::Missing if self.has_passed(self.run.begun_at, FAULT_MINUTES) => {
+                Some(failure("no_half", format!("{peer} has no record of this run"), again))
+            }
+            _ if self.run.arrives => return None,
+            _ if is_late && !self.has_begun_to_stop() => {
+                Some(failure("not_ready", "the VMs were not ready to move at the scheduled time", again))
+            }
+            Other::Half(half) if all_at(half, RunStep::Stopped) && all_at(self.run, RunStep::Stopped) => {
+                return Some(Order::Release);
+            }
+            _ => Some(self.silence(FAULT_MINUTES).filter(|_| self.has_begun_to_stop())?.remedy(again)),
+        };
+        Some(Order::Cancel(why))
+    }
+
+    /// A VM at the site that it leaves.
+    pub(super) fn leaving(&self, row: &RunVm) -> Option<Order> {
+        let (vm, step) = (self.state.vm(row.vm), row.progress.step);
+        if step >= RunStep::Released {
+            return self.released(row);
+        }
+        if step < RunStep::Stopping && vm.rival.is_some() {
+            return self.fail(row, failure("branched", "the other site runs a branch of it", see_status(row)));
+        }
+        if step < RunStep::Prepared && self.is_bound_elsewhere(row) {
+            let protecting = advance(row, self.at(row, RunStep::Protecting), None);
+            return if step == RunStep::Waiting { protecting } else { Some(Order::Reroute(row.vm)) };
+        }
+        if let Some(promotion) = vm.promotion {
+            let is_open = promotion.state == PromotionState::Running && promotion.order.is_none();
+            if step == RunStep::Waiting || is_open {
+                let complete = is_open.then_some(FailoverStep::Complete { id: promotion.id });
+                return advance(row, self.at(row, RunStep::Protecting), complete);
+            }
+            if promotion.state != PromotionState::Reversing {
+                return Some(Order::Reverse(row.vm));
+            }
+        } else if vm.primary.is_none()
+            || (step >= RunStep::Stopping && vm.departure.map(|one| one.id) != row.progress.failover)
+        {
+            return self.fail(row, ended_otherwise(row));
+        }
+        if let Some(overdue) = self.overdue(row) {
+            return self.fail(row, overdue);
+        }
+        let minutes = if step >= RunStep::Stopping { FAULT_MINUTES } else { FOR_EVER };
+        let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), minutes) };
+        match step {
+            RunStep::Waiting | RunStep::Protecting if signs.is_sent && vm.is_sent() => {
+                advance(row, self.at(row, RunStep::Prepared), None)
+            }
+            RunStep::Waiting => advance(row, self.at(row, RunStep::Protecting), None),
+            RunStep::Prepared if self.may_stop(row) => {
+                let depart = FailoverStep::Depart { id: departure_in(self.run, row.vm) };
+                advance(row, Progress { stays_off: !signs.running?, ..self.at(row, RunStep::Stopping) }, Some(depart))
+            }
+            RunStep::Prepared if signs.fault.is_none() && self.silence(FAULT_MINUTES).is_none() => {
+                let percent = self.there(row).and_then(|there| there.percent);
+                advance(row, Progress { percent, obstacle: None, ..row.progress.clone() }, None)
+            }
+            // Somebody has started it just before it was barred.
+            RunStep::Stopping if row.progress.stays_off && signs.running == Some(true) => {
+                advance(row, Progress { stays_off: false, ..row.progress.clone() }, None)
+            }
+            RunStep::Stopping if Step::of(&signs.step) == Some(Step::Held) => {
+                advance(row, self.at(row, RunStep::Stopped), None)
+            }
+            _ => self.unless(row, signs.fault.clone().or(self.silence(FAULT_MINUTES)).as_ref(), minutes),
+        }
+    }
+
+    /// Whether a VM of a failback has another home or another destination than the other site.
+    fn is_bound_elsewhere(&self, row: &RunVm) -> bool {
+        let destination = self.state.destination(row.vm).or(self.state.vm(row.vm).peer());
+        let is_bound_there = [destination, self.state.home_of(row.vm)] == [Some(&self.run.peer); 2];
+        self.run.goal == Goal::Failback && self.state.has_vm_itself(row.vm) && !is_bound_there
+    }
+
+    /// VMs stop in reverse boot order, and only if all of them could move now.
+    fn may_stop(&self, row: &RunVm) -> bool {
+        let are_sent = || self.run.taking_part().all(|one| self.signs.get(&one.vm).is_some_and(|signs| signs.is_sent));
+        let mut later = self.run.taking_part().filter(|later| later.boot.order > row.boot.order);
+        self.half().is_some_and(|half| all_at(half, RunStep::Prepared))
+            && all_at(self.run, RunStep::Prepared)
+            && self.run.options.start_at.is_none_or(|start| self.now >= start)
+            && (self.has_begun_to_stop() || are_sent())
+            && later.all(|later| later.progress.step == RunStep::Stopped)
+    }
+
+    /// From its release on, the VM is as far as the other site says.
+    fn released(&self, row: &RunVm) -> Option<Order> {
+        let vm = self.state.vm(row.vm);
+        if vm.primary.is_some() && vm.departure.is_none() {
+            let message = format!("{} has not taken the VM over, so it runs here again", self.run.peer);
+            return self.fail(
+                row,
+                failure("declined", message, format!("`landfall event tail` at {} shows why", self.run.peer)),
+            );
+        }
+        if let Some(there) = self.there(row).filter(|there| there.step > row.progress.step) {
+            return advance(row, Progress { since: self.now, branch: None, ..there.clone() }, None);
+        }
+        // This half must not stand in the way of a failover of the site that has just got the VMs.
+        let minutes = if vm.replica.is_some() { FAULT_MINUTES } else { SILENT_MINUTES };
+        let lost = (*self.other == Other::Missing).then(|| ended_otherwise(row));
+        self.fail(row, self.silence(minutes).or(lost)?.remedy(see_status(row)))
+    }
+
+    /// A VM at the site that it comes to, until it may start.
+    pub(super) fn arriving(&self, row: &RunVm) -> Option<Order> {
+        let (vm, step) = (self.state.vm(row.vm), row.progress.step);
+        let node = |member| self.state.members.get(&member).map(|member| member.node.clone());
+        match vm.promotion.filter(|one| one.order.is_some() || Some(one.id) == row.progress.failover) {
+            Some(taken) if step < RunStep::Released => {
+                let (failover, point, node) = (Some(taken.id), Some(taken.point), node(taken.holder));
+                return advance(row, Progress { failover, point, node, ..self.at(row, RunStep::Released) }, None);
+            }
+            Some(_) => return advance(row, self.at(row, RunStep::Starting), None).filter(|_| self.has_turn(row)),
+            None if step == RunStep::Released => return self.fail(row, ended_otherwise(row)),
+            None => {}
+        }
+        let Some(there) = self.there(row) else {
+            let minutes = if step == RunStep::Stopped { SILENT_MINUTES } else { FOR_EVER };
+            return self.unless(row, self.silence(FAULT_MINUTES).as_ref(), minutes);
+        };
+        match step {
+            _ if there.step.is_over() => self.fail(row, there.fault.clone().unwrap_or_else(|| ended_otherwise(row))),
+            RunStep::Waiting => advance(row, self.at(row, RunStep::Protecting), None),
+            RunStep::Protecting if there.step >= RunStep::Prepared && vm.phase() == Phase::Receiving => {
+                let replica = vm.replica.filter(|replica| replica.handover.is_none())?;
+                let writing = Progress { node: node(replica.holder), ..self.at(row, RunStep::Writing) };
+                self.hand_over(row).or_else(|| self.hand_to_own_images(row)).or_else(|| advance(row, writing, None))
+            }
+            RunStep::Writing => self.writing(row),
+            // The other site releases only after this: a VM that was off must not start for a moment.
+            RunStep::Prepared | RunStep::Stopping if there.step.min(RunStep::Stopped) > step => {
+                let next = self.at(row, there.step.min(RunStep::Stopped));
+                advance(row, Progress { stays_off: there.stays_off, ..next }, None)
+            }
+            _ => {
+                let own =
+                    self.signs.get(&row.vm).and_then(|signs| signs.fault.as_ref()).filter(|_| vm.returning.is_some());
+                self.unless(row, own.or(there.obstacle.as_ref().map(|(obstacle, _)| obstacle)), FOR_EVER)
+            }
+        }
+    }
+
+    /// The replica has left the host of the VM's images while that was down. If it cannot return, the VM gets new images.
+    fn hand_to_own_images(&self, row: &RunVm) -> Option<Order> {
+        let (host, replica) = (host_of_images(self.state, row.vm, self.live)?, self.state.replicas.get(&row.vm)?);
+        let is_hopeless = self.has_passed(row.progress.since, SILENT_MINUTES) && !replica.in_sync.contains(&host);
+        let is_due = host != replica.holder && !is_hopeless;
+        is_due.then_some(Order::HandOver(row.vm, host))
+    }
+
+    pub(super) fn writing(&self, row: &RunVm) -> Option<Order> {
+        let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), FOR_EVER) };
+        if let Some(obstacle) =
+            signs.fault.as_ref().filter(|fault| [MISSING_AT_REPLICA, TRIAL_FAILED].contains(&&*fault.code))
+        {
+            return self.fail(row, obstacle.clone());
+        }
+        let progress = match signs.written_percent {
+            Some(100) => Progress { note: signs.note.clone(), branch: signs.branch, ..self.at(row, RunStep::Prepared) },
+            percent => {
+                let percent = percent.map(|percent| percent - percent % PERCENT_STEP);
+                Progress { percent, obstacle: None, ..row.progress.clone() }
+            }
+        };
+        advance(row, progress, None)
+    }
+
+    /// A VM that has moved is done once the site that it left has a point of it.
+    pub(super) fn being_protected(&self, row: &RunVm) -> Option<Order> {
+        let vm = self.state.vm(row.vm);
+        match self.signs.get(&row.vm) {
+            _ if vm.primary.is_none() && vm.promotion.is_none() => self.fail(row, ended_otherwise(row)),
+            // Nothing is sent until an operator has chosen a branch.
+            _ if vm.rival.is_some() => self.fail(row, ended_otherwise(row)),
+            Some(signs) if signs.is_sent && vm.primary.is_some() => {
+                advance(row, self.at(row, last_step(&row.progress)), None)
+            }
+            Some(signs) => {
+                self.unless(row, signs.fault.clone().or(self.silence(FAULT_MINUTES)).as_ref(), SILENT_MINUTES)
+            }
+            None => self.held_up(row, &node_silent(row), SILENT_MINUTES),
+        }
+    }
+}

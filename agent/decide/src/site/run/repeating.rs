@@ -1,0 +1,145 @@
+//! A site command that meets an earlier run: whether it asks for the same, and what `site cancel` takes back.
+
+use landfall_api::shapes::Utc;
+use landfall_proto::feature;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::model::{Goal, Promotion, PromotionState, RunOptions, RunStep, RunVm, SiteRun};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use crate::site::run_view::noun;
+
+/// The code of the fault of a VM that is left out on request.
+pub const EXCEPTED: &str = "excepted";
+/// The code of the fault of a VM that fits on no node.
+pub const NO_MEMORY: &str = "no_memory";
+
+/// What a command asks for.
+#[derive(Clone, Copy, Debug)]
+pub struct Asked<'a> {
+    /// Its options.
+    pub options: RunOptions,
+    /// Whether VMs start although memory is short.
+    pub overcommit: bool,
+    /// The only VMs to take part; all if it is empty.
+    pub only: &'a [VmId],
+    /// The VMs that take no part.
+    pub except: &'a [VmId],
+}
+
+impl Asked<'_> {
+    fn wants(&self, vm: VmId) -> bool {
+        !self.except.contains(&vm) && (self.only.is_empty() || self.only.contains(&vm))
+    }
+}
+
+fn has_fault(row: &RunVm, code: &str) -> bool {
+    row.progress.fault.as_ref().is_some_and(|fault| fault.code == code)
+}
+
+/// How `run` differs from what is `asked`, in words that follow "it".
+fn difference(state: &State, run: &SiteRun, asked: &Asked<'_>, now: UnixMillis) -> Option<String> {
+    let (has, wanted) = (run.options, asked.options);
+    let time = |option, has: Option<UnixMillis>, wanted| {
+        (has != wanted).then(|| has.map_or(format!("has no --{option}"), |at| format!("has --{option} {}", Utc(at))))
+    };
+    let flag = |option, has, wanted| (has != wanted).then(|| format!("has {}--{option}", if has { "" } else { "no " }));
+    let is_short = run.vms.iter().any(|row| has_fault(row, NO_MEMORY));
+    let options = time("before", has.before, wanted.before)
+        .or(time("start", has.start_at.filter(|start| *start > now), wanted.start_at))
+        .or(flag(if run.goal.has_two_halves() { "overcommit" } else { "force" }, has.force, wanted.force))
+        .or(flag("skip-verify", has.skip_verify, wanted.skip_verify))
+        .or(flag("keep", has.keep, wanted.keep))
+        .or(flag("overcommit", false, asked.overcommit && is_short));
+    // The half that the VMs come to has no rows for those that stay.
+    let is_away = |vm: &VmId| {
+        let vm = state.vm(*vm);
+        let would_come = vm.replica.is_some() || vm.is_leaving_or_branched();
+        run.goal == Goal::Failback && run.arrives && vm.is_home && vm.peer() == Some(&run.peer) && would_come
+    };
+    let away = state.primaries.keys().chain(state.replicas.keys()).copied().filter(is_away);
+    let mut concerned = run.vms.iter().map(|row| row.vm).chain(away).chain(asked.only.iter().copied());
+    let vms = concerned.find_map(|vm| {
+        let name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
+        match (run.row(vm), asked.wants(vm)) {
+            (Some(row), false) if row.progress.step != RunStep::LeftOut => Some(format!("includes {name}")),
+            (row, true) if row.is_none_or(|row| has_fault(row, EXCEPTED)) => Some(format!("leaves {name} out")),
+            _ => None,
+        }
+    });
+    vms.or(options)
+}
+
+/// Refuses a command that asks for something else than the run `number`, which is under way with the same goal.
+pub fn refuse_other(
+    state: &State,
+    (number, run): (u64, &SiteRun),
+    asked: &Asked<'_>,
+    now: UnixMillis,
+) -> Result<(), Refusal> {
+    let Some(why) = difference(state, run, asked, now).filter(|_| !planted::is(Bug::OtherOptionsWatched)) else {
+        return Ok(());
+    };
+    let message = format!("another {} is under way as run {number}, and it {why}", noun(run.goal));
+    let remedy = match state.refuse_released(run) {
+        Ok(()) => format!("let it end, or take it back: `landfall site cancel {number}`; then repeat this command"),
+        Err(_) => "it is too late for `landfall site cancel`: let that run end, then repeat this command".to_owned(),
+    };
+    Err(Refusal::new(Class::Refused, "other_options", message).remedy(remedy))
+}
+
+/// The failover that `run` has begun for a row, if it still stands. A run also follows those that it finds.
+pub fn begun_by<'a>(state: &'a State, run: &SiteRun, row: &RunVm) -> Option<&'a Promotion> {
+    let is_own = |one: &&Promotion| Some(one.id) == row.progress.failover && one.started_at >= run.begun_at;
+    state.vm(row.vm).promotion.filter(is_own)
+}
+
+/// Whether `run` may stop `vm`, which was at this site when it began, and start it from before its time. A VM that was
+/// recovered once goes back only with `--force`: repeating a command must not undo the work since.
+pub fn may_go_back(state: &State, run: &SiteRun, vm: VmId) -> bool {
+    let record = state.vm(vm);
+    let is_final = |one: &&Promotion| matches!(one.state, PromotionState::Completed | PromotionState::Reversing);
+    let since =
+        record.promotion.filter(is_final).map(|one| one.started_at).or(record.primary.map(|one| one.created_at));
+    let is_asked = run.goal == Goal::Failover && run.options.before.is_some() && state.level >= feature::HISTORY;
+    is_asked && since.is_some_and(|since| since <= run.begun_at) && (run.options.force || !state.is_recovered(vm))
+}
+
+/// The command that takes back the failover of `vm`.
+pub fn cancel_command(state: &State, vm: VmId) -> String {
+    let has_begun = |run: &SiteRun| {
+        run.goal == Goal::Failover && run.row(vm).is_some_and(|row| begun_by(state, run, row).is_some())
+    };
+    match state.site.runs.iter().find(|(_, run)| has_begun(run)) {
+        Some((number, _)) => format!("`landfall site cancel {number}`"),
+        None => format!("`landfall failover cancel {vm} --wait`"),
+    }
+}
+
+/// The run that `site cancel` takes back. Without a `number` that is never one from before the last.
+pub fn to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRun), Refusal> {
+    let can = |run: &SiteRun| {
+        let is_open = |row| begun_by(state, run, row).is_some_and(|one| one.state == PromotionState::Running);
+        run.ended_at.is_none() || (run.goal == Goal::Failover && run.vms.iter().any(is_open))
+    };
+    let runs = || state.site.runs.iter().map(|(number, run)| (*number, run));
+    // A drill that came since, perhaps by the schedule, has left nothing.
+    let last = || runs().filter(|(_, run)| run.goal != Goal::Drill).last();
+    let meant =
+        number.map_or_else(|| state.site.active().last().or_else(last), |number| runs().find(|(at, _)| *at == number));
+    meant.filter(|(_, run)| can(run)).ok_or_else(|| {
+        let nothing = |message: String| Refusal::new(Class::NotFound, "nothing_to_cancel", message);
+        match (meant, runs().filter(|(_, run)| can(run)).last()) {
+            (Some((meant, _)), Some((other, run))) => {
+                nothing(format!("run {meant} has done nothing that could be cancelled")).remedy(format!(
+                    "if you mean the {} of {}: `landfall site cancel {other}`",
+                    noun(run.goal),
+                    Utc(run.begun_at)
+                ))
+            }
+            _ => nothing("no run is under way, and no failover can be taken back".to_owned())
+                .remedy("`landfall site status` names the next step"),
+        }
+    })
+}

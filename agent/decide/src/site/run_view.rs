@@ -1,0 +1,244 @@
+//! A site run as everybody is shown it: the command line, the page and the report use these words.
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
+use landfall_proto::id::UnixMillis;
+use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun, StepOutcome};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use crate::operations::silence::loss_if_died;
+
+/// The code of the fault of a drill in which no VM has failed, and none has booted.
+pub const NOTHING_PROVEN: &str = "nothing_proven";
+
+/// Seconds for people, in their two largest units.
+pub fn exact(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds} s"),
+        60..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
+        3600..86400 => format!("{} h {} min", seconds / 3600, seconds % 3600 / 60),
+        _ => format!("{} d {} h", seconds / 86400, seconds % 86400 / 3600),
+    }
+}
+
+/// `count` VMs.
+pub fn vms(count: usize) -> String {
+    if count == 1 { "1 VM".to_owned() } else { format!("{count} VMs") }
+}
+
+/// A goal as a noun.
+pub fn noun(goal: Goal) -> &'static str {
+    goal.word()
+}
+
+fn seconds(from: UnixMillis, to: UnixMillis) -> u64 {
+    to.0.saturating_sub(from.0).div_ceil(1000)
+}
+
+fn has_proven_nothing(run: &SiteRun) -> bool {
+    run.goal == Goal::Drill && run.vms.iter().all(|row| row.progress.proof.is_none())
+}
+
+/// How a run stands. A drill whose VMs are kept has its result before it ends.
+pub fn state_of(run: &SiteRun) -> RunState {
+    let is_kept = run.options.keep && run.vms.iter().all(|row| row.progress.step.is_over());
+    match run {
+        SiteRun { ended_at: None, .. } if !is_kept => RunState::Running,
+        SiteRun { cancelled: true, fault: None, .. } => RunState::Cancelled,
+        _ if run.has_failed() || has_proven_nothing(run) => RunState::Failed,
+        _ => RunState::Succeeded,
+    }
+}
+
+/// The run `id`, or one that is planned. The other site has been silent since `silent_since`.
+pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Option<UnixMillis>) -> RunStatus {
+    let here = state.cap().unwrap_or(&run.peer).clone();
+    let from = if run.arrives && run.goal != Goal::Rewind { run.peer.clone() } else { here.clone() };
+    let to = if run.arrives { here } else { run.peer.clone() };
+    let silent_since = silent_since.filter(|since| run.goal == Goal::Failover && *since <= run.begun_at);
+    let unprotected =
+        state.site.unprotected.get(&run.peer).filter(|_| matches!(run.goal, Goal::Failover | Goal::Drill));
+    let mut status = RunStatus {
+        id,
+        // People ask for a restore, and Landfall chooses the way.
+        goal: if run.goal.is_restore() { Goal::Restore } else { run.goal },
+        state: match id {
+            None => RunState::Planned,
+            Some(id) if run.ended_at.is_none() && state.site.awaits_steps(id) => RunState::Running,
+            Some(_) => state_of(run),
+        },
+        from,
+        to,
+        by: run.by.clone(),
+        begun_at: run.begun_at.into(),
+        ended_at: run.ended_at.map(Into::into),
+        before: run.options.before.map(Into::into),
+        start_at: run.options.start_at.map(Into::into),
+        recovery_seconds: recovery_seconds(run),
+        summary: String::new(),
+        vms: run.vms.iter().map(|row| of_vm(state, run, row, silent_since)).collect(),
+        unprotected: unprotected.into_iter().flatten().map(ToString::to_string).collect(),
+        memory: Vec::new(),
+        warnings: Vec::new(),
+        blockers: Vec::new(),
+        confirm_with: None,
+        fault: run.fault.clone().map(Into::into),
+    };
+    if status.state == RunState::Failed && !run.has_failed() {
+        let nothing = Refusal::new(Class::Failed, NOTHING_PROVEN, "no VM was seen to boot");
+        status.fault =
+            Some(nothing.remedy("install QEMU's guest agent, or name a port: `landfall vm set VM --port PORT`").into());
+    }
+    status.summary = match run.vms.first().filter(|_| run.goal.is_restore()) {
+        Some(row) => summary_of_restore(run, row, status.state, state.primaries.contains(&row.vm)),
+        None => summary(run, &status),
+    };
+    status
+}
+
+/// A guest that has not answered counts from its start: how long it was waited for says nothing.
+fn recovery_seconds(run: &SiteRun) -> Option<u64> {
+    let rows = || run.taking_part().map(|row| &row.progress);
+    let last = rows().filter_map(|row| row.proof.as_ref().map(|(at, _)| *at).or(row.started_at)).max()?;
+    let first = if run.goal.has_two_halves() { rows().filter_map(|row| row.started_at).min()? } else { run.begun_at };
+    rows().all(|row| row.step >= RunStep::Booted).then(|| seconds(first, last))
+}
+
+/// What a run has found of a VM.
+pub fn result(progress: &Progress) -> RunResult {
+    match progress.step {
+        RunStep::LeftOut if progress.stays_off => RunResult::Off,
+        RunStep::LeftOut => RunResult::LeftOut,
+        _ if progress.fault.is_some() => RunResult::Failed,
+        RunStep::Cancelled => RunResult::Cancelled,
+        step if step < RunStep::Booted => RunResult::Pending,
+        _ if progress.proof.is_some() => RunResult::Booted,
+        _ if progress.stays_off => RunResult::Off,
+        _ => RunResult::Unproven,
+    }
+}
+
+fn words(run: &SiteRun, progress: &Progress, ready: Option<u64>) -> String {
+    let fault = progress.fault.as_ref().map_or("", |fault| &fault.message);
+    let percent = progress.percent.map(|percent| format!(": {percent} %")).unwrap_or_default();
+    let found = match (result(progress), &progress.proof) {
+        (RunResult::Failed, _) => format!("failed: {fault}"),
+        (RunResult::LeftOut, _) => format!("left out: {fault}"),
+        (RunResult::Off, _) if !fault.is_empty() => format!("stays off: {fault}"),
+        (RunResult::Off, _) => "stays off".to_owned(),
+        (RunResult::Cancelled, _) => "cancelled".to_owned(),
+        (RunResult::Booted, Some((_, proof))) => format!("ready after {} ({proof})", exact(ready.unwrap_or_default())),
+        (RunResult::Booted | RunResult::Unproven, _) => "started, unproven".to_owned(),
+        (RunResult::Pending, _) => match progress.step {
+            RunStep::Stopped if run.goal == Goal::Restore => format!("off; the differences are fetched{percent}"),
+            RunStep::Released if run.goal == Goal::Restore => format!("its images are written{percent}"),
+            RunStep::Protecting => format!("being protected{percent}"),
+            RunStep::Writing | RunStep::Prepared if progress.percent.is_some() => {
+                format!("its images are written{percent}")
+            }
+            RunStep::Writing => "being prepared".to_owned(),
+            RunStep::Prepared => "ready to move".to_owned(),
+            RunStep::Stopping => "shutting down".to_owned(),
+            RunStep::Stopped => "off, and its last changes are sent".to_owned(),
+            RunStep::Released => "handed over".to_owned(),
+            RunStep::Starting => "starting".to_owned(),
+            RunStep::Booting => "booting".to_owned(),
+            _ => "waiting".to_owned(),
+        },
+    };
+    match progress.step {
+        RunStep::Finishing if run.goal == Goal::Drill => format!("{found}; being read back"),
+        RunStep::Finishing => format!("{found}; being protected again"),
+        _ => found,
+    }
+}
+
+fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMillis>) -> RunVmStatus {
+    let progress = &row.progress;
+    let ready_seconds = progress.started_at.zip(progress.proof.as_ref()).map(|(start, (at, _))| seconds(start, *at));
+    let if_died = progress.taken_at.zip(silent_since).and_then(|(taken_at, since)| loss_if_died(taken_at, since));
+    RunVmStatus {
+        uuid: row.vm,
+        name: row.name.to_string(),
+        order: row.boot.order,
+        step: progress.step,
+        since: progress.since.into(),
+        result: result(progress),
+        words: words(run, progress, ready_seconds),
+        node: progress.node.clone(),
+        memory_bytes: state.site.plans.get(&row.vm).map(|plan| plan.profile.memory).filter(|bytes| *bytes > 0),
+        point: progress.point.map(|point| point.sequence),
+        root: progress.point.map(|point| point.root.into()),
+        loss_seconds: progress.taken_at.map(|taken_at| seconds(taken_at, run.begun_at)),
+        loss_if_died: if_died.map(Into::into),
+        proven_at: state.site.proven.get(&row.vm).map(|proven| proven.at.into()),
+        started_at: progress.started_at.map(Into::into),
+        ready_seconds,
+        proof: progress.proof.as_ref().map(|(_, proof)| proof.clone()),
+        verify_seconds: progress.verified.map(|(_, millis)| millis.div_ceil(1000)),
+        branch: progress.branch.map(|branch| branch.to_string()),
+        notes: progress.note.iter().cloned().collect(),
+        obstacle: progress.obstacle.as_ref().map(|(obstacle, _)| obstacle.clone().into()),
+        fault: progress.fault.clone().map(Into::into),
+    }
+}
+
+fn summary_of_restore(run: &SiteRun, RunVm { name, progress, .. }: &RunVm, state: RunState, is_sent: bool) -> String {
+    let is_rewind = run.goal == Goal::Rewind;
+    let number = progress.point.map_or(0, |point| point.sequence);
+    let (point, peer) = (format!("point {number} of {}", Utc(progress.taken_at.unwrap_or_default())), &run.peer);
+    match state {
+        RunState::Planned if is_rewind => {
+            format!(
+                "{name} would be switched off, and start again from {point}. What it has written stays here as a branch."
+            )
+        }
+        RunState::Succeeded if is_rewind && !is_sent => {
+            format!("{name} is restored to {point}. It is still failed over.")
+        }
+        RunState::Failed if is_rewind && progress.note.is_some() => {
+            format!("The restore of {name} to {point} has stopped the VM, and then failed.")
+        }
+        RunState::Planned => format!("{name} would go back to {point}. Its present state stays at {peer} for a week."),
+        RunState::Running => format!("{name} is being restored to {point}."),
+        RunState::Succeeded => format!("{name} is restored to {point}, and protected by {peer}."),
+        // The note names the point that undoes it, from just before the first write.
+        _ if progress.note.is_some() => {
+            format!("The restore of {name} to {point} has written to its images, and then failed.")
+        }
+        _ => format!("{name} is not restored: its images are as they were."),
+    }
+}
+
+fn summary(run: &SiteRun, status: &RunStatus) -> String {
+    let count = |results: &[RunResult]| status.vms.iter().filter(|vm| results.contains(&vm.result)).count();
+    let (all, what, to) = (vms(run.taking_part().count()), noun(run.goal), &status.to);
+    let (booted, unproven, failed) =
+        (count(&[RunResult::Booted]), count(&[RunResult::Unproven]), count(&[RunResult::Failed]));
+    let good = run.taking_part().count().saturating_sub(failed);
+    let report = format!("`landfall site report {} > {what}.html`", status.id.unwrap_or_default());
+    let is_here = |row: &RunVm| row.progress.failover.is_some() && row.progress.point.is_none();
+    let stays = run.goal == Goal::Failback && run.arrives && run.taking_part().all(is_here);
+    // Such a fault stops nothing, unless the run was given up for it.
+    let of_step = run.fault.as_ref().filter(|fault| fault.code == StepOutcome::FAILED && !run.cancelled);
+    let said = match (status.state, run.goal, run.fault.as_ref().filter(|_| of_step.is_none())) {
+        (RunState::Planned, ..) if stays => format!("{all} would be protected by {} again.", status.from),
+        (RunState::Planned, ..) => format!("{all} would start at {to}."),
+        (RunState::Running, ..) if run.cancelled => format!("The {what} is being taken back."),
+        (RunState::Running, ..) => format!("The {what} of {all} is under way."),
+        (RunState::Cancelled, ..) => format!("The {what} is cancelled."),
+        (_, _, Some(fault)) => format!("The {what} was given up: {}.", fault.message),
+        (_, Goal::Drill, _) => {
+            let kept = if run.ended_at.is_none() { " The VMs run until `landfall site cancel`." } else { "" };
+            format!("{booted} of {all} booted, {unproven} unproven, {failed} failed.{kept} Report: {report}")
+        }
+        (_, Goal::Failover, _) => {
+            format!("{good} of {all} came up here. Once {} is back: `landfall site failback`", run.peer)
+        }
+        _ if stays => format!("{good} of {all} at {to} are protected by {} again.", status.from),
+        _ if failed > 0 => format!("{good} of {all} moved to {to} without a fault."),
+        _ => format!("{all} moved to {to}, protected by {}.", status.from),
+    };
+    of_step.map(|fault| format!("A step has failed ({}). ", fault.message)).unwrap_or_default() + &said
+}

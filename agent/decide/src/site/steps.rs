@@ -1,0 +1,92 @@
+//! When the operator's steps run, what waits for them, and what they are told.
+
+use std::collections::BTreeSet;
+
+use landfall_api::shapes::doctor::Finding;
+use landfall_proto::feature;
+use landfall_proto::id::NodeName;
+use landfall_proto::model::{Goal, Moment, RunStep, RunVm, SiteRun, StepFile};
+use landfall_proto::refusal::quoted;
+use landfall_store::State;
+use serde_json::{Value, json};
+
+use super::run::Order;
+use super::run_view::result;
+use super::warning;
+use crate::failover::network::chosen_here;
+
+/// `orders` of a run that has steps: with those that are due, and without what must wait for them.
+pub fn among(state: &State, number: u64, run: &SiteRun, mut orders: Vec<Order>) -> Vec<Order> {
+    if run.cancelled || orders.iter().any(|order| matches!(order, Order::Cancel(_))) {
+        return orders;
+    }
+    let is_due = |moment| !state.site.has_stepped(number, moment);
+    let came_up =
+        |row: &&RunVm| row.progress.step == RunStep::Booted && !row.progress.stays_off && row.progress.fault.is_none();
+    let ready = run.vms.iter().filter(came_up).map(|row| row.vm).filter(|vm| is_due(Moment::VmReady(*vm)));
+    let ready: BTreeSet<_> = ready.collect();
+    orders.retain(|order| match order {
+        Order::End => !is_due(Moment::End),
+        // A VM that has moved is protected again meanwhile.
+        Order::Advance(vm, progress, _) if ready.contains(vm) => progress.step == RunStep::Booted,
+        // No step stands between a lost site and its VMs.
+        _ if run.goal == Goal::Failover || !is_due(Moment::Begin) => true,
+        _ => order.vm().and_then(|vm| run.row(vm)).is_none_or(|row| row.progress.step != RunStep::Waiting),
+    });
+    if is_due(Moment::Begin) {
+        orders.push(Order::Steps(Moment::Begin));
+    } else if run.vms.iter().all(|row| row.progress.step.is_over()) {
+        orders.extend(is_due(Moment::End).then_some(Order::Steps(Moment::End)));
+    } else {
+        orders.extend(ready.into_iter().map(|vm| Order::Steps(Moment::VmReady(vm))));
+    }
+    orders
+}
+
+/// The standard input of a step. It has nothing that a guest has said.
+pub fn input(state: &State, number: u64, run: &SiteRun, moment: Moment) -> Value {
+    let of = |row: &RunVm| {
+        let addresses = chosen_here(state, row.vm, &run.peer);
+        json!({ "uuid": row.vm, "name": row.name, "addresses": addresses, "result": result(&row.progress) })
+    };
+    let so_far = match run {
+        _ if run.has_failed() => "failed",
+        SiteRun { cancelled: true, .. } => "cancelled",
+        _ => "ok",
+    };
+    let mut input = json!({ "run": number, "from": run.peer, "to": state.cap(), "result": so_far });
+    match moment {
+        Moment::VmReady(vm) => input["vm"] = json!(run.row(vm).map(of)),
+        Moment::Begin | Moment::End => input["vms"] = run.taking_part().map(of).collect(),
+    }
+    input
+}
+
+/// What is wrong with the steps of `nodes`. Any of them may be the owner on the night.
+pub fn findings(state: &State, nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let Some((model, its)) = nodes.iter().max_by_key(|(_, steps)| steps.len()) else { return found };
+    let content = |steps: &[StepFile]| BTreeSet::from_iter(steps.iter().map(|step| (step.name.clone(), step.hash)));
+    for (node, steps) in nodes {
+        for fault in steps.iter().filter_map(|step| step.fault.clone()) {
+            found.push(warning("step_unusable", node, fault.message, fault.remedy.unwrap_or_default()));
+        }
+        let differing = &content(steps) ^ &content(its);
+        let names: BTreeSet<String> = differing.iter().map(|(name, _)| quoted(name)).collect();
+        if !names.is_empty() {
+            let message = format!("its steps differ from those of {model}: {}", Vec::from_iter(names).join(", "));
+            let remedy = "give each host the same folder of steps: a run uses the steps of the host that owns the CAP";
+            found.push(warning("steps_differ", node, message, remedy.to_owned()));
+        }
+    }
+    if state.level < feature::HISTORY && !its.is_empty() {
+        let message = "its steps do not run while a host of this site has an older version".to_owned();
+        found.push(warning(
+            "step_unusable",
+            model,
+            message,
+            "upgrade the hosts that `landfall node list` shows".to_owned(),
+        ));
+    }
+    found
+}

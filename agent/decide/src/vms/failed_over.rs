@@ -1,0 +1,149 @@
+//! The health of a VM that is failed over to this site: whether it runs, and what the loss of its host would cost.
+
+use landfall_api::shapes::vm::ReplicationState;
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::{NodeName, UnixMillis, VmId};
+use landfall_proto::message::control::RunFigures;
+use landfall_proto::model::{PromotionState, Replica};
+use landfall_store::State;
+use landfall_store::state::VmRecord;
+
+use super::health::HOLDER_SILENT;
+use super::reason::{CHECK_LOG, REPLICA_FAULT, Reasons, Verdict};
+use super::view::Reports;
+use crate::operations::causes::span;
+
+/// The code of a failed-over VM whose writes are on one host alone.
+pub const SINGLE_COPY: &str = "single_copy";
+/// The code of one whose recovery points have stopped.
+pub const POINTS_STOPPED: &str = "points_stopped";
+
+/// After so many intervals without a point, the VM counts as unprotected.
+const LATE_INTERVALS: u64 = 3;
+/// The same at the shortest intervals, in seconds.
+const LATE_LEAST: u64 = 60;
+
+/// What is to be done about the failed-over `vm`, whose `host` does not answer.
+pub fn back_or_lost(state: &State, host: &NodeName, vm: VmId) -> String {
+    let has_others = state.members.values().filter(|member| !member.witness).count() > 1;
+    match has_others && state.knows_own_points() {
+        true => format!(
+            "start {host} again; if it is off and stays off, `landfall site failover --lost-host {host}` starts its VMs \
+             on the other hosts, from their newest points"
+        ),
+        false => format!(
+            "start {host} again; if it is off and lost for good, run `landfall failover cancel {vm} --force`: what the \
+             VM wrote there is given up"
+        ),
+    }
+}
+
+/// For how many seconds `vm` has made no point of its own, if its newest is of `taken_at`.
+pub fn without_point(state: &State, vm: VmId, taken_at: UnixMillis, now: UnixMillis) -> Option<u64> {
+    let fork = state.fork_of(vm).filter(|_| state.makes_own_points(vm))?;
+    Some(now.0.saturating_sub(taken_at.max(fork.at).0) / 1000)
+}
+
+/// The verdict. Of its `replication` only the faults of its copies remain: its primary sends nothing.
+pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
+    let Some((promotion, replica)) = vm.promotion.zip(vm.replica) else { return replication };
+    let (mut reasons, status) = (Reasons::of(vm.id), format!("landfall failover status {}", vm.id));
+    let host = state.members.get(&promotion.holder).map(|member| &member.node);
+    let mut is_silent = false;
+    for detail in replication.details {
+        match detail.code.as_str() {
+            REPLICA_FAULT => reasons.critical(REPLICA_FAULT, detail.message, status.clone()),
+            HOLDER_SILENT => {
+                reasons.critical(HOLDER_SILENT, "the host that runs it does not answer", status.clone());
+                reasons.mended_by(host.map(|host| back_or_lost(state, host, vm.id)));
+                is_silent = true;
+            }
+            "copy_damaged" | "copy_fault" if state.has_forked(vm.id) => reasons.extend(vec![detail]),
+            _ => {}
+        }
+    }
+    if promotion.state.is_over() {
+        reasons.warning("failed_over", "its failover to this site is being taken back", status);
+    } else {
+        add_faults_of_run(&mut reasons, vm.id, reports);
+        let host = host.filter(|_| !is_silent);
+        let cost = host.and_then(|host| usual_cost(state, replica, host, reports)).unwrap_or_default();
+        let message = format!("it is failed over to this site, and its replication is not reversed yet{cost}");
+        reasons.warning("failed_over", message, status);
+        host.into_iter().for_each(|host| add_exposure(&mut reasons, state, replica, host, reports));
+    }
+    reasons.verdict(match promotion.state {
+        PromotionState::Completed | PromotionState::Reversing => ReplicationState::FailedOver,
+        _ => ReplicationState::FailedOverWaitingCompletion,
+    })
+}
+
+fn add_faults_of_run(reasons: &mut Reasons, vm: VmId, reports: &Reports) {
+    if reports.runs_damaged {
+        let message = "the point that it runs from is damaged, and the guest may have read the damaged data";
+        reasons.critical("point_damaged", message, format!("landfall point list {vm}"));
+        let remedy = "check the guest's file systems; `landfall event tail` names the damaged bytes, and `landfall \
+                      point export` writes the disks of an older point";
+        reasons.mended_by(Some(remedy.to_owned()));
+    }
+    let is_down = |run: &&RunFigures| match Step::of(&run.step) {
+        Some(Step::Running) => false,
+        step => step == Some(Step::Stopped) || run.fault.is_some(),
+    };
+    if let Some(run) = reports.run.as_ref().filter(is_down) {
+        let why = run.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
+        let message = format!("it is failed over to this site and does not run{why}");
+        reasons.critical("failed_over_stopped", message, format!("landfall failover status {vm}"));
+        let start = || Some(format!("`{}` starts it; {CHECK_LOG}", reasons.vm("start")));
+        reasons.mended_by(run.fault.as_ref().map_or_else(start, |fault| fault.remedy.clone()));
+    }
+}
+
+fn cost_of_all(host: &NodeName) -> String {
+    format!("the loss of {host} would cost all that it has written since its failover")
+}
+
+fn is_late(replica: &Replica, age: u64) -> bool {
+    age > (LATE_INTERVALS * u64::from(u32::from(replica.frequency))).max(LATE_LEAST)
+}
+
+/// Whether the site has the hosts and the setting for a second copy.
+fn wants_second_copy(state: &State) -> bool {
+    let hosts = state.members.values().filter(|member| !member.witness).count();
+    hosts.min(state.resolved_settings().copies) > 1
+}
+
+/// What the loss of `host` would cost, as the end of a sentence. `None` if that is unknown, or more than it need be.
+fn usual_cost(state: &State, replica: &Replica, host: &NodeName, reports: &Reports) -> Option<String> {
+    let all = cost_of_all(host);
+    if !state.knows_own_points() {
+        return Some(format!("; it gets no recovery points while a host of this site runs an older version, so {all}"));
+    }
+    if !state.has_forked(replica.vm.id) {
+        return Some(format!("; its recovery points begin when all VMs are up, so {all}"));
+    }
+    if is_late(replica, reports.without_point?) {
+        return None;
+    }
+    if replica.in_sync.len() > 1 {
+        let interval = span(u32::from(replica.frequency).into());
+        return Some(format!("; the loss of {host} would cost about {interval} of its writes"));
+    }
+    (!wants_second_copy(state)).then(|| format!("; it has no second copy, so {all}"))
+}
+
+/// Says why the loss of `host` would cost more than it need to, if so.
+fn add_exposure(reasons: &mut Reasons, state: &State, replica: &Replica, host: &NodeName, reports: &Reports) {
+    let Some(age) = reports.without_point.filter(|_| state.has_forked(replica.vm.id)) else { return };
+    if is_late(replica, age) {
+        let lost = span(reports.lost.map_or(age, |(lost, _)| lost));
+        let message =
+            format!("it has had no recovery point for {lost}: the loss of {host} would cost the writes of that time");
+        reasons.warning(POINTS_STOPPED, message, reasons.vm("show"));
+    }
+    if replica.in_sync.len() == 1 && wants_second_copy(state) {
+        let doing = if replica.joiner.is_some() { "another host is copying it" } else { "no other host copies it yet" };
+        let message = format!("only {host} has its data, and {doing}: {}", cost_of_all(host));
+        reasons.warning(SINGLE_COPY, message, "landfall node list");
+    }
+}

@@ -1,0 +1,259 @@
+//! Every combination of rows that two sites can reach for one VM, and what each site says and suggests in it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use landfall_api::shapes::next::Phase as Shown;
+use landfall_api::shapes::vm::{Health, ReplicationState};
+use landfall_proto::feature;
+use landfall_proto::message::control::RunFigures;
+use landfall_proto::model::Command;
+
+use super::*;
+use crate::vms::reason::{Reasons, Verdict};
+use crate::vms::two_sites_tests::{Sites, VM, commit, name};
+use crate::vms::view::{self, Reports, view};
+
+const VERBS: [Action; 9] = {
+    use Action::*;
+    [Test, StopTest, Planned, Unplanned, Complete, Cancel, Reverse, KeepHere, KeepThere]
+};
+
+impl Sites {
+    fn seen(&self, at: usize) -> Observed {
+        let asks = WayBack::matters(&self.states[at].vm(VM));
+        Observed { way_back: if asks { WayBack::of(self.blockers(at)) } else { WayBack::Silent }, ..Default::default() }
+    }
+
+    fn next(&self, at: usize, seen: &Observed) -> Option<NextStep> {
+        next_step(&self.states[at], &self.states[at].vm(VM), seen)
+    }
+
+    fn sentence(&self, at: usize) -> String {
+        self.next(at, &self.seen(at)).unwrap().sentence
+    }
+}
+
+/// All that any verbs at any moment, and one `cluster recover`, lead to.
+fn reachable() -> Vec<Sites> {
+    let (mut open, mut known, mut all) = (VecDeque::from([Sites::new()]), BTreeSet::new(), Vec::new());
+    while let Some(sites) = open.pop_front() {
+        if !known.insert(sites.key()) {
+            continue;
+        }
+        open.extend(sites.moves());
+        for at in 0..2 {
+            // `resolve` needs two branches, or a right that is unknown.
+            let vm = sites.states[at].vm(VM);
+            let is_branch = vm.promotion.is_some_and(|promotion| promotion.order.is_none());
+            let can_resolve = is_branch || vm.rival.is_some() || vm.unknown_right.is_some();
+            let verbs = VERBS.into_iter().filter(|verb| can_resolve || verb.request().unwrap().1.is_none());
+            // Tests beside a recovery would double the time, and meet no other code.
+            let verbs = verbs.filter(|verb| !sites.recovered || *verb != Action::Test);
+            open.extend(verbs.filter_map(|verb| sites.given(at, verb).ok()));
+            open.extend(
+                (!sites.recovered && sites.states.iter().all(|state| state.vm(VM).test.is_none()))
+                    .then(|| sites.recover(at)),
+            );
+        }
+        all.push(sites);
+    }
+    all
+}
+
+/// What nodes may report, if the other site says `way_back` or nothing.
+fn observations(way_back: &WayBack) -> Vec<Observed> {
+    let quiet = Observed { way_back: way_back.clone(), ..Observed::default() };
+    let steps = [Step::Preparing, Step::Running, Step::Stopping, Step::Sending];
+    let mut all = steps.map(|step| Observed { step: Some(step), ..quiet.clone() }).to_vec();
+    all.push(Observed { is_copying: true, ..quiet.clone() });
+    all.push(Observed { may_be_down: true, ..quiet.clone() });
+    all.push(Observed { may_be_down: true, peer_silent: true, ..Observed::default() });
+    all.push(Observed { may_be_down: true, old_disks: Some(UnixMillis(1)), ..quiet.clone() });
+    all.push(quiet);
+    all
+}
+
+#[test]
+fn in_every_reachable_combination_of_rows_each_suggested_action_is_accepted() {
+    let all = reachable();
+    each_phase_has_its_step_its_state_and_its_reasons(&all);
+    let (mut suggested, mut wrong) = (Vec::new(), dead_ends(&all));
+    for (sites, at) in all.iter().flat_map(|sites| [(sites, 0), (sites, 1)]) {
+        // Of the other site it can know only what has arrived, and one that was recovered says nothing.
+        let is_at_rest = !sites.states[1 - at].is_right_unknown(VM) && sites.moves().is_empty();
+        let mut tried = Vec::new();
+        for seen in observations(&sites.seen(at).way_back) {
+            let Some(next) = sites.next(at, &seen) else { continue };
+            let main = next.action.map(|action| (if next.site == Side::Here { at } else { 1 - at }, action));
+            for (site, action) in next.alternatives.iter().map(|action| (at, *action)).chain(main) {
+                let asks_both = is_at_rest && !seen.may_be_down;
+                let answer = match (asks_both, site == at) {
+                    _ if tried.contains(&(site, action, asks_both)) => continue,
+                    (true, _) => sites.given(site, action).map(drop),
+                    (false, true) => sites.step_of(site, action).and_then(|step| sites.states[site].check(VM, &step)),
+                    (false, false) => Ok(()),
+                };
+                tried.push((site, action, asks_both));
+                if let Err(refusal) = answer {
+                    let example = || format!("by site {at}: {} in {}", next.sentence, sites.key());
+                    wrong.entry(format!("{action:?} at site {site}: {}", refusal.code)).or_insert_with(example);
+                }
+                suggested.push(action);
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(all.len() > 10_000 && VERBS.iter().all(|verb| suggested.contains(verb)), "{}", all.len());
+}
+
+/// Where the steps that are due do not lead to a protected VM.
+fn dead_ends(all: &[Sites]) -> BTreeMap<String, String> {
+    let mut ends = BTreeMap::new();
+    for (first, start) in all.iter().filter(|sites| !sites.decided).flat_map(|sites| [(0, sites), (1, sites)]) {
+        let (mut sites, mut way) = (start.clone().settled(), Vec::new());
+        while let Some((at, action)) = [first, 1 - first].into_iter().find_map(|at| {
+            let next = sites.next(at, &sites.seen(at)).filter(|next| next.need == Need::Due && next.site == Side::Here);
+            Some((at, next?.action?))
+        }) {
+            way.push((at, action));
+            let Some(next) = sites.given(at, action).ok().filter(|_| way.len() < 8) else { break };
+            sites = next.settled();
+        }
+        let phases = sites.states.each_ref().map(|state| state.vm(VM).phase());
+        let is_protected = phases.contains(&Phase::Sending) && phases.contains(&Phase::Receiving);
+        // Some answers do not settle a recovery, and then an operator must.
+        let is_open = phases.contains(&Phase::RightUnknown);
+        if !is_protected && !is_open {
+            ends.insert(format!("{phases:?}"), format!("{way:?} from {} end in {}", start.key(), sites.key()));
+        }
+    }
+    ends
+}
+
+fn well() -> Verdict {
+    Reasons::of(VM).verdict(ReplicationState::Replicating)
+}
+
+/// Scripts depend on all but the first column.
+fn each_phase_has_its_step_its_state_and_its_reasons(all: &[Sites]) {
+    let mut table = BTreeMap::<String, BTreeSet<String>>::new();
+    for state in all.iter().flat_map(|sites| &sites.states) {
+        let vm = state.vm(VM);
+        let shown = view(state, &vm, &Reports::default(), well());
+        let codes: Vec<&str> = shown.verdict.details.iter().map(|detail| detail.code.as_str()).collect();
+        let row = format!("{:?} {:?} {:?} {codes:?}", shown.phase, shown.verdict.state, shown.verdict.health);
+        table.entry(row).or_default().insert(view::step(&vm, None).to_owned());
+        for detail in &shown.verdict.details {
+            assert_eq!(detail.remedy.as_ref(), shown.next.as_ref().map(|next| &next.sentence));
+        }
+    }
+    let rows: Vec<String> = table.iter().map(|(row, steps)| format!("{row} {steps:?}").replace('"', "")).collect();
+    let expected = [
+        "Branched Error Critical [branched] {branched, departed, recalling, released, stopping}",
+        "Cancelling FailedOverWaitingCompletion Warning [failed_over] {abandoning, stopping}",
+        "FailedOver FailedOver Warning [failed_over] {completed}",
+        "FailedOver FailedOverWaitingCompletion Warning [failed_over] {preparing}",
+        "Leaving PreparedForFailover Warning [failed_over] {recalling, released, stopping}",
+        "Left Error Critical [branched] {departed, recalling, released, stopping, yielded}",
+        "Left PreparedForFailover Warning [failed_over] {departed}",
+        "Receiving Replicating Normal [] {none, preparing}",
+        "Returning Resynchronizing Normal [] {returning}",
+        "Reversing FailedOver Warning [failed_over] {reversing}",
+        "RightUnknown Error Critical [right_given_up] {unknown}",
+        "RightUnknown Error Critical [right_unknown] {unknown}",
+        "Sending Replicating Normal [] {none, preparing}",
+    ];
+    assert_eq!(rows, expected);
+}
+
+#[test]
+fn a_site_that_knows_runs_names_the_failback_before_its_single_steps() {
+    let [_, mut away] = Sites::new().after(1, Action::Unplanned).states;
+    away.level = feature::RUNS;
+    let shown = view(&away, &away.vm(VM), &Reports::default(), well());
+    let step = shown.next.unwrap().sentence;
+    let expected = format!("once its home answers, `landfall site failback` brings it back; or step by step: {step}");
+    assert_eq!(shown.verdict.details[0].remedy, Some(expected));
+}
+
+#[test]
+fn both_sites_name_the_way_home_in_one_order() {
+    let (home, away) = (0, 1);
+    let branched = Sites::new().after(away, Action::Unplanned);
+    assert!(branched.sentence(away).ends_with("(away.test): `landfall failover complete web`"));
+    let completed = branched.after(away, Action::Complete);
+    assert!(completed.sentence(away).ends_with("`landfall failover resolve web --keep here --wait`"));
+    assert!(completed.sentence(home).contains("`landfall failover resolve web --keep there --wait`"));
+    let alone = completed.next(away, &Observed::default()).unwrap();
+    assert_eq!((alone.need, alone.action), (Need::Waiting, None), "home is still down");
+    let resolved = completed.after(home, Action::KeepThere);
+    assert!(resolved.sentence(away).ends_with("`landfall failover reverse web --wait`"));
+    assert!(resolved.sentence(home).contains("(away.test), where `landfall failover status web`"));
+    let reversed = resolved.after(away, Action::Reverse);
+    assert!(reversed.sentence(away).ends_with("home to home.test: `landfall failover planned web --wait`"));
+    let back = reversed.after(away, Action::Planned);
+    assert!(
+        [home, away]
+            .iter()
+            .all(|at| back.sentence(*at).ends_with("(home.test): `landfall failover reverse web --wait`"))
+    );
+    assert_eq!(back.after(home, Action::Reverse).sentence(home), Sites::new().sentence(home));
+}
+
+#[test]
+fn a_missing_permission_for_the_way_home_is_named_at_both_sites() {
+    let mut left = Sites::new().after(0, Action::Planned);
+    commit(&mut left.states[0], Command::Deauthorize(name("away.test"))).unwrap();
+    for at in 0..2 {
+        assert!(left.sentence(at).contains("`landfall authorization add away.test"), "{}", left.sentence(at));
+        assert_eq!(left.next(at, &left.seen(at)).unwrap().action, None);
+    }
+}
+
+#[test]
+fn a_planned_failover_says_what_it_waits_for() {
+    let leaving = Sites::new().given(0, Action::Planned).unwrap();
+    let at = |step| leaving.next(0, &Observed { step: Some(step), ..Observed::default() }).unwrap().sentence;
+    assert_eq!(at(Step::Stopping), "the guest is shutting down");
+    assert_eq!(at(Step::Sending), "its last changes are being sent to away.test");
+}
+
+#[test]
+fn old_disks_are_never_called_protected_nor_offered_for_a_failover() {
+    let reversing = Sites::new().after(0, Action::Planned).given(1, Action::Reverse).unwrap();
+    let unsent = reversing.moves().into_iter().find(|sites| sites.states[1].vm(VM).primary.is_some()).unwrap();
+    assert_eq!(unsent.next(1, &Observed { may_be_down: true, ..Observed::default() }).unwrap().need, Need::Waiting);
+    let home = &reversing.settled().states[0];
+    for silent_since in [None, Some(UnixMillis(9))] {
+        let mut late = Reasons::of(VM);
+        late.warning("point_late", "it is old", "landfall vm show web");
+        let seen = Observed { old_disks: Some(UnixMillis(1)), ..Observed::default() };
+        let reports = Reports { seen, silent_since, lost: Some((9_000, None)), ..Reports::default() };
+        let shown = view(home, &home.vm(VM), &reports, late.verdict(ReplicationState::Replicating));
+        assert_eq!((shown.phase, shown.verdict.state), (Shown::Returning, ReplicationState::Resynchronizing));
+        assert!(!format!("{shown:?}").to_lowercase().contains("unplanned"), "{shown:?}");
+    }
+}
+
+#[test]
+fn a_failed_over_vm_that_does_not_run_or_whose_node_is_silent_is_critical() {
+    let away = &Sites::new().after(1, Action::Unplanned).states[1];
+    let shown =
+        |run, replication| view(away, &away.vm(VM), &Reports { run, ..Reports::default() }, replication).verdict;
+    let run = |step: Step, fault| Some(RunFigures { step: step.word().to_owned(), fault, ..RunFigures::default() });
+    assert_eq!(shown(run(Step::Running, None), well()).health, Health::Warning);
+    let stopped = shown(run(Step::Stopped, None), well()).details.remove(0);
+    assert_eq!((stopped.code.as_str(), stopped.severity), ("failed_over_stopped", Health::Critical));
+    assert!(stopped.remedy.unwrap().contains("log"));
+    let fault = Refusal::new(landfall_proto::Class::Failed, "start_failed", "qemu is missing").remedy("install it");
+    let failed = shown(run(Step::Starting, Some(fault)), well()).details.remove(0);
+    assert!(failed.message.contains("qemu is missing") && failed.remedy.as_deref() == Some("install it"));
+    let damaged = view(away, &away.vm(VM), &Reports { runs_damaged: true, ..Reports::default() }, well()).verdict;
+    assert_eq!((damaged.health, damaged.details[0].code.as_str()), (Health::Critical, "point_damaged"));
+    for code in ["holder_silent", "replica_fault"] {
+        let mut reasons = Reasons::of(VM);
+        reasons.critical(code, "why", "landfall node list");
+        let verdict = shown(None, reasons.verdict(ReplicationState::Error));
+        assert_eq!((verdict.health, verdict.details[0].code.as_str()), (Health::Critical, code));
+    }
+}

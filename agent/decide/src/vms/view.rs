@@ -1,0 +1,254 @@
+//! The one view of a VM: its phase, its health and its next step, out of its record and what nodes report.
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::loss::{self, LossIfDied};
+use landfall_api::shapes::next::{self, Action, NextStep};
+use landfall_api::shapes::vm::{HealthDetail, ReplicationState};
+use landfall_api::shapes::words::Step;
+use landfall_proto::feature;
+use landfall_proto::id::UnixMillis;
+use landfall_proto::message::control::RunFigures;
+use landfall_proto::model::{DepartureState, PromotionState, Side};
+use landfall_store::State;
+use landfall_store::state::{Phase, VmRecord};
+
+use super::failed_over;
+use super::health::{NO_SENDER, POINT_LATE, SENDER_SILENT};
+use super::next_step::{Observed, command, next_step};
+use super::reason::{Reasons, Verdict};
+use crate::operations::causes::{PRIMARY_SILENT, span};
+
+/// The code of a replica that has only the disks with which its VM left.
+const OLD_DISKS: &str = "old_disks";
+
+/// The code of a replica whose VM no node of its site has any more.
+const GONE: &str = "vm_gone";
+/// The code of a VM that runs at two sites.
+pub const RUNS_TWICE: &str = "runs_twice";
+/// The reasons that only say where a VM is. Their remedy is its next step.
+const OF_PHASE: [&str; 6] = [RUNS_TWICE, "failed_over", "branched", "right_unknown", "right_given_up", OLD_DISKS];
+
+/// What nodes report about one VM, beside how its replication stands.
+#[derive(Clone, Debug, Default)]
+pub struct Reports {
+    /// What its next step depends on. [`view`] adds what follows from the other fields.
+    pub seen: Observed,
+    /// What the node does that has a part in its failover; `None` if it does nothing, or does not answer.
+    pub run: Option<RunFigures>,
+    /// Since when the other site is silent.
+    pub silent_since: Option<UnixMillis>,
+    /// At the replica: the age in seconds of the newest point that can run, and the loss if the VM's site is dead.
+    pub lost: Option<(u64, Option<LossIfDied>)>,
+    /// Whether the VM is failed over to a point that is damaged.
+    pub runs_damaged: bool,
+    /// For how many seconds a failed-over VM has made no point, although it should.
+    pub without_point: Option<u64>,
+    /// Whether its old copy runs, too.
+    pub runs_twice: bool,
+}
+
+/// What everybody is shown of a VM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct View {
+    /// How it stands, and how well it is.
+    pub verdict: Verdict,
+    /// Where it is.
+    pub phase: next::Phase,
+    /// What comes next.
+    pub next: Option<NextStep>,
+}
+
+/// The view of a replicated VM. `replication` is the verdict as if there were no failover.
+pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> View {
+    let is_late = vm.replica.is_some() && reports.lost.is_some();
+    let says_down = |detail: &HealthDetail| match detail.code.as_str() {
+        SENDER_SILENT | NO_SENDER | PRIMARY_SILENT | GONE => true,
+        POINT_LATE => is_late,
+        _ => false,
+    };
+    let replication = without_node(state, vm, replication);
+    let sender_is_down = replication.details.iter().any(says_down);
+    let mut verdict = in_phase(state, vm, reports, replication);
+    if reports.runs_twice {
+        let mut reasons = Reasons::of(vm.id);
+        let name = vm.spec().map_or("it", |spec| spec.name.as_str());
+        reasons.critical(
+            RUNS_TWICE,
+            format!("{name} runs at both sites"),
+            format!("landfall failover status {}", vm.id),
+        );
+        reasons.extend(verdict.details);
+        verdict = reasons.verdict(verdict.state);
+    }
+    let seen = Observed {
+        may_be_down: reports.seen.may_be_down || sender_is_down || verdict.details.iter().any(says_down),
+        peer_silent: reports.silent_since.is_some(),
+        step: reports.run.as_ref().and_then(|run| Step::of(&run.step)),
+        ..reports.seen.clone()
+    };
+    let next = next_step(state, vm, &seen);
+    for detail in &mut verdict.details {
+        if let Some(next) = next.as_ref().filter(|_| says_down(detail) || OF_PHASE.contains(&detail.code.as_str())) {
+            detail.remedy = Some(remedy(state, vm, next));
+        }
+    }
+    View { verdict, phase: phase(vm, &seen), next }
+}
+
+/// The `next` step in words. If that is one of the many on the way home, the one command for all of them comes first.
+fn remedy(state: &State, vm: &VmRecord<'_>, next: &NextStep) -> String {
+    let is_way_home = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
+    match is_way_home && vm.is_failed_over() && state.level >= feature::RUNS {
+        true => format!(
+            "once its home answers, `landfall site failback` brings it back; or step by step: {}",
+            next.sentence
+        ),
+        false => next.sentence.clone(),
+    }
+}
+
+/// `replication` with what is known of a primary that no node has.
+fn without_node(state: &State, vm: &VmRecord<'_>, mut replication: Verdict) -> Verdict {
+    let Some(detail) = replication.details.iter_mut().find(|detail| detail.code == NO_SENDER) else {
+        return replication;
+    };
+    if state.site.transient.contains(&vm.id) {
+        let mut reasons = Reasons::of(vm.id);
+        reasons.warning(
+            "transient_off",
+            "it is transient and off: its last writes are sent at its next start",
+            reasons.vm("show"),
+        );
+        reasons.mended_by(Some(format!("start it; if it was deleted: `{}`", reasons.vm("disable"))));
+        return reasons.verdict(ReplicationState::Suspended);
+    }
+    if let Some(since) = state.gone_since(vm.id) {
+        detail.message = format!("every host answers, but none has had the VM since {}", Utc(since));
+    }
+    replication
+}
+
+fn phase(vm: &VmRecord<'_>, seen: &Observed) -> next::Phase {
+    match vm.phase() {
+        Phase::RightUnknown => next::Phase::RightUnknown,
+        Phase::Branched { yielded: true, .. } | Phase::Leaving(DepartureState::Departed(_)) => next::Phase::Left,
+        Phase::Branched { .. } => next::Phase::Branched,
+        Phase::Leaving(_) => next::Phase::Leaving,
+        Phase::FailedOver { state: PromotionState::Reversing, .. } => next::Phase::Reversing,
+        Phase::FailedOver { state, .. } if state.is_over() => next::Phase::Cancelling,
+        Phase::FailedOver { .. } => next::Phase::FailedOver,
+        Phase::Returning => next::Phase::Returning,
+        Phase::Receiving if seen.old_disks.is_some() => next::Phase::Returning,
+        Phase::Receiving => next::Phase::Receiving,
+        Phase::Sending => next::Phase::Sending,
+        Phase::Detached | Phase::Unprotected => next::Phase::Unprotected,
+    }
+}
+
+/// The word for `failover status`: what is committed, or else what the node reports as `run`.
+pub fn step<'a>(vm: &VmRecord<'_>, run: Option<&'a RunFigures>) -> &'a str {
+    let (committed, is_final) = match *vm {
+        _ if vm.is_right_unknown() => (Step::Unknown, true),
+        VmRecord { promotion: Some(promotion), .. } => match promotion.state {
+            PromotionState::Running => (Step::Preparing, false),
+            PromotionState::Withdrawing => (Step::Stopping, false),
+            PromotionState::Abandoning => (Step::Abandoning, false),
+            PromotionState::Completed => (Step::Completed, true),
+            PromotionState::Reversing => (Step::Reversing, true),
+        },
+        VmRecord { departure: Some(departure), .. } => match departure.state {
+            DepartureState::Preparing => (Step::Stopping, false),
+            DepartureState::Released(_) => (Step::Released, true),
+            DepartureState::Recalling(_) => (Step::Recalling, true),
+            DepartureState::Departed(_) => (Step::Departed, true),
+        },
+        VmRecord { rival: Some(rival), .. } => (if rival.yielded { Step::Yielded } else { Step::Branched }, true),
+        VmRecord { returning: Some(_), .. } => (Step::Returning, true),
+        VmRecord { test: Some(_), .. } => (Step::Preparing, false),
+        VmRecord { .. } => (Step::None, true),
+    };
+    run.map(|run| run.step.as_str()).filter(|step| !is_final && !step.is_empty()).unwrap_or(committed.word())
+}
+
+/// The verdict in the VM's phase. As in Hyper-V, a failover is a Warning until its replication is reversed.
+fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
+    let (mut reasons, status) = (Reasons::of(vm.id), format!("landfall failover status {}", vm.id));
+    let peer = vm.peer().map(ToString::to_string).unwrap_or_default();
+    let stands = match vm.phase() {
+        Phase::RightUnknown if vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There)) => {
+            let message = "it was decided that the other site runs it, but that site does not confirm it";
+            reasons.critical("right_given_up", message, status);
+            ReplicationState::Error
+        }
+        Phase::RightUnknown => {
+            let message = "since `cluster recover`, this site does not know whether it may run it";
+            reasons.critical("right_unknown", message, status);
+            ReplicationState::Error
+        }
+        Phase::Branched { keep, .. } => {
+            let choice = match keep {
+                None => "and you must choose which one to keep",
+                Some(Side::Here) => "which is being set aside",
+                Some(Side::There) => "which is kept",
+            };
+            reasons.critical(
+                "branched",
+                format!("{peer} has run its own version of the VM since a failover, {choice}"),
+                status,
+            );
+            ReplicationState::Error
+        }
+        Phase::Leaving(departure) => {
+            let fault = reports.run.as_ref().and_then(|run| run.fault.as_ref());
+            if let (DepartureState::Departed(_), Some(fault)) = (departure, fault) {
+                reasons.critical("not_running", fault.message.clone(), status.clone());
+            }
+            let message = match departure {
+                DepartureState::Preparing => "a planned failover is under way",
+                DepartureState::Departed(_) => {
+                    "it is failed over to the other site, and its replication is not reversed yet"
+                }
+                _ => "this site has handed the VM over to the other site",
+            };
+            reasons.warning("failed_over", message, status);
+            ReplicationState::PreparedForFailover
+        }
+        Phase::FailedOver { .. } => return failed_over::verdict(state, vm, reports, replication),
+        Phase::Receiving => return receiving(state, vm, reports, replication),
+        Phase::Returning => return Verdict { state: unprotected(replication.state), ..replication },
+        Phase::Sending | Phase::Detached | Phase::Unprotected => return replication,
+    };
+    reasons.verdict(stands)
+}
+
+fn receiving(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
+    let Some(replica) = vm.replica.filter(|replica| replica.stopped.is_none()) else { return replication };
+    let (mut reasons, mut stands) = (Reasons::of(vm.id), replication.state);
+    if let Some(left) = reports.seen.old_disks {
+        let message = format!("this site has only the disks with which the VM left at {}", Utc(left));
+        reasons.warning(OLD_DISKS, message, format!("landfall failover status {}", vm.id));
+        stands = unprotected(stands);
+    }
+    if let Some(since) = state.gone_since(vm.id) {
+        let message = format!("no host of {} has had the VM since {}; its points stay", replica.primary, Utc(since));
+        reasons.critical(GONE, message, reasons.vm("show"));
+    }
+    if state.site.stuck.contains(&vm.id) {
+        let message = format!("{} cannot send it until you repair a fault there", replica.primary);
+        reasons.critical("primary_stuck", message, reasons.vm("show"));
+        reasons.mended_by(Some(format!("`{}` at {} says how", reasons.vm("show"), replica.primary)));
+    }
+    reasons.extend(replication.details);
+    if let (Some(since), Some((age, if_died))) = (reports.silent_since, reports.lost) {
+        let (site, since, loss) = (&replica.primary, Utc(since), loss::text(age, if_died, span));
+        let action = if reports.seen.old_disks.is_some() { Action::Other } else { Action::Unplanned };
+        let message = format!("its site {site} has been silent since {since}; a failover loses {loss}");
+        reasons.critical(PRIMARY_SILENT, message, command(state, vm, action));
+    }
+    reasons.verdict(stands)
+}
+
+/// The state of a replica that has only old disks: `replicating` would mean protected.
+fn unprotected(state: ReplicationState) -> ReplicationState {
+    if state == ReplicationState::Replicating { ReplicationState::Resynchronizing } else { state }
+}
