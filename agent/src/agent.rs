@@ -33,6 +33,7 @@ use crate::cluster::membership::enrolment;
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles, STORE_FOLDER};
 use crate::cluster::membership::join;
 use crate::cluster::owner;
+use crate::codes;
 use crate::member::{MemberSetup, Membership};
 use crate::node::answers::mismatched;
 use crate::node::vm_side::VmSide;
@@ -139,7 +140,7 @@ impl Agent {
         self.membership().ok_or_else(|| {
             Refusal::new(
                 Class::Refused,
-                "no_cluster",
+                codes::NO_CLUSTER,
                 format!("host {} belongs to no site yet", self.inner.config.node),
             )
             .remedy(
@@ -197,7 +198,7 @@ impl Agent {
         if config.witness {
             return Err(Refusal::new(
                 Class::Refused,
-                "witness",
+                codes::WITNESS,
                 "a witness cannot create a site, because it may not issue certificates",
             )
             .field("witness")
@@ -309,7 +310,7 @@ impl Agent {
             Some(membership) => {
                 let cluster = &membership.enrolment.found.cluster;
                 let message = format!("host {} already belongs to site {cluster}", self.inner.config.node);
-                Err(Refusal::new(Class::Refused, "already_member", message).remedy(
+                Err(Refusal::new(Class::Refused, codes::ALREADY_MEMBER, message).remedy(
                     "run `landfall cluster leave` first, with --force if no other host answers: a host \
                      belongs to only one site",
                 ))
@@ -378,7 +379,7 @@ impl Agent {
         let inner = &self.inner;
         let _enrolling = inner.enrolling.lock().await;
         let membership = inner.membership.send_replace(None).ok_or_else(|| {
-            Refusal::new(Class::Refused, "no_cluster", format!("host {} belongs to no site", inner.config.node))
+            Refusal::new(Class::Refused, codes::NO_CLUSTER, format!("host {} belongs to no site", inner.config.node))
         })?;
         membership.stop().await;
         let (kv, enrolment) = (membership.store(), membership.enrolment.clone());
@@ -399,7 +400,7 @@ impl Agent {
             }
         }
         self.take_up_on(kv, enrolment, false).await?;
-        begun.map_err(|error| Refusal::new(Class::Failed, "consensus", error.to_string()).field("data_dir"))
+        begun.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))
     }
 
     /// Belongs to no cluster any more: sets aside what this node has as a member, and waits for [`Agent::found`] or

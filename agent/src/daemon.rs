@@ -14,6 +14,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use crate::codes;
 use crate::node::work_dir;
 use crate::operations;
 use crate::systemd::{self, Journal};
@@ -189,7 +190,11 @@ fn absolute(file: &Path) -> Result<PathBuf, Vec<Refusal>> {
 fn runtime() -> Result<Runtime, Vec<Refusal>> {
     Builder::new_multi_thread().worker_threads(WORKERS).max_blocking_threads(BLOCKING_MAX).enable_all().build().map_err(
         |error| {
-            vec![Refusal::new(Class::Failed, "no_runtime", format!("the process cannot start its threads: {error}"))]
+            vec![Refusal::new(
+                Class::Failed,
+                codes::NO_RUNTIME,
+                format!("the process cannot start its threads: {error}"),
+            )]
         },
     )
 }
@@ -212,7 +217,7 @@ fn start_log() {
 fn stopped() -> Result<impl Future<Output = ()> + Send + 'static, Refusal> {
     let listen = |kind| {
         signal(kind).map_err(|error| {
-            Refusal::new(Class::Failed, "no_signals", format!("the process cannot handle signals: {error}"))
+            Refusal::new(Class::Failed, codes::NO_SIGNALS, format!("the process cannot handle signals: {error}"))
         })
     };
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);

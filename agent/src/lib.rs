@@ -16,6 +16,8 @@ pub mod cap_address;
 #[doc(hidden)]
 pub mod cluster;
 #[doc(hidden)]
+pub mod codes;
+#[doc(hidden)]
 pub mod daemon;
 
 #[doc(hidden)]

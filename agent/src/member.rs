@@ -37,6 +37,7 @@ use crate::cluster::owner::farewells;
 use crate::cluster::owner::flapping;
 use crate::cluster::owner::levels;
 use crate::cluster::owner::loss;
+use crate::codes;
 use crate::decide::cluster::node_loss::DownSince;
 use crate::failover::Failover;
 use crate::failover::two_versions::rights;
@@ -143,7 +144,7 @@ async fn consensus_of(
     let (me, timing, wire) = (enrolment.member, enrolment.found.timing, Arc::new(wire));
     let (clock, random) = (Arc::clone(&outside.clock), Arc::clone(&outside.random));
     let opened = Consensus::open(consensus::ConsensusSetup { kv, me, timing, wire, clock, random }).await;
-    opened.map_err(|error| Refusal::new(Class::Failed, "consensus", error.to_string()))
+    opened.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()))
 }
 
 /// This node as a member, with all that it runs. Dropping it ends its tasks.
@@ -291,7 +292,7 @@ impl Membership {
     /// The state with which the cluster's next incarnation would begin at this node: with everything that its log has.
     pub async fn foresee(&self) -> Result<Arc<State>, Refusal> {
         let foreseen = consensus::foresee(self.store(), self.enrolment.member).await;
-        foreseen.map_err(|error| Refusal::new(Class::Failed, "consensus", error.to_string()).field("data_dir"))
+        foreseen.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))
     }
 
     /// Ends the tasks and the consensus, in that order: what is acknowledged is durable already.
@@ -347,7 +348,7 @@ fn listen(node: &Node, services: &Arc<Services>) {
 }
 
 fn cannot_go_on(part: &str, why: &str) -> Refusal {
-    Refusal::new(Class::Failed, "internal", format!("the agent ends, because its {part} has failed: {why}"))
+    Refusal::new(Class::Failed, codes::INTERNAL, format!("the agent ends, because its {part} has failed: {why}"))
         .remedy("start it again, as systemd does, and report this with its log; the VMs keep running")
 }
 
@@ -390,7 +391,7 @@ async fn watch_store(node: Node, mut health: watch::Receiver<Health>, broken: wa
     node.consensus.set_heartbeats(false);
     node.consensus.shutdown().await;
     broken.send_replace(Some(
-        Refusal::new(Class::Failed, "store_failed", message)
+        Refusal::new(Class::Failed, codes::STORE_FAILED, message)
             .field("data_dir")
             .remedy("free some space on that file system, or repair it, then restart the agent"),
     ));

@@ -15,6 +15,7 @@ use landfall_store::twin::COPY;
 
 use crate::cap_address::host::{Hosts, MachineHosts};
 use crate::cluster::membership::enrolment;
+use crate::codes;
 #[doc(inline)]
 pub use crate::node::storage::Storage;
 use crate::send::room::clear_spools;
@@ -63,7 +64,7 @@ impl Storage for Disk {
     fn files(&self, folder: &Path) -> Result<Arc<dyn Files>, Refusal> {
         let files = DiskFiles::open(folder).map_err(|error| {
             let message = format!("data_dir: {} cannot be used: {error}", folder.display());
-            Refusal::new(Class::Failed, "data_folder", message)
+            Refusal::new(Class::Failed, codes::DATA_FOLDER, message)
                 .field("data_dir")
                 .remedy("make it a folder that the agent's user can write to")
         })?;
@@ -76,7 +77,7 @@ impl Storage for Disk {
         let all: Vec<&str> = names.iter().copied().chain(copies.iter().map(String::as_str)).collect();
         move_into(folder, &all, &to).map_err(|error| {
             let message = format!("{} cannot be moved into {}: {error}", names.join(", "), to.display());
-            Refusal::new(Class::Failed, "data_folder", message)
+            Refusal::new(Class::Failed, codes::DATA_FOLDER, message)
                 .field("data_dir")
                 .remedy("repair the file system, then stop the agent and move the remaining files by hand")
         })?;

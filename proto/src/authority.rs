@@ -7,6 +7,7 @@ use rcgen::{BasicConstraints, DistinguishedName, DnType, IsCa, Issuer, KeyPair, 
 use rustls::pki_types::CertificateDer;
 
 use crate::certificate::{self, Leaf, NodeKey, PublicKey};
+use crate::codes;
 use crate::id::{Fingerprint, Fqdn, MemberId};
 use crate::refusal::{Class, Refusal, quoted};
 use crate::seam::{Clock, Random};
@@ -45,7 +46,7 @@ impl Authority {
     /// The CA that [`Authority::pkcs8`] and [`Authority::certificate`] gave.
     pub fn from_parts(pkcs8: &[u8], certificate: &[u8]) -> Result<Self, Refusal> {
         let broken = |why: &str| {
-            Refusal::new(Class::Failed, "bad_authority", format!("the site's CA cannot be used: {why}"))
+            Refusal::new(Class::Failed, codes::BAD_AUTHORITY, format!("the site's CA cannot be used: {why}"))
                 .remedy("copy ca.key and the CA's certificate from another host that can run VMs")
         };
         let key = NodeKey::from_pkcs8(pkcs8).map_err(|_| broken("its key is malformed"))?;
@@ -129,7 +130,7 @@ pub(crate) fn dns_name(name: &Fqdn) -> Result<SanType, Refusal> {
     let text = name.as_str().try_into().map_err(|_| {
         Refusal::new(
             Class::Usage,
-            "invalid_value",
+            codes::INVALID_VALUE,
             format!("name: {} does not fit a certificate", quoted(name.as_str())),
         )
     })?;

@@ -9,6 +9,7 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
+use crate::codes;
 use crate::id::{Fingerprint, Fqdn, MemberId};
 use crate::refusal::{Class, Refusal};
 use crate::seam::{Clock, Random};
@@ -56,7 +57,7 @@ impl NodeKey {
             .then(|| KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(pkcs8), &PKCS_ED25519).ok())
             .flatten()
             .ok_or_else(|| {
-                Refusal::new(Class::Failed, "bad_key", "the private key is not an Ed25519 key made by Landfall")
+                Refusal::new(Class::Failed, codes::BAD_KEY, "the private key is not an Ed25519 key made by Landfall")
             })?;
         Ok(Self { pkcs8: pkcs8.to_vec(), public_key: pair.subject_public_key_info(), pair })
     }
@@ -101,7 +102,7 @@ impl fmt::Debug for NodeKey {
 
 /// Why a certificate could not be made.
 pub(crate) fn unsigned(error: &rcgen::Error) -> Refusal {
-    Refusal::new(Class::Failed, "certificate_failed", format!("the certificate could not be made: {error}"))
+    Refusal::new(Class::Failed, codes::CERTIFICATE_FAILED, format!("the certificate could not be made: {error}"))
 }
 
 /// The last second that a certificate's dates can express, less the longest validity: a wrong clock causes no panic.
@@ -140,7 +141,7 @@ impl PublicKey {
     /// Reads SubjectPublicKeyInfo, DER: Ed25519 only.
     pub(crate) fn from_der(der: &[u8]) -> Result<Self, Refusal> {
         der.strip_prefix(&SPKI_PREFIX).and_then(|key| <[u8; 32]>::try_from(key).ok()).map(Self).ok_or_else(|| {
-            Refusal::new(Class::Usage, "invalid_value", "public_key: this is not an Ed25519 public key")
+            Refusal::new(Class::Usage, codes::INVALID_VALUE, "public_key: this is not an Ed25519 public key")
                 .field("public_key")
                 .remedy("use the key that the host made itself")
         })

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::alpn::Alpn;
 use crate::calls::{CallError, Calls};
+use crate::codes;
 use crate::endpoint::Target;
 use crate::id::{Epoch, Fqdn, Position, RequestId, VmId};
 use crate::limits::{
@@ -139,7 +140,7 @@ impl BrokerClient {
                 if state.epochs.get(&vm).is_some_and(|seen| at.epoch < *seen) || at.position < at_least {
                     let behind = Refusal::new(
                         Class::Failed,
-                        "behind",
+                        codes::BEHIND,
                         format!("an agent of {} does not know the replica's newest holder yet", self.cap),
                     );
                     return Err(Box::new(BrokerAnswer::Refused(behind)));
@@ -312,7 +313,7 @@ impl BrokerClient {
             BrokerAnswer::Refused(refusal) => Err(refusal),
             _ => {
                 let text = format!("{agent} sent an answer that does not match the request");
-                Ok(Step::Failed(Refusal::new(Class::Failed, "protocol", text)))
+                Ok(Step::Failed(Refusal::new(Class::Failed, codes::PROTOCOL, text)))
             }
         }
     }
@@ -340,7 +341,7 @@ impl BrokerClient {
     }
 
     fn unreachable(&self, last: Option<Refusal>, deadline: Duration) -> Refusal {
-        let code = "broker_unreachable";
+        let code = codes::BROKER_UNREACHABLE;
         let within = format!("{:.1} s", deadline.as_secs_f32());
         let text = match &last {
             Some(refusal) => {

@@ -4,6 +4,7 @@ use std::fmt;
 
 use quinn::VarInt;
 
+use crate::codes;
 use crate::limits::REASON_MAX;
 use crate::refusal::Refusal;
 
@@ -53,7 +54,7 @@ impl Close {
     /// What was refused, where something was.
     pub const fn field(self) -> Option<&'static str> {
         match self {
-            Self::NotAllowed => Some("protocol"),
+            Self::NotAllowed => Some(codes::PROTOCOL),
             Self::Removed => Some("certificate"),
             Self::Protocol => Some("message"),
             Self::Done | Self::Replaced | Self::Busy | Self::Stops => None,

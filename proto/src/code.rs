@@ -1,12 +1,13 @@
 //! The codes of refusals by which an agent decides what it does next.
 //!
-//! A refusal travels as text, and agents of other versions decide by the same words: none of these may change. Every other
-//! code is for scripts and people alone, and stands where the refusal is made.
+//! A refusal travels as text, and agents of other versions decide by the same words: none of these may change. The module
+//! `codes` declares these and all others.
 
+use crate::codes;
 use crate::refusal::Refusal;
 
-macro_rules! codes {
-    ($($(#[$doc:meta])* $code:ident = $word:literal,)*) => {
+macro_rules! typed_codes {
+    ($($(#[$doc:meta])* $code:ident = $word:path,)*) => {
         /// A code that somebody decides by.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Code {
@@ -32,91 +33,91 @@ macro_rules! codes {
     };
 }
 
-codes! {
+typed_codes! {
     /// The request may have been applied and forgotten (R6).
-    TooOld = "too_old",
+    TooOld = codes::TOO_OLD,
     /// It was proposed, or ordered, under a term that is over.
-    StaleTerm = "stale_term",
+    StaleTerm = codes::STALE_TERM,
     /// Nobody owns the CAP, or the owner cannot be reached.
-    NoQuorum = "no_quorum",
+    NoQuorum = codes::NO_QUORUM,
     /// The owner does not hold the node for lost that sends the VM.
-    SenderNotDown = "sender_not_down",
+    SenderNotDown = codes::SENDER_NOT_DOWN,
 
     /// The cluster keeps no replica of the VM for who asks.
-    NoReplica = "no_replica",
+    NoReplica = codes::NO_REPLICA,
     /// The replica is failed over: it is the VM now.
-    FailedOver = "failed_over",
+    FailedOver = codes::FAILED_OVER,
     /// Another cluster is the replica's primary.
-    OtherPrimary = "other_primary",
+    OtherPrimary = codes::OTHER_PRIMARY,
     /// The replica was created under another trust group.
-    WrongTrustGroup = "wrong_trust_group",
+    WrongTrustGroup = codes::WRONG_TRUST_GROUP,
     /// No authorization entry allows the primary.
-    UnauthorizedPrimary = "unauthorized_primary",
+    UnauthorizedPrimary = codes::UNAUTHORIZED_PRIMARY,
     /// The cluster accepts no replicas.
-    ReplicationDisabled = "replication_disabled",
+    ReplicationDisabled = codes::REPLICATION_DISABLED,
     /// The clusters are not paired.
-    UnknownPeer = "unknown_peer",
+    UnknownPeer = codes::UNKNOWN_PEER,
     /// The addresses of an invitation belong to another cluster now.
-    OtherCluster = "other_cluster",
+    OtherCluster = codes::OTHER_CLUSTER,
     /// The VM has not been given up at its own cluster.
-    NotYielded = "not_yielded",
+    NotYielded = codes::NOT_YIELDED,
 
     /// The replica is paused where it is kept.
-    PausedAtReplica = "paused_at_replica",
+    PausedAtReplica = codes::PAUSED_AT_REPLICA,
     /// Both sides must be compared, which waits for its window.
-    ResyncRequired = "resync_required",
+    ResyncRequired = codes::RESYNC_REQUIRED,
     /// A disk has grown, and its replica is being made larger.
-    DiskGrowing = "disk_growing",
+    DiskGrowing = codes::DISK_GROWING,
 
     /// The change set does not give the root it should.
-    RootMismatch = "root_mismatch",
+    RootMismatch = codes::ROOT_MISMATCH,
     /// The change set is based on something else than what is there.
-    BaseMismatch = "base_mismatch",
+    BaseMismatch = codes::BASE_MISMATCH,
     /// The change set's point is not behind the newest one.
-    StaleSequence = "stale_sequence",
+    StaleSequence = codes::STALE_SEQUENCE,
     /// The change set's point does not have the root of its disks.
-    BadRoot = "bad_root",
+    BadRoot = codes::BAD_ROOT,
     /// An extent is out of place, or does not have its hash.
-    BadExtent = "bad_extent",
+    BadExtent = codes::BAD_EXTENT,
     /// The change set goes on where staging has not got to.
-    BadResume = "bad_resume",
+    BadResume = codes::BAD_RESUME,
     /// The change set ended before all its extents had come.
-    ExtentsMissing = "extents_missing",
+    ExtentsMissing = codes::EXTENTS_MISSING,
     /// A disk has another size than was announced.
-    Resized = "resized",
+    Resized = codes::RESIZED,
 
     /// The replica is open elsewhere on its node.
-    ReplicaInUse = "replica_in_use",
+    ReplicaInUse = codes::REPLICA_IN_USE,
     /// The replica is assigned anew since.
-    StaleEpoch = "stale_epoch",
+    StaleEpoch = codes::STALE_EPOCH,
     /// The copy is not what its holder listed last.
-    NotListed = "not_listed",
+    NotListed = codes::NOT_LISTED,
     /// A change set is staged and neither applied nor dropped yet.
-    StagedPending = "staged_pending",
+    StagedPending = codes::STAGED_PENDING,
 
     /// A file of a replica is damaged.
-    Damaged = "damaged",
+    Damaged = codes::DAMAGED,
     /// An image is damaged, or none that can be read.
-    BadImage = "bad_image",
+    BadImage = codes::BAD_IMAGE,
     /// A file is missing.
-    MissingFile = "missing_file",
+    MissingFile = codes::MISSING_FILE,
     /// The agent's user may not use a file.
-    PermissionDenied = "permission_denied",
+    PermissionDenied = codes::PERMISSION_DENIED,
     /// A file system has no room left.
-    DiskFull = "disk_full",
+    DiskFull = codes::DISK_FULL,
     /// A file system is mounted for reading only.
-    ReadOnly = "read_only",
+    ReadOnly = codes::READ_ONLY,
     /// A disk fails.
-    IoError = "io_error",
+    IoError = codes::IO_ERROR,
 
     /// Somebody else works on the VM just now.
-    VmBusy = "vm_busy",
+    VmBusy = codes::VM_BUSY,
     /// Large disks of the VM would be read whole for each point.
-    UntrackedDisk = "untracked_disk",
+    UntrackedDisk = codes::UNTRACKED_DISK,
     /// The VM service cannot do that.
-    NotSupported = "not_supported",
+    NotSupported = codes::NOT_SUPPORTED,
     /// The VM's images have not been looked at yet: a matter of a moment.
-    NotMeasured = "not_measured",
+    NotMeasured = codes::NOT_MEASURED,
     /// Somebody else holds the lock on an image.
-    ImageLocked = "image_locked",
+    ImageLocked = codes::IMAGE_LOCKED,
 }

@@ -2,6 +2,7 @@
 
 use thiserror::Error;
 
+use crate::codes;
 use crate::id::{Fqdn, MemberId};
 use crate::refusal::{Class, Refusal};
 
@@ -119,6 +120,6 @@ impl Distrust {
 
 impl From<&Distrust> for Refusal {
     fn from(distrust: &Distrust) -> Self {
-        Self::new(Class::Refused, "untrusted", distrust.to_string()).field("certificate").remedy(distrust.remedy())
+        Self::new(Class::Refused, codes::UNTRUSTED, distrust.to_string()).field("certificate").remedy(distrust.remedy())
     }
 }

@@ -12,6 +12,7 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::codec::{self, CodecError};
+use crate::codes;
 use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::refusal::{Class, Refusal};
@@ -56,7 +57,7 @@ impl FrameError {
 
 impl From<&FrameError> for Refusal {
     fn from(error: &FrameError) -> Self {
-        let refusal = Self::new(Class::Failed, "protocol", error.to_string());
+        let refusal = Self::new(Class::Failed, codes::PROTOCOL, error.to_string());
         match error {
             FrameError::TooLong { .. } | FrameError::Codec(CodecError::Empty | CodecError::TooLarge(_)) => {
                 refusal.field("length").remedy(Self::UPGRADE)

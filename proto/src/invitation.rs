@@ -4,6 +4,7 @@ use data_encoding::BASE64URL_NOPAD;
 use ring::hmac;
 
 use crate::codec;
+use crate::codes;
 use crate::limits::CONTROL_FRAME_MAX;
 use crate::message::join::{INVITATION_AGENTS, Invitation};
 use crate::refusal::{Class, Refusal};
@@ -46,8 +47,8 @@ const CHECKSUM: usize = 4;
 
 /// The text for `invitation`.
 pub fn to_text(purpose: Purpose, invitation: &Invitation) -> Result<String, Refusal> {
-    let mut bytes =
-        codec::encode(invitation).map_err(|error| Refusal::new(Class::Failed, "encoding_failed", error.to_string()))?;
+    let mut bytes = codec::encode(invitation)
+        .map_err(|error| Refusal::new(Class::Failed, codes::ENCODING_FAILED, error.to_string()))?;
     let checksum = checksum(purpose, &bytes);
     bytes.extend_from_slice(&checksum);
     Ok(format!("{}{}", purpose.prefix(), BASE64URL_NOPAD.encode(&bytes)))
@@ -60,7 +61,7 @@ pub fn from_text(purpose: Purpose, text: &str) -> Result<Invitation, Refusal> {
     let (whole, another) =
         (format!("give the whole text that {command} printed"), format!("make a new one with {command}"));
     let refuse = |what: &str, remedy: &str| {
-        Refusal::new(Class::Usage, "invalid_value", format!("{field}: {what}")).field(field).remedy(remedy)
+        Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{field}: {what}")).field(field).remedy(remedy)
     };
     if text.len() > CONTROL_FRAME_MAX {
         return Err(refuse("the text is too long", &whole));
@@ -130,7 +131,7 @@ fn exported(connection: &quinn::Connection, ticket: u64) -> Result<[u8; 32], Ref
     let mut material = [0; 32];
     connection
         .export_keying_material(&mut material, EXPORTER_LABEL, &ticket.to_be_bytes())
-        .map_err(|_| Refusal::new(Class::Failed, "exporter_failed", "the connection gives no keying material"))?;
+        .map_err(|_| Refusal::new(Class::Failed, codes::EXPORTER_FAILED, "the connection gives no keying material"))?;
     Ok(material)
 }
 

@@ -14,6 +14,8 @@ pub mod client;
 pub mod close;
 pub mod code;
 pub mod codec;
+#[doc(hidden)]
+pub mod codes;
 mod congestion;
 mod distrust;
 pub mod endpoint;

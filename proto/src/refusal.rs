@@ -8,6 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::code::Code;
+use crate::codes;
 
 /// How a script should take a refusal: the exit code of the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,14 +77,14 @@ impl Refusal {
 
     /// `value` is not allowed for `field`; `remedy` says what is.
     pub fn invalid(field: &str, value: &str, remedy: &str) -> Self {
-        Self::new(Class::Usage, "invalid_value", format!("{field}: {} is not allowed", quoted(value)))
+        Self::new(Class::Usage, codes::INVALID_VALUE, format!("{field}: {} is not allowed", quoted(value)))
             .field(field)
             .remedy(remedy)
     }
 
     /// Nothing of kind `what` is called `name`.
     pub fn not_found(what: &str, name: &str) -> Self {
-        Self::new(Class::NotFound, "not_found", format!("there is no {what} {}", quoted(name))).field(what)
+        Self::new(Class::NotFound, codes::NOT_FOUND, format!("there is no {what} {}", quoted(name))).field(what)
     }
 
     /// The same refusal, naming the field at fault.

@@ -11,6 +11,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::codes;
 use crate::endpoint::{DialError, Direction, Endpoint, Link, Role, Target};
 use crate::limits::HANDSHAKE_TIME;
 use crate::model::{External, HostPort, Member};
@@ -179,7 +180,7 @@ async fn addresses(endpoint: &Endpoint, place: Place) -> Result<Vec<SocketAddr>,
         let remedy = format!("check the name and this host's DNS: `getent ahosts {}`", host.host());
         return Err(Refusal::new(
             Class::Unreachable,
-            "unreachable",
+            codes::UNREACHABLE,
             format!("the name {} does not resolve", host.host()),
         )
         .remedy(remedy)

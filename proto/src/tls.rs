@@ -20,6 +20,7 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, OtherEr
 
 use crate::alpn::Alpn;
 use crate::certificate::{Leaf, NodeKey};
+use crate::codes;
 use crate::id::{Fingerprint, Fqdn, UnixMillis};
 use crate::model::{CaLine, Succession};
 use crate::refusal::{Class, Refusal, quoted};
@@ -65,7 +66,7 @@ impl Identity {
     /// A member with its certificate and its cluster's CA, both DER.
     pub fn member(key: Arc<NodeKey>, certificate: &[u8], ca: &[u8]) -> Result<Self, Refusal> {
         let broken = |why: String| {
-            Refusal::new(Class::Failed, "bad_certificate", format!("the host's certificate cannot be used: {why}"))
+            Refusal::new(Class::Failed, codes::BAD_CERTIFICATE, format!("the host's certificate cannot be used: {why}"))
         };
         let leaf = Leaf::read(certificate).map_err(broken)?;
         if leaf.key != key.fingerprint() {
@@ -110,7 +111,7 @@ pub(crate) enum Expect {
 
 /// Why a TLS configuration could not be made.
 pub(crate) fn unconfigured(error: &dyn fmt::Display) -> Refusal {
-    Refusal::new(Class::Failed, "tls_failed", format!("TLS could not be configured: {error}"))
+    Refusal::new(Class::Failed, codes::TLS_FAILED, format!("TLS could not be configured: {error}"))
 }
 
 /// Details of an inbound handshake that TLS reduces to an alert.
@@ -192,7 +193,7 @@ pub(crate) fn client(
             certified(outside, &identity.key, &[&own])?
         }
         (None, _) => {
-            return Err(Refusal::new(Class::Failed, "no_cluster", "this host belongs to no site yet")
+            return Err(Refusal::new(Class::Failed, codes::NO_CLUSTER, "this host belongs to no site yet")
                 .remedy("run `landfall cluster init` or `landfall cluster join TOKEN`"));
         }
     };

@@ -5,6 +5,8 @@
 //! [`feed`] turns what was applied into a stream of settings changes. Nothing here knows a socket or a VM.
 
 mod check;
+#[doc(hidden)]
+pub mod codes;
 pub mod consensus;
 pub mod durable_sled;
 pub mod feed;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use landfall_proto::id::NodeName;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::durable_sled::FORMAT;
 
 /// Why a store could not be opened. Nothing in the folder was changed by us.
@@ -65,22 +66,22 @@ impl OpenError {
             |code, remedy: String| Refusal::new(Class::Failed, code, self.to_string()).field("data_dir").remedy(remedy);
         match self {
             Self::InUse { .. } => refusal(
-                "store_in_use",
+                codes::STORE_IN_USE,
                 "stop the other agent; if two hosts run on this machine, give each its own data_dir".into(),
             ),
             Self::Unusable { .. } => refusal(
-                "store_unusable",
+                codes::STORE_UNUSABLE,
                 "free some space on its file system, repair it, or give the folder to the agent's user (`chown`), then \
                  start the agent again"
                     .into(),
             ),
             Self::OtherNode { owner, .. } => {
-                refusal("store_of_other_node", format!("give this host its own data_dir, or name it {owner} again"))
+                refusal(codes::STORE_OF_OTHER_NODE, format!("give this host its own data_dir, or name it {owner} again"))
             }
-            Self::OtherFormat { .. } => refusal("store_format", "run the version of landfall that wrote it".into()),
-            Self::NotAStore { .. } => refusal("not_a_store", "use an empty folder".into()),
+            Self::OtherFormat { .. } => refusal(codes::STORE_FORMAT, "run the version of landfall that wrote it".into()),
+            Self::NotAStore { .. } => refusal(codes::NOT_A_STORE, "use an empty folder".into()),
             Self::Damaged { .. } => {
-                refusal("store_damaged", "if the site has no other host, put the whole folder back from a backup".into())
+                refusal(codes::STORE_DAMAGED, "if the site has no other host, put the whole folder back from a backup".into())
             }
         }
     }

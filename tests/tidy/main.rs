@@ -182,17 +182,21 @@ fn every_code_is_on_its_page_with_a_meaning() {
     if std::env::var_os("LANDFALL_WRITE_DOCS").is_some() {
         std::fs::write(codes::PAGE, &page).unwrap();
     }
-    let unexplained: Vec<&str> = page.lines().filter(|row| row.ends_with("|  |")).collect();
-    assert!(unexplained.is_empty(), "{} lacks their meanings: {unexplained:#?}", codes::PAGE);
     assert!(
         tree.text(codes::PAGE) == Some(&page),
         "{} is stale: run this test with LANDFALL_WRITE_DOCS=1",
         codes::PAGE
     );
+}
 
-    let source = ("agent/src/a.rs", r#"Refusal::new(Class::Refused, "new_one", "why").field("vm")"#);
-    let planted = Tree::of([(codes::PAGE, "|---|---|---|\n| `gone` |  | Gone. |\n"), source]);
-    assert_eq!(codes::page(&planted), "|---|---|---|\n| `new_one` | 3 |  |\n");
+#[test]
+fn each_code_and_each_level_is_declared_once() {
+    hold(&codes::undeclared(&Tree::here()));
+    codes::declared().windows(2).for_each(|pair| assert_ne!(pair[0].word, pair[1].word));
+    for text in [r#"Refusal::new(Class::Refused, "new_one", "why")"#, r#"if note.code == "typo""#, "level >= Level(7)"]
+    {
+        assert_eq!(codes::undeclared(&planted("agent/src/a.rs", text)).len(), 1, "{text}");
+    }
 }
 
 #[test]

@@ -38,7 +38,7 @@ const LAYERS: [(&str, &[&str]); 9] = [
 ];
 
 /// The folders and files of `agent/src`. Each imports only those after it.
-const AGENT_ORDER: [&str; 18] = [
+const AGENT_ORDER: [&str; 19] = [
     "daemon",
     "systemd",
     "in_process",
@@ -57,6 +57,7 @@ const AGENT_ORDER: [&str; 18] = [
     "cap_address",
     "gossip",
     "decide",
+    "codes",
 ];
 
 /// Crates that one place wraps, so that they can be replaced there, and that place.

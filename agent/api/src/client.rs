@@ -15,6 +15,7 @@ use landfall_vm::attach::transport::{self, Connection, Event, EventStream, Fault
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::codes;
 use crate::server::{InProcess, KEEP_ALIVE};
 use crate::shapes::{Failure, Operations};
 
@@ -74,7 +75,7 @@ impl Client {
         let body = match body.map(serde_json::to_vec) {
             None => Bytes::new(),
             Some(Ok(text)) => text.into(),
-            Some(Err(error)) => return Err(Refusal::new(Class::Failed, "no_request", error.to_string())),
+            Some(Err(error)) => return Err(Refusal::new(Class::Failed, codes::NO_REQUEST, error.to_string())),
         };
         self.ask(method, path, body, patience).await
     }
@@ -127,13 +128,13 @@ impl Client {
 
     fn failed(&self, fault: Fault) -> Refusal {
         match fault {
-            Fault::Request(error) => Refusal::new(Class::Usage, "no_request", error.to_string()),
+            Fault::Request(error) => Refusal::new(Class::Usage, codes::NO_REQUEST, error.to_string()),
             Fault::Connect(error) => self.no_agent(&error),
             Fault::Broken(error) => self.broken(&error),
             Fault::Silent(limit) => self.silent(limit),
             Fault::TooLarge(limit) => {
                 let message = format!("the agent's answer is longer than the limit of {limit} bytes");
-                Refusal::new(Class::Failed, "answer_too_large", message)
+                Refusal::new(Class::Failed, codes::ANSWER_TOO_LARGE, message)
             }
         }
     }
@@ -173,7 +174,7 @@ impl Client {
 }
 
 fn unreachable(message: String) -> Refusal {
-    Refusal::new(Class::Unreachable, "unreachable", message)
+    Refusal::new(Class::Unreachable, codes::UNREACHABLE, message)
 }
 
 /// What an agent answered.
@@ -201,7 +202,7 @@ impl Answer {
 }
 
 fn misunderstood(error: &serde_json::Error) -> Refusal {
-    Refusal::new(Class::Failed, "answer_not_understood", format!("the agent's answer cannot be read: {error}"))
+    Refusal::new(Class::Failed, codes::ANSWER_NOT_UNDERSTOOD, format!("the agent's answer cannot be read: {error}"))
         .remedy("use a `landfall` program of the agent's version, or print the answer with -o json")
 }
 

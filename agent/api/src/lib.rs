@@ -2,6 +2,8 @@
 //! client.
 
 pub mod client;
+#[doc(hidden)]
+pub mod codes;
 pub mod duration;
 pub mod events;
 pub mod metrics;

@@ -17,6 +17,7 @@ use landfall_proto::{Class, Refusal};
 use tokio::net::TcpListener;
 
 use crate::client::Client;
+use crate::codes;
 use crate::server::answer::Refused;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -54,7 +55,7 @@ impl Page {
     /// Listens on `port` of loopback; 0 takes a free one.
     pub async fn open(agent: Client, port: u16) -> Result<Self, Refusal> {
         let failed = |error| {
-            Refusal::new(Class::Failed, "port_in_use", format!("cannot listen on 127.0.0.1:{port}: {error}"))
+            Refusal::new(Class::Failed, codes::PORT_IN_USE, format!("cannot listen on 127.0.0.1:{port}: {error}"))
                 .field("port")
                 .remedy("choose a free port: `landfall web --port 0`")
         };
@@ -80,8 +81,8 @@ async fn answer(
     let (agent, token) = &*state;
     let given = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let denied = |why: &str| {
-        let refusal =
-            Refusal::new(Class::Refused, "no_token", why).remedy("open the whole address that `landfall web` printed");
+        let refusal = Refusal::new(Class::Refused, codes::NO_TOKEN, why)
+            .remedy("open the whole address that `landfall web` printed");
         Refused::under(StatusCode::FORBIDDEN, refusal)
     };
     // Another name that leads here is another site's, whose scripts must get nothing.

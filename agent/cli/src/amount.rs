@@ -9,6 +9,8 @@ use landfall_proto::{Class, Refusal};
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::vm::CopyProgress;
 
+use crate::codes;
+
 /// Reads a duration, such as 30s, 15 min, 1h30m or 7d.
 pub(super) fn duration(text: &str) -> Result<Duration, Refusal> {
     landfall_api::duration::parse(text)
@@ -59,7 +61,7 @@ pub(super) fn whole_units(count: u64) -> String {
 /// A folder for a request. The path is made absolute, because the agent has another working directory.
 pub(super) fn folder(dir: &Path) -> Result<PathBuf, Refusal> {
     std::path::absolute(dir).map_err(|error| {
-        Refusal::new(Class::Usage, "invalid_value", format!("{}: {error}", dir.display())).field("dir")
+        Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{}: {error}", dir.display())).field("dir")
     })
 }
 

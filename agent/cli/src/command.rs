@@ -7,6 +7,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, Parser, Subcommand};
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::console::Format;
 use crate::hooks::Demo;
 use crate::noun;
@@ -189,7 +190,8 @@ pub(super) fn usage(error: &clap::Error) -> Refusal {
         _ => message,
     };
     let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
-    let refusal = Refusal::new(Class::Usage, "usage", message).remedy("add --help to the command to see its arguments");
+    let refusal =
+        Refusal::new(Class::Usage, codes::USAGE, message).remedy("add --help to the command to see its arguments");
     match error.get(ContextKind::InvalidArg) {
         Some(ContextValue::String(argument)) => refusal.field(argument),
         Some(ContextValue::Strings(arguments)) => refusal.field(&arguments.join(", ")),

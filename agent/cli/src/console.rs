@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 
+use crate::codes;
 use crate::style::Style;
 use crate::table::printable;
 use landfall_proto::{Class, Refusal};
@@ -136,7 +137,8 @@ impl Console {
         if ["y", "yes"].contains(&self.prompt(&format!("{question} [y/N]")).to_lowercase().as_str()) {
             return Ok(());
         }
-        Err(Refusal::new(Class::Refused, "not_confirmed", "nothing was changed").remedy("answer yes, or give --yes"))
+        Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, "nothing was changed")
+            .remedy("answer yes, or give --yes"))
     }
 
     /// Writes a failure.
@@ -160,10 +162,14 @@ impl Console {
         let mut line = String::new();
         let read = (&mut self.stdin).take(SECRET_MAX).read_line(&mut line);
         read.map_err(|error| {
-            Refusal::new(Class::Failed, "no_input", format!("standard input cannot be read: {error}"))
+            Refusal::new(Class::Failed, codes::NO_INPUT, format!("standard input cannot be read: {error}"))
         })?;
         match line.trim() {
-            "" => Err(Refusal::new(Class::Usage, "no_input", "standard input is empty: the secret was expected there")),
+            "" => Err(Refusal::new(
+                Class::Usage,
+                codes::NO_INPUT,
+                "standard input is empty: the secret was expected there",
+            )),
             secret => Ok(secret.to_owned()),
         }
     }

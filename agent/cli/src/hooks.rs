@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
+
 /// What the program provides to the command line: commands that run in this process, and texts of other crates.
 ///
 /// Each call blocks until its work is done, and writes to standard output and error itself. Several faults are returned
@@ -14,7 +16,7 @@ pub trait Hooks {
     fn agent(&self, config: &Path) -> Result<(), Vec<Refusal>>;
     /// `landfall agent --no-vm-service`.
     fn agent_alone(&self, _config: &Path) -> Result<(), Vec<Refusal>> {
-        Err(vec![Refusal::new(Class::Usage, "not_supported", "this program does not offer --no-vm-service")])
+        Err(vec![Refusal::new(Class::Usage, codes::NOT_SUPPORTED, "this program does not offer --no-vm-service")])
     }
     /// `landfall vm-service`: runs the VM service of the host until it is asked to stop.
     fn vm_service(&self, config: &Path) -> Result<(), Vec<Refusal>>;

@@ -10,6 +10,8 @@
 //! 3 refused for safety, 4 not found, 5 no quorum or unreachable.
 
 mod amount;
+#[doc(hidden)]
+pub mod codes;
 mod command;
 mod console;
 pub mod demo;
@@ -108,7 +110,7 @@ fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), En
         asked => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| {
-                Refusal::new(Class::Failed, "no_runtime", format!("the async runtime cannot start: {error}"))
+                Refusal::new(Class::Failed, codes::NO_RUNTIME, format!("the async runtime cannot start: {error}"))
             })?;
             runtime.block_on(ask(asked, Session::new(Client::new(socket), output, console)))
         }

@@ -7,6 +7,7 @@ use landfall_proto::id::{ClusterName, Fqdn};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::session::Session;
 use crate::table::joined;
 
@@ -63,7 +64,7 @@ fn by_name(name: &str, field: &str, peers: &[PeerStatus]) -> Result<Option<Fqdn>
     if caps.len() > 1 {
         let message = format!("{} paired sites have the name {}", caps.len(), quoted(name));
         let remedy = format!("give the CAP of one: {}", joined(&caps));
-        return Err(Refusal::new(Class::Usage, "ambiguous_peer", message).field(field).remedy(remedy));
+        return Err(Refusal::new(Class::Usage, codes::AMBIGUOUS_PEER, message).field(field).remedy(remedy));
     }
     Ok(caps.pop())
 }
@@ -76,7 +77,7 @@ fn unknown(name: &str, field: &str, peers: &[PeerStatus]) -> Refusal {
     };
     let message = format!("{} is neither the name of a paired site nor a fully qualified name", quoted(name));
     // Scripts know this code for a value that is no CAP.
-    Refusal::new(Class::Usage, "usage", message).field(field).remedy(remedy)
+    Refusal::new(Class::Usage, codes::USAGE, message).field(field).remedy(remedy)
 }
 
 #[cfg(test)]

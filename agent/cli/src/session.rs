@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::amount::seconds;
+use crate::codes;
 use crate::console::{Console, Format};
 use crate::summary::Summary;
 use crate::table::ToText;
@@ -44,7 +45,7 @@ impl From<io::Error> for Ended {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self::OutputClosed;
         }
-        Refusal::new(Class::Failed, "no_output", format!("standard output cannot be written: {error}")).into()
+        Refusal::new(Class::Failed, codes::NO_OUTPUT, format!("standard output cannot be written: {error}")).into()
     }
 }
 

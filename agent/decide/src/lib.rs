@@ -10,6 +10,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod cluster;
+pub mod codes;
 pub mod failover;
 pub mod keep;
 pub mod operations;

@@ -11,14 +11,15 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+use crate::codes;
 use crate::image::links;
 
 /// The code of the refusal for a file that somebody uses.
-pub const IN_USE: &str = "image_in_use";
+pub const IN_USE: &str = codes::IMAGE_IN_USE;
 /// The code of the refusal for a file whose data is nowhere else.
-pub const ONLY_COPY: &str = "only_copy";
+pub const ONLY_COPY: &str = codes::ONLY_COPY;
 /// The code of the refusal if nobody can tell who uses a file.
-pub const USE_UNKNOWN: &str = "image_use_unknown";
+pub const USE_UNKNOWN: &str = codes::IMAGE_USE_UNKNOWN;
 
 /// Who uses a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

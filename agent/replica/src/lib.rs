@@ -2,6 +2,8 @@
 //!
 //! Nothing here knows a network, a cluster or a runtime: everything blocks on disk IO or is a plain function.
 
+#[doc(hidden)]
+pub mod codes;
 pub mod evidence;
 pub mod folder;
 pub mod image;

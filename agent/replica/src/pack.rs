@@ -9,6 +9,7 @@ use landfall_proto::model::Compression;
 use landfall_proto::{Class, Refusal};
 use zstd::bulk::{Compressor, Decompressor};
 
+use crate::codes;
 use crate::packing::{self, Packing, Plain};
 
 /// The fastest ordinary level: a line is to be saved, not a processor kept busy.
@@ -127,7 +128,7 @@ impl Unpacker {
         let length = packed.length as usize;
         let bad = |why: &str| {
             let message = format!("packed extent of disk {} at {} (+{length}) {why}", packed.disk, packed.offset);
-            Refusal::new(Class::Refused, "bad_extent", message).field("extent").remedy("send it as one zstd frame")
+            Refusal::new(Class::Refused, codes::BAD_EXTENT, message).field("extent").remedy("send it as one zstd frame")
         };
         if length == 0 || length > EXTENT_MAX {
             return Err(bad(&format!("does not have 1 to {EXTENT_MAX} bytes")));

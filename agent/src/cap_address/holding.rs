@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::host::Hosts;
 use super::keeper::{Dropped, Keeper, Orders};
 use super::stands::AddressState;
+use crate::codes;
 use crate::decide::cluster::cap_address;
 use crate::gossip::facts::CapAddressFacts;
 use landfall_api::events::Events;
@@ -96,7 +97,7 @@ impl CapAddressKeeper {
         let orders = Arc::new(Orders::default());
         let given = Arc::clone(&orders);
         std::thread::Builder::new().name("cap-address".to_owned()).spawn(move || keeper.run(&given)).map_err(
-            |error| Refusal::new(Class::Failed, "cap_address", format!("no thread can be started: {error}")),
+            |error| Refusal::new(Class::Failed, codes::CAP_ADDRESS, format!("no thread can be started: {error}")),
         )?;
         Ok(Self { cap, interface, orders, standing: seen, dropped, lease })
     }
@@ -139,7 +140,7 @@ impl CapAddressKeeper {
         };
         fault.map_or(Ok(()), |why| {
             let message = format!("the kernel has not removed the CAP's address: {why}");
-            Err(Refusal::new(Class::Failed, "address_held", message)
+            Err(Refusal::new(Class::Failed, codes::ADDRESS_HELD, message)
                 .remedy("the address expires within 2 s; then try again"))
         })
     }
@@ -154,14 +155,14 @@ pub fn check(hosts: &dyn Hosts, interface: &InterfaceName, cap: &CapAddress) -> 
         None => Ok(()),
         Some(why) => {
             let message = format!("{field}: this host cannot hold the CAP's address on {interface}");
-            Err(Refusal::new(Class::Usage, "invalid_value", message).field(field).remedy(why))
+            Err(Refusal::new(Class::Usage, codes::INVALID_VALUE, message).field(field).remedy(why))
         }
     }
 }
 
 fn untold(error: &io::Error) -> Refusal {
     let message = format!("the kernel does not list this machine's addresses: {error}");
-    Refusal::new(Class::Failed, "cap_address", message)
+    Refusal::new(Class::Failed, codes::CAP_ADDRESS, message)
         .field("cap_interface")
         .remedy("allow the agent to open netlink sockets (in a systemd unit: RestrictAddressFamilies=... AF_NETLINK)")
 }

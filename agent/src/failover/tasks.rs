@@ -116,7 +116,7 @@ impl Failover {
             Task::ApplyResolution => self.apply_resolution(vm, record.rival?.clone()).boxed(),
             Task::StopGivenUp => self.stop_given_up(vm, *record.unknown_right?).boxed(),
             Task::Restore => self.restore(restore.as_ref()?).boxed(),
-            Task::StartAgain => self.start_again(vm).boxed(),
+            Task::StartAgain => self.carry_out_start(vm).boxed(),
             Task::BringUpTest => self.bring_up(self.wanted_test(state, &record)?).boxed(),
             Task::Watch | Task::Upkeep => return None,
         };

@@ -26,6 +26,8 @@ use tokio::sync::watch;
 
 use landfall_vm::config::Pace;
 
+use crate::codes;
+
 pub use facts::{CapAddressFacts, Facts, StorageFacts, VmServiceFacts};
 pub use greeting::Greeting;
 pub use sieve::{LastContact, Unfit};
@@ -86,7 +88,7 @@ impl Gossip {
         let transport = transport::QuicTransport::new(links, inbox.clone());
         let handle = spawn_chitchat(config, Vec::new(), &transport)
             .await
-            .map_err(|error| Refusal::new(Class::Failed, "gossip", format!("gossip did not start: {error}")))?;
+            .map_err(|error| Refusal::new(Class::Failed, codes::GOSSIP, format!("gossip did not start: {error}")))?;
         Ok(Self { handle, inbox, view: watch::Sender::new(Arc::default()), silence: pace.round * SILENT_ROUNDS })
     }
 

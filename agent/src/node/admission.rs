@@ -9,6 +9,7 @@ use landfall_proto::verb::{Party, Verb};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::codes;
 use crate::node::Node;
 
 /// The roles of `caller` for a request about `vm`, by the committed state.
@@ -60,7 +61,7 @@ pub fn admit(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Resu
 
 /// The refusal for a `caller` that may not do `verb`.
 pub fn not_allowed(caller: &Caller, verb: Verb) -> Refusal {
-    Refusal::new(Class::Refused, "not_allowed", format!("{} may not {} here", who(caller), verb.what()))
+    Refusal::new(Class::Refused, codes::NOT_ALLOWED, format!("{} may not {} here", who(caller), verb.what()))
 }
 
 /// How a caller is named to people.

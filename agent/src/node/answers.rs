@@ -3,6 +3,8 @@
 use landfall_proto::{Class, Refusal, codec};
 use serde::Serialize;
 
+use crate::codes;
+
 /// What one list may take of an answer: two fit into a frame.
 pub const LIST_BYTES: usize = 24 << 10;
 
@@ -18,5 +20,5 @@ pub fn fits<T: Serialize>(all: &[T]) -> usize {
 
 /// `who` sent an answer of a kind that the request cannot have.
 pub fn mismatched(who: &str) -> Refusal {
-    Refusal::new(Class::Failed, "protocol", format!("{who} sent an answer that does not match the request"))
+    Refusal::new(Class::Failed, codes::PROTOCOL, format!("{who} sent an answer that does not match the request"))
 }

@@ -8,6 +8,8 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::Epochs;
 use landfall_store::State;
 
+use crate::codes;
+
 /// The replica of `vm`, if `primary` may ask for it.
 pub fn replica_of<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
     let none = || {
@@ -48,7 +50,7 @@ pub fn replica_to_read<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result
         Some(_) => "is stopped",
         None => return Ok(replica),
     };
-    Err(Refusal::new(Class::Refused, "not_replicating", format!("the replica of {} {why}", replica.vm.name))
+    Err(Refusal::new(Class::Refused, codes::NOT_REPLICATING, format!("the replica of {} {why}", replica.vm.name))
         .remedy(format!("`landfall vm show {vm}` names the next step")))
 }
 
@@ -69,7 +71,7 @@ pub fn own_epochs(state: &State, replica: &Replica) -> Result<Epochs, Refusal> {
 pub fn location(state: &State, replica: &Replica) -> Result<Location, Refusal> {
     let id = replica.receiver();
     let member = state.members.get(&id).ok_or_else(|| {
-        Refusal::new(Class::Failed, "holder_removed", format!("the replica's host {id} is no longer a member"))
+        Refusal::new(Class::Failed, codes::HOLDER_REMOVED, format!("the replica's host {id} is no longer a member"))
     })?;
     Ok(Location {
         node: member.node.clone(),

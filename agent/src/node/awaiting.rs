@@ -6,6 +6,7 @@ use landfall_proto::id::{Epoch, Position, Revision, Term, VmId};
 use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, timeout};
 
+use crate::codes;
 use crate::node::Node;
 
 /// How long a call may wait for something to happen here before it answers that it has not: shorter than the callers'
@@ -28,7 +29,7 @@ pub async fn await_registered(
         Ok(Ok(_)) => Ok(()),
         _ => Err(Refusal::new(
             Class::Failed,
-            "not_registered",
+            codes::NOT_REGISTERED,
             format!("the VM service {}", node.vms.state().fault().unwrap_or_else(|| "did not register it".into())),
         )),
     }
@@ -42,7 +43,7 @@ pub async fn await_settings(node: &Node, revision: Revision) -> Result<(), Refus
         Ok(Ok(_)) => Ok(()),
         _ => Err(Refusal::new(
             Class::Failed,
-            "not_applied",
+            codes::NOT_APPLIED,
             format!(
                 "its VM service {}",
                 node.vms.state().fault().unwrap_or_else(|| "has not acknowledged it".to_owned())

@@ -3,6 +3,8 @@
 use landfall_proto::{Class, Refusal};
 use landfall_vm::aside::{BrokeOff, aside};
 
+use crate::codes;
+
 /// Runs what blocks on disk where blocking is allowed.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
@@ -10,7 +12,7 @@ pub async fn blocking<T: Send + 'static>(
     aside(work).await.unwrap_or_else(|BrokeOff| {
         Err(Refusal::new(
             Class::Failed,
-            "disk_work",
+            codes::DISK_WORK,
             "work on the disk failed unexpectedly; the agent's log shows where",
         ))
     })

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use landfall_proto::feature;
 use landfall_proto::id::{DiskFormat, DiskTarget, VmId};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::model::Command;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_vm::attach::status::VmServiceStatus;

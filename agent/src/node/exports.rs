@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::Node;
+use crate::codes;
 
 /// For how long one may make no progress. A seed waits up to an hour for a VM that a backup keeps busy.
 const STALL: Duration = Duration::from_secs(90 * 60);
@@ -69,16 +70,16 @@ impl Export {
 
     fn stop(&self) {
         let message = format!("`{}` was stopped before it was complete", self.figures.lock().command);
-        _ = self
-            .ended
-            .set(Refusal::new(Class::Failed, "export_stopped", message).remedy("repeat the command to begin anew"));
+        _ = self.ended.set(
+            Refusal::new(Class::Failed, codes::EXPORT_STOPPED, message).remedy("repeat the command to begin anew"),
+        );
     }
 
     fn stalled(&self) -> Refusal {
         let ExportFigures { command, folder, .. } = &*self.figures.lock();
         let message =
             format!("`{command}` has made no progress in {} for {} minutes", quoted(folder), STALL.as_secs() / 60);
-        Refusal::new(Class::Failed, "export_stalled", message)
+        Refusal::new(Class::Failed, codes::EXPORT_STALLED, message)
             .remedy("check the disks of that host with `journalctl -k`, then repeat the command")
     }
 
@@ -117,7 +118,7 @@ impl Exports {
     pub(crate) fn add(&self, vm: VmId, figures: ExportFigures) -> Result<Arc<Export>, Refusal> {
         let refused = |message: String, vm: VmId| {
             let remedy = format!("`landfall vm exports {vm}` shows the progress, and stops it with --stop");
-            Err(Refusal::new(Class::Refused, "export_under_way", message).field("dir").remedy(remedy))
+            Err(Refusal::new(Class::Refused, codes::EXPORT_UNDER_WAY, message).field("dir").remedy(remedy))
         };
         let mut all = self.0.lock();
         all.retain(|export| export.strong_count() > 0);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_proto::feature;
 use landfall_proto::id::Fqdn;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::seam::Time;
 use parking_lot::{Mutex, MutexGuard};

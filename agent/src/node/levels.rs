@@ -6,6 +6,7 @@ use landfall_proto::model::Frequency;
 use landfall_proto::{Class, Refusal};
 
 use super::Node;
+use crate::codes;
 use crate::decide::cluster::levels::too_old;
 use crate::gossip::programs;
 
@@ -18,7 +19,7 @@ pub(crate) fn known_everywhere(node: &Node, what: &str, needed: Level) -> Result
     let old = too_old(&programs(&state, &node.view.borrow()), needed);
     let old = if old.is_empty() { format!("the site uses level {}", state.level) } else { old };
     let message = format!("{old}, but {what} needs level {needed} on every host");
-    Err(Refusal::new(Class::Refused, "older_version", message)
+    Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
         .remedy("upgrade the older hosts; `landfall cluster status` shows them"))
 }
 
@@ -29,7 +30,7 @@ pub(crate) fn check_frequency(node: &Node, to: &Fqdn, frequency: Frequency) -> R
     let theirs = node.state().peers.get(to).map(|peer| peer.list.level.0);
     let Some(level) = theirs.filter(|level| *level < needed) else { return Ok(()) };
     let message = format!("{to} uses level {level}, but {what} needs level {needed} at both sites");
-    Err(Refusal::new(Class::Refused, "older_version", message).field("frequency").remedy(format!(
+    Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).field("frequency").remedy(format!(
         "use --frequency 30, or upgrade the older hosts of {to}; `landfall cluster status` there shows them"
     )))
 }

@@ -16,6 +16,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::state::State;
 use tokio::time::{Instant, timeout};
 
+use crate::codes;
 use crate::decide::cluster::peer_list;
 use crate::node::Node;
 use crate::node::answers::mismatched;
@@ -243,7 +244,7 @@ pub async fn first_answer_within<A>(
     question: &Question<A>,
     deadline: Duration,
 ) -> Result<Reply<A>, Refusal> {
-    let unreachable = |why: String| Refusal::new(Class::Unreachable, "peer_unreachable", why);
+    let unreachable = |why: String| Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, why);
     let own = peer.list.cap_addresses.iter();
     let own = own.map(|address| Target { cap: peer.list.cap.clone(), address: *address, key: None });
     let mut targets = peer_targets(&peer.list);

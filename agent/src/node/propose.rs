@@ -19,6 +19,7 @@ use landfall_store::consensus::{Consensus, ProposeError};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::codes;
 use crate::decide::cluster::levels;
 use crate::decide::cluster::node_loss::DownSince;
 use crate::gossip::view::{View, programs};
@@ -145,7 +146,7 @@ impl Proposer {
         answered.map_err(|error| match error {
             // As when the deadline cuts this attempt short: no successor has come either.
             CallError::Dial(DialError::Silent(_)) | CallError::Silent | CallError::Late(_) => no_quorum(),
-            error => Refusal::new(Class::Unreachable, "owner_unreachable", error.to_string()).remedy(
+            error => Refusal::new(Class::Unreachable, codes::OWNER_UNREACHABLE, error.to_string()).remedy(
                 "check with `landfall node list` on another host that the owner runs and that this host is a member",
             ),
         })?
@@ -190,7 +191,7 @@ impl Proposer {
                 }
                 Ok((Err(refusal), state.applied))
             }
-            Err(error) => Err(Refusal::new(Class::Unreachable, "not_owner", error.to_string())),
+            Err(error) => Err(Refusal::new(Class::Unreachable, codes::NOT_OWNER, error.to_string())),
         }
     }
 
@@ -217,7 +218,7 @@ impl Proposer {
         if live * 2 <= rest.len() {
             return Ok(Err(Refusal::new(
                 Class::Refused,
-                "vote_needed",
+                codes::VOTE_NEEDED,
                 "without this host fewer than half of the voters would be left",
             )
             .field("node")
@@ -226,7 +227,7 @@ impl Proposer {
         self.consensus
             .change_voters(rest)
             .await
-            .map_err(|error| Refusal::new(Class::Unreachable, "voters_unchanged", error.to_string()))?;
+            .map_err(|error| Refusal::new(Class::Unreachable, codes::VOTERS_UNCHANGED, error.to_string()))?;
         Ok(Ok(()))
     }
 

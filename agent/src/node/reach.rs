@@ -14,6 +14,7 @@ use landfall_proto::trust::Caller;
 use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, sleep};
 
+use crate::codes;
 use crate::node::Node;
 use crate::node::question;
 
@@ -110,7 +111,7 @@ pub async fn back(node: &Node, caller: &Caller) -> ControlAnswer {
         (Caller::PeerNode { cap, member }, _) => (cap, member),
         _ => {
             let message = "only listed hosts are called back";
-            return ControlAnswer::Refused(Refusal::new(Class::Refused, "not_allowed", message));
+            return ControlAnswer::Refused(Refusal::new(Class::Refused, codes::NOT_ALLOWED, message));
         }
     };
     let ways = [Alpn::Control, Alpn::Data].map(|alpn| Way::to(cap, member, alpn));

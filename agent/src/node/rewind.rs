@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::answers::mismatched;
 use super::{Node, peers, question};
+use crate::codes;
 
 /// How long one answer may take.
 pub const DEADLINE: Duration = Duration::from_secs(10);
@@ -29,7 +30,7 @@ pub async fn ask(node: &Node, primary: &Primary, asked: RewindRequest) -> Result
     if peer.list.level.0 < Level(if is_new { 6 } else { 5 }) {
         return Err(Refusal::new(
             Class::Refused,
-            "older_version",
+            codes::OLDER_VERSION,
             format!("{to} has hosts whose version is too old for this"),
         )
         .remedy("upgrade them; `landfall cluster status` there shows them"));

@@ -14,11 +14,9 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Node, sight, vm_list};
+use crate::codes;
 use crate::decide::failover::hosts::Sighting;
 use crate::gossip::view::Seen;
-
-/// The code of the refusal to send a VM that may have newer disks on another host.
-pub const TWO_DEFINITIONS: &str = "two_definitions";
 
 /// How long a host may take to list its VMs. After that it counts as silent.
 const DEADLINE: Duration = Duration::from_millis(1_500);
@@ -125,7 +123,7 @@ pub async fn refuse_running_elsewhere(node: &Node, vm: VmId, age: Duration) -> R
     };
     let (host, message) = (&other.node, format!("the VM runs on {}", other.node));
     let remedy = format!("no action is needed if it is migrating or shutting down; otherwise switch it off on {host}");
-    Err(Refusal::new(Class::Failed, "still_running", message).field("vm").remedy(remedy))
+    Err(Refusal::new(Class::Failed, codes::STILL_RUNNING, message).field("vm").remedy(remedy))
 }
 
 /// Refuses a VM that has migrated away from this host, unless every other one says that it does not have the VM.
@@ -171,7 +169,7 @@ pub async fn refuse_second_definition(node: &Node, vm: VmId, age: Duration) -> R
         "start it on the host that has run it last, or remove its definition on the host with the older disks: \
          `virsh undefine {vm}`"
     );
-    Err(Refusal::new(Class::Refused, TWO_DEFINITIONS, message).field("vm").remedy(remedy))
+    Err(Refusal::new(Class::Refused, codes::TWO_DEFINITIONS, message).field("vm").remedy(remedy))
 }
 
 /// What a plan says of the hosts of this site that do not answer.

@@ -15,6 +15,7 @@ use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
+use crate::codes;
 use crate::decide::send::sender::Here;
 use crate::decide::site::capacity::Offer;
 use crate::node::disk_formats::Retained;
@@ -130,7 +131,7 @@ impl VmSide {
     /// The service, to be called; refused on a witness.
     pub fn service(&self) -> Result<&Arc<dyn VmService>, Refusal> {
         self.service.as_ref().ok_or_else(|| {
-            Refusal::new(Class::Refused, "no_vm_service", "this host is a witness: it runs no VM")
+            Refusal::new(Class::Refused, codes::NO_VM_SERVICE, "this host is a witness: it runs no VM")
                 .remedy("run the command on a host that can run VMs")
         })
     }
@@ -174,7 +175,7 @@ impl VmSide {
         let began = self.clock.now();
         while let Err(refusal) = if on { service.start(vm).await } else { service.shut_down(vm).await } {
             // A VM is kept off while its disks are read.
-            if refusal.code != "vm_frozen" || self.clock.now().since(began) > START_PATIENCE {
+            if refusal.code != codes::VM_FROZEN || self.clock.now().since(began) > START_PATIENCE {
                 return Err(refusal);
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -318,12 +319,9 @@ fn local(report: &VmReport) -> LocalVm {
     }
 }
 
-/// The code by which a node reports that a VM is a test failover.
-pub const TEST_VM: &str = "test_vm";
-
 /// Why the VM of a test failover is not replicated itself.
 fn test_vm() -> Refusal {
-    Refusal::new(Class::Refused, TEST_VM, "this VM is a test failover, which is removed when the test ends")
+    Refusal::new(Class::Refused, codes::TEST_VM, "this VM is a test failover, which is removed when the test ends")
         .field("vm")
         .remedy("name the VM that is being tested")
 }

@@ -3,7 +3,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
 use landfall_store::State;
 

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{cap_address, rotating};
 use crate::cluster::membership::{join, readdressing, rollback};
 use crate::cluster::owner::flapping;
+use crate::codes;
 use crate::decide::cluster::rollback as decided;
 use crate::gossip::{Facts, programs};
 use crate::node::Node;
@@ -324,7 +325,7 @@ pub fn token_list(node: &Node) -> Vec<TokenStatus> {
 /// Revokes a token or code.
 pub async fn token_revoke(node: &Node, id: TokenId) -> Result<TokenRevoked, Refusal> {
     if !node.state().tickets.contains(&id.0) {
-        return Err(Refusal::new(Class::NotFound, "not_found", format!("there is no token or code {id}"))
+        return Err(Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("there is no token or code {id}"))
             .field("id")
             .remedy("`landfall token list` shows the IDs"));
     }
@@ -359,11 +360,15 @@ pub(super) async fn formed_status(node: &Node) -> Result<ClusterStatus, Refusal>
 pub(super) fn connection_point(config: &NodeConfig, cap: Option<Fqdn>) -> Result<Fqdn, Refusal> {
     cap.or_else(|| config.fqdn.clone()).ok_or_else(|| {
         let node = &config.node;
-        Refusal::new(Class::Usage, "no_connection_point", format!("no CAP is given, and {node}'s file has no fqdn"))
-            .field("cap")
-            .remedy(format!(
-                "give the site's CAP, such as --cap r-broker-cap.contoso.com; for a standalone server, set \
+        Refusal::new(
+            Class::Usage,
+            codes::NO_CONNECTION_POINT,
+            format!("no CAP is given, and {node}'s file has no fqdn"),
+        )
+        .field("cap")
+        .remedy(format!(
+            "give the site's CAP, such as --cap r-broker-cap.contoso.com; for a standalone server, set \
                  fqdn = \"{node}.contoso.com\" in its file and restart its agent"
-            ))
+        ))
     })
 }

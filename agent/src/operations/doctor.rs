@@ -13,6 +13,7 @@ use super::lines::try_all;
 use super::{authorizing, cap_address, clusters, storing};
 use crate::cluster::membership::rollback;
 use crate::cluster::owner::flapping;
+use crate::codes;
 use crate::decide::failover::network::planned;
 use crate::decide::keep::placement::Candidate;
 use crate::decide::operations::doctor::{ClusterFact, Facts, LineFact, NodeFact, RoomFact, findings};
@@ -127,7 +128,7 @@ fn ways_home(state: &State) -> Vec<Finding> {
         let refusal = state.permit(cap).err()?;
         Some(Finding {
             level: Level::Warning,
-            code: "no_way_home".to_owned(),
+            code: codes::NO_WAY_HOME.to_owned(),
             about: cap.to_string(),
             message: format!("VMs that fail over to {cap} could not come home: {}", refusal.message),
             remedy: refusal.remedy.unwrap_or_default(),

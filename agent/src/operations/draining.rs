@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::clusters::{find, standing};
 use crate::cluster::owner::draining;
+use crate::codes;
 use crate::decide::cluster::drain::{self, Tie};
 use crate::node::Node;
 use crate::node::sight;
@@ -137,14 +138,14 @@ fn not_empty(left: &NodeDrained, spare: bool) -> Refusal {
              replication would stop",
             left.node, left.node
         );
-        return Refusal::new(Class::Failed, "vote_needed", message)
+        return Refusal::new(Class::Failed, codes::VOTE_NEEDED, message)
             .field("node")
             .remedy("start the voters that are down, or add a witness: landfall token create --witness");
     }
     let reasons = left.remaining.iter().filter_map(|replica| Some((&replica.name, replica.stays.as_ref()?)));
     let kept: Vec<String> = reasons.map(|(name, why)| format!("{name}: {why}")).collect();
     let message = format!("{} is drained, but keeps {}", left.node, named(&kept));
-    Refusal::new(Class::Failed, "not_empty", message).field("node").remedy(format!(
+    Refusal::new(Class::Failed, codes::NOT_EMPTY, message).field("node").remedy(format!(
         "it gets no new replicas, and the rest is moved as soon as that is possible; `landfall node restore {}` ends \
          the drain",
         left.node

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{clusters, draining, steering};
 use crate::Agent;
+use crate::codes;
 use crate::decide::cluster::drain::Tie;
 use crate::node::Node;
 use crate::node::question;
@@ -80,7 +81,7 @@ fn may_go_at_all(node: &Node) -> Result<(), Refusal> {
         return Ok(());
     }
     let what = if others.is_empty() { "the last member of its site" } else { "the only host that can own the CAP" };
-    Err(Refusal::new(Class::Refused, "last_node", format!("{} is {what}", node.name)).remedy(
+    Err(Refusal::new(Class::Refused, codes::LAST_NODE, format!("{} is {what}", node.name)).remedy(
         "to replace this host, let another one join first; to end the site, stop its agents and move `enrolment` \
          and `node.key` out of their data_dir, and nothing else: VMs may be there",
     ))
@@ -94,7 +95,7 @@ fn blockers(node: &Node) -> Vec<Refusal> {
     let mut blockers = Vec::new();
     if !clusters::quorate_without(node, node.me) {
         blockers.push(refused(
-            "vote_needed",
+            codes::VOTE_NEEDED,
             "without this host, fewer than half of the voters would be left".to_owned(),
             "start the hosts that are down first (`landfall node list` shows them), or remove them; --force leaves \
              the site anyway",
@@ -103,7 +104,7 @@ fn blockers(node: &Node) -> Vec<Refusal> {
     let sends = sent_here(&state, node);
     if !sends.is_empty() {
         blockers.push(refused(
-            "sends_vms",
+            codes::SENDS_VMS,
             format!("this host sends {}", draining::named(&sends)),
             "move these VMs to another host first, or end their replication (`landfall vm disable`); --force leaves \
              the site anyway",
@@ -119,7 +120,7 @@ fn blockers(node: &Node) -> Vec<Refusal> {
         .collect();
     if !stays.is_empty() {
         blockers.push(refused(
-            "only_copy",
+            codes::ONLY_COPY,
             format!("these replicas cannot be moved to another host: {}", draining::named(&stays)),
             "make sure that another host can take them; --force leaves the site anyway, which may then lose these \
              points",
@@ -178,6 +179,6 @@ async fn ask(node: &Node, request: RequestId) -> Result<Result<(), Refusal>, Ref
             CallError::Closed { close: Close::Removed, .. }
             | CallError::Dial(DialError::Refused { close: Close::Removed, .. }),
         ) => Ok(Ok(())),
-        Err(error) => Err(Refusal::new(Class::Unreachable, "owner_unreachable", error.to_string())),
+        Err(error) => Err(Refusal::new(Class::Unreachable, codes::OWNER_UNREACHABLE, error.to_string())),
     }
 }

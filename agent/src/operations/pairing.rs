@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use super::policy::peer_status;
 use crate::cluster::membership::join;
 use crate::cluster::membership::readdressing::until_announced;
+use crate::codes;
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
 use crate::node::no_quorum::no_quorum;
@@ -64,7 +65,7 @@ async fn invite(node: &Node, request: PeerInvite, kind: TicketKind) -> Result<Pe
 pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) -> Result<PeerStatus, Refusal> {
     let invitation = invitation::from_text(Purpose::Pair, &request.code)?;
     if node.state().cap() == Some(&invitation.cap) {
-        return Err(Refusal::new(Class::Refused, "own_code", "this site itself made the code")
+        return Err(Refusal::new(Class::Refused, codes::OWN_CODE, "this site itself made the code")
             .field("code")
             .remedy("run `landfall peer accept CODE` at the other site"));
     }
@@ -143,7 +144,7 @@ async fn check_connected(node: &Node, list: &MemberList, key: &Fingerprint, give
     let message = format!(
         "{name} answers at {given}, but its {port} port cannot be reached at the address that it announces: {why}"
     );
-    Err(Refusal::new(Class::Unreachable, "unreachable", message).field("address").remedy(format!(
+    Err(Refusal::new(Class::Unreachable, codes::UNREACHABLE, message).field("address").remedy(format!(
         "forward UDP port {} to {name} as well, set outside = \"{given}\" in its file, restart its agent, and run this again",
         given.port().saturating_add(1)
     )))

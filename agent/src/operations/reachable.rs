@@ -9,7 +9,6 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Direction;
 use landfall_proto::feature;
 use landfall_proto::id::Fqdn;
-use landfall_proto::level::Level;
 use landfall_proto::message::control::Reach;
 use landfall_proto::model::Peer;
 use landfall_proto::routes::Route;

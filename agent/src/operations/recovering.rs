@@ -11,6 +11,7 @@ use landfall_store::state::Survivor;
 
 use super::clusters;
 use crate::Agent;
+use crate::codes;
 use crate::decide::cluster::recovery::{self, RecoveryConditions};
 use crate::node::blocking::blocking;
 use crate::node::question;
@@ -58,7 +59,7 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
     }
     if !request.yes {
         let message = format!("the recovery gives up: {}", answer.lost.join("; "));
-        return Err(Refusal::new(Class::Refused, "not_confirmed", message).field("yes").remedy(
+        return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).field("yes").remedy(
             "make sure that every other member is off for good, then confirm with --yes; --dry-run lists the losses \
              line by line",
         ));

@@ -29,6 +29,7 @@ use landfall_vm::launching::Starter;
 
 use super::doctor;
 use crate::Agent;
+use crate::codes;
 use crate::decide::site::report::Report;
 use crate::decide::site::run_view::{self, state_of};
 use crate::decide::vms::verb::no_failover;
@@ -133,7 +134,7 @@ impl SiteOperations for Agent {
         let state = context.node.state();
         let (id, run) = commands::find(&state, run, has_result)?;
         if !has_result(run) {
-            let refusal = Refusal::new(Class::Refused, "run_under_way", format!("run {id} has no result yet"));
+            let refusal = Refusal::new(Class::Refused, codes::RUN_UNDER_WAY, format!("run {id} has no result yet"));
             return Err(refusal.remedy("`landfall site status` shows how far it is"));
         }
         let findings = match &run.findings {

@@ -10,6 +10,7 @@ use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::codes;
 use crate::decide::keep::leftover::{FileStatus, Left};
 use crate::keep::replicas::stored::Stored;
 use crate::node::blocking::blocking;
@@ -101,7 +102,7 @@ pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<St
         let folder = stored.folder;
         let in_use = |why: &str| {
             let message = format!("the files of {vm} in {} are needed: {why}", folder.display());
-            Refusal::new(Class::Refused, "in_use", message).field("vm")
+            Refusal::new(Class::Refused, codes::IN_USE, message).field("vm")
         };
         if let FileStatus::Used(why) = standing {
             return Err(in_use(why).remedy(what_frees(&node.state(), id)));
@@ -148,7 +149,7 @@ fn named(vm: &VmSelector, stored: &[(Stored, FileStatus)]) -> Result<VmId, Refus
     vm.resolve(names).map_err(|refusal| match refusal.class {
         Class::NotFound => {
             let message = format!("this host has no files of a replica of {vm}");
-            Refusal::new(Class::NotFound, "not_found", message)
+            Refusal::new(Class::NotFound, codes::NOT_FOUND, message)
                 .field("vm")
                 .remedy("`landfall storage list` shows which host has them: run the command there")
         }

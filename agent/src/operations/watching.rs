@@ -17,6 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::{clusters, doctor};
 use crate::agent::Agent;
+use crate::codes;
 use crate::decide::operations::silence::{self, ASK_EVERY, Unanswered};
 use crate::decide::operations::{causes, notice_text};
 use crate::node::heard;
@@ -54,8 +55,7 @@ pub async fn watch_peers(agent: Agent) {
                 Unanswered::OneWay => drop(watched.one_way.insert(cap)),
                 Unanswered::Silent(since) => {
                     if !before.contains_key(&cap) {
-                        node.events
-                            .record(Happening::warning(causes::PEER_SILENT, format!("no host of {cap} answers")));
+                        node.events.record(Happening::warning(codes::PEER_SILENT, format!("no host of {cap} answers")));
                     }
                     // The only member that received its last message may be gone by now.
                     let since = before.get(&cap).map_or(since, |known| since.max(*known));
@@ -82,11 +82,11 @@ pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
         });
     };
     if context.node.state().resolved_settings().notify_mail.is_some() && sendmail().is_none() {
-        warn("no_sendmail", "notify_mail is set, but this host cannot send mail", INSTALL_SENDMAIL);
+        warn(codes::NO_SENDMAIL, "notify_mail is set, but this host cannot send mail", INSTALL_SENDMAIL);
     }
     if std::fs::read_link("/proc/self/exe").is_ok_and(|program| program.to_string_lossy().ends_with(" (deleted)")) {
         let remedy = "restart it, which does not affect running VMs: `systemctl restart landfall-vms landfall`";
-        warn("program_replaced", "the installed program is not the one that is running", remedy);
+        warn(codes::PROGRAM_REPLACED, "the installed program is not the one that is running", remedy);
     }
     found
 }
@@ -126,7 +126,7 @@ pub(super) async fn poll(context: &AgentContext, asked: NoticePoll) -> Result<No
     }
     let report = doctor::examine(context, None).await?;
     let (now, after) = (node.outside.clock.wall(), settings.notify_after);
-    let is_ownerless = |finding: &Finding| matches!(finding.code.as_str(), "no_quorum" | "no_owner");
+    let is_ownerless = |finding: &Finding| matches!(finding.code.as_str(), codes::NO_QUORUM | codes::NO_OWNER);
     let (ownerless, causes): (Vec<_>, Vec<_>) = report.causes.into_iter().partition(is_ownerless);
     let mut watched = watch.lock();
     let news = watched.alone.check(&ownerless, &ownerless, after, now);

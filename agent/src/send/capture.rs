@@ -20,6 +20,7 @@ use landfall_vm::standstill::Standstill;
 use super::Sender;
 use super::identity::Announcement;
 use super::scanning::{Found, Job, Outcome, Scanned};
+use crate::codes;
 use crate::decide::send::disk_size;
 use crate::node::blocking::blocking;
 pub use crate::send::folder::SenderFolder;
@@ -69,7 +70,11 @@ impl Sender {
         let backlog = Arc::clone(&job.backlog);
         let taken_at = node.outside.clock.wall();
         let scanned = aside(move || job.run()).await.map_err(|BrokeOff| {
-            Refusal::new(Class::Failed, "scan", "the scan of the disks ended unexpectedly; the agent's log shows where")
+            Refusal::new(
+                Class::Failed,
+                codes::SCAN,
+                "the scan of the disks ended unexpectedly; the agent's log shows where",
+            )
         });
         let is_whole = refuse_torn(node, primary.vm.id, method, Duration::ZERO).await;
         let scanned = match is_whole.and(scanned).flatten() {
@@ -123,7 +128,7 @@ impl Sender {
 /// The image of a disk among those that were frozen.
 pub fn image_of<'a>(images: &'a [Image], disk: &DiskSpec) -> Result<&'a Image, Refusal> {
     let image = images.iter().find(|image| image.target == disk.target).ok_or_else(|| {
-        Refusal::new(Class::Failed, "disk_missing", format!("the VM no longer has a disk '{}'", disk.target))
+        Refusal::new(Class::Failed, codes::DISK_MISSING, format!("the VM no longer has a disk '{}'", disk.target))
             .field("disk")
     })?;
     disk_size::check(&disk.target, disk.bytes, image.bytes)?;
@@ -136,7 +141,7 @@ pub(super) fn nanos(clock: &dyn Clock) -> i128 {
 }
 
 pub(super) fn lost_index(target: &DiskTarget) -> Refusal {
-    Refusal::new(Class::Failed, "index_lost", format!("the index of disk '{target}' is missing"))
+    Refusal::new(Class::Failed, codes::INDEX_LOST, format!("the index of disk '{target}' is missing"))
         .remedy("no action is needed: the index is rebuilt automatically, by a comparison of both sides")
 }
 

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use super::busy::BusyWait;
 use super::{Sender, SenderState};
+use crate::codes;
 use crate::decide::send::cycle::Cycle;
 use crate::decide::send::resync::{self, Indexes};
 use crate::decide::send::window::Ended;
@@ -49,8 +50,8 @@ pub(super) fn is_held(error: &SessionError) -> bool {
 pub(super) fn is_busy(error: &SessionError) -> bool {
     let SessionError::Here(refusal) = error else { return false };
     Code::of(refusal) == Some(Code::VmBusy)
-        || ["vm_frozen", "vm_shuts_down"].contains(&refusal.code.as_str())
-        || (refusal.class == Class::NotFound && refusal.code == "not_found")
+        || [codes::VM_FROZEN, codes::VM_SHUTS_DOWN].contains(&refusal.code.as_str())
+        || (refusal.class == Class::NotFound && refusal.code == codes::NOT_FOUND)
 }
 
 impl Sender {
@@ -66,7 +67,8 @@ impl Sender {
         let is = |code: &str| matches!(error, SessionError::Here(refusal) if refusal.code == code);
         let (state, vm) = (self.node.state(), self.primary.vm.id);
         let is_leaving = state.vm(vm).departure.is_some() || state.planned_restart(vm).is_some();
-        let waits = is("vm_shuts_down") || (is("vm_frozen") && (is_leaving || state.site.restore_of(vm).is_some()));
+        let waits =
+            is(codes::VM_SHUTS_DOWN) || (is(codes::VM_FROZEN) && (is_leaving || state.site.restore_of(vm).is_some()));
         self.figures.send_if_modified(|figures| waits && figures.fault.take().is_some());
         waits
     }

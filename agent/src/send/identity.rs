@@ -3,7 +3,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::feature;
 use landfall_proto::id::DiskTarget;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::rewind::RewindRequest;
 use landfall_proto::model::{ImageName, Primary, SeenDisk, StayStep};
 use landfall_vm::instant::Instant;

@@ -6,6 +6,8 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_vm::faults::{concerns, fault_of_sent};
 use landfall_vm::service::VmReport;
 
+use crate::codes;
+
 /// The new disks of a VM that have a fault, and that fault.
 fn faulty_new_disks(primary: &Primary, report: &VmReport) -> Option<(Vec<DiskTarget>, Refusal)> {
     let fault = fault_of_sent(report.fault.clone(), &primary.excluded, &primary.vm)?;
@@ -40,7 +42,7 @@ pub(super) fn fault_of_others(primary: &Primary, report: &VmReport) -> Option<Re
 pub(crate) fn obstacle(primary: &Primary, reason: &Refusal) -> Refusal {
     let vm = primary.vm.id;
     let message = format!("{} would move without a disk that is not replicated: {}", primary.vm.name, reason.message);
-    Refusal::new(Class::Refused, "disk_left_out", message).field("vm").remedy(format!(
+    Refusal::new(Class::Refused, codes::DISK_LEFT_OUT, message).field("vm").remedy(format!(
         "repair or detach that disk; or exclude it: `landfall vm disable {vm}`, then `landfall vm enable {vm} --to \
          {} --exclude DISK`",
         primary.to

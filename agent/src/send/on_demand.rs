@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::record::PointContent;
 use super::senders::Senders;
 use super::{Sender, SenderState};
+use crate::codes;
 use crate::decide::failover::paused;
 use crate::decide::keep::dating::name_of;
 use crate::node::rewind;
@@ -68,7 +69,7 @@ impl Senders {
     /// Takes a point of `vm` now, and waits until it is acknowledged.
     pub(crate) async fn point_now(&self, vm: VmId, application: bool) -> Result<Taken, Refusal> {
         let not_sent = |why: &str| {
-            Refusal::new(Class::Failed, "not_sent", format!("no point of the VM is taken: {why}"))
+            Refusal::new(Class::Failed, codes::NOT_SENT, format!("no point of the VM is taken: {why}"))
                 .remedy(format!("`landfall vm show {vm}` shows the reason"))
         };
         let taken = async {

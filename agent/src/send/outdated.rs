@@ -10,12 +10,10 @@ use landfall_vm::launching::is_disk_of_guest;
 
 use super::backlog::Backlog;
 use super::session::SessionError;
+use crate::codes;
 
 use super::{Sender, SenderState};
 use crate::node::blocking::blocking;
-
-/// The code of the refusal to send disks that are older than their replica.
-pub const OLDER_DISKS: &str = "older_disks";
 
 /// A refusal, which holds until its VM runs again. To find it once more would take another comparison.
 pub(super) struct Outdated {
@@ -98,7 +96,7 @@ impl Sender {
             "define it again on the host that has run it last, and start it there; or, if these disks are to replace the \
              replica: `landfall vm resync {vm}`"
         );
-        let refusal = Refusal::new(Class::Refused, OLDER_DISKS, message).field("vm").remedy(remedy);
+        let refusal = Refusal::new(Class::Refused, codes::OLDER_DISKS, message).field("vm").remedy(remedy);
         line.outdated = Some(Outdated { run, refusal: refusal.clone() });
         Err(SessionError::Here(refusal))
     }

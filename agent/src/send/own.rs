@@ -17,7 +17,7 @@ use super::backlog::Backlog;
 use super::record::PointContent;
 use super::senders::Senders;
 use super::{Sender, SenderState, left_out, room};
-use crate::decide::vms::failed_over::POINTS_STOPPED;
+use crate::codes;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 
@@ -113,7 +113,12 @@ impl Senders {
                 (None, left_out) => ("it is failed over, and its new recovery points lack a disk", left_out?),
             };
             let remedy = why.remedy.unwrap_or_else(|| "`landfall event tail --no-follow` shows more".to_owned());
-            Some(Note { vm, code: POINTS_STOPPED.to_owned(), message: format!("{what}: {}", why.message), remedy })
+            Some(Note {
+                vm,
+                code: codes::POINTS_STOPPED.to_owned(),
+                message: format!("{what}: {}", why.message),
+                remedy,
+            })
         };
         state.failovers().filter_map(|vm| note(vm.id)).collect()
     }

@@ -9,6 +9,8 @@ use landfall_store::settings::Compression;
 use landfall_replica::image::extent;
 use landfall_replica::pack::{Carried, Counts, Packer};
 
+use crate::codes;
+
 /// What a frame has beside the content of its extent, at most.
 const HEAD_BYTES: usize = 128;
 
@@ -58,8 +60,9 @@ impl Wrapper {
             (Purpose::ChangeSet, Carried::Plain(extent)) => DataRequest::Extent(extent),
             (Purpose::ChangeSet, Carried::Packed(packed)) => DataRequest::ExtentPacked(packed),
         };
-        let frame = frame::encode_about(expected, &request, Alpn::Data.frame_max())
-            .map_err(|error| Refusal::new(Class::Failed, "bad_extent", format!("an extent cannot be sent: {error}")))?;
+        let frame = frame::encode_about(expected, &request, Alpn::Data.frame_max()).map_err(|error| {
+            Refusal::new(Class::Failed, codes::BAD_EXTENT, format!("an extent cannot be sent: {error}"))
+        })?;
         Ok(Parcel { frame: frame.into(), content })
     }
 }

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use landfall_replica::image::LastScan;
 use landfall_replica::image::durable;
 
+use crate::codes;
+
 /// How a file with a checksum begins. The first release's begin with the level of their encoding, a small number.
 const CHECKED: &[u8] = b"LFSR2\n";
 /// The bytes of the checksum, BLAKE3 of what follows.
@@ -76,7 +78,7 @@ impl Record {
     /// Writes it durably. Blocks.
     pub fn save(&self, folder: &Path) -> Result<(), Refusal> {
         let body = codec::encode(self).map_err(|error| {
-            Refusal::new(landfall_proto::Class::Failed, "record", format!("the sender's record: {error}"))
+            Refusal::new(landfall_proto::Class::Failed, codes::RECORD, format!("the sender's record: {error}"))
         })?;
         durable::replace(&path(folder), &[CHECKED, blake3::hash(&body).as_bytes(), &body].concat())
     }

@@ -10,6 +10,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::codes;
 use crate::send::senders::Senders;
 use crate::send::{left_out, own};
 use landfall_api::events::Happening;
@@ -83,7 +84,7 @@ pub(super) fn format_change(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
     };
     let image = now.launch.images.iter().find(was_raw)?;
     let message = format!("image {} of disk '{}' was raw and is read as qcow2 now", quoted(&image.path), image.target);
-    Some(Refusal::new(Class::Refused, "format_unclear", message).field("disk.format").remedy(format!(
+    Some(Refusal::new(Class::Refused, codes::FORMAT_UNCLEAR, message).field("disk.format").remedy(format!(
         "if the guest has written that, add format = \"raw\" to this [[disk]] in vm.toml; if you have converted the \
          image, run `landfall vm enable {}` again as at first",
         now.id

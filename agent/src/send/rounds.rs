@@ -26,6 +26,7 @@ use super::senders::Senders;
 use super::session::{Session, SessionError};
 use super::sources::DiskSource;
 use super::{Sender, SenderState, room};
+use crate::codes;
 use crate::decide::send::rounds::{CYCLE_MOST, Closing};
 
 impl Senders {
@@ -34,7 +35,7 @@ impl Senders {
         self.sender_folder(vm).has_parts.load(Ordering::Relaxed).then(|| {
             Refusal::new(
                 Class::Failed,
-                "not_sent",
+                codes::NOT_SENT,
                 "a large change of the VM is still being sent, so the VM keeps running",
             )
             .field("vm")

@@ -19,6 +19,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+use crate::codes;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -69,7 +70,7 @@ impl Seed {
     }
 
     fn encode(&self) -> Result<Vec<u8>, Refusal> {
-        let failed = |error: serde_json::Error| Refusal::new(Class::Failed, "bad_seed", error.to_string());
+        let failed = |error: serde_json::Error| Refusal::new(Class::Failed, codes::BAD_SEED, error.to_string());
         let body = serde_json::to_string_pretty(self).map_err(failed)?;
         Ok(format!("{TITLE}{}\n{body}\n", blake3::hash(body.as_bytes()).to_hex()).into_bytes())
     }
@@ -97,7 +98,7 @@ impl Seed {
 
 fn bad(folder: &Path, why: &str) -> Refusal {
     let message = format!("{} {why}", quoted(&folder.to_string_lossy()));
-    Refusal::new(Class::Refused, "bad_seed", message)
+    Refusal::new(Class::Refused, codes::BAD_SEED, message)
         .field("dir")
         .remedy("give the complete folder that `landfall vm seed export` wrote at the primary's site")
 }
@@ -130,7 +131,7 @@ async fn take(
 ) -> Result<Seed, Refusal> {
     let state = node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.receiver() == node.me).ok_or_else(|| {
-        Refusal::new(Class::NotFound, "no_replica", format!("{} does not receive a replica of {vm}", node.name))
+        Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("{} does not receive a replica of {vm}", node.name))
             .field("vm")
     })?;
     let store = replicas.store(replica).await?;
@@ -159,7 +160,7 @@ async fn take(
 fn checked(seed: &Seed, vm: VmId, wanted: &[DiskSpec], folder: &Path) -> Result<Vec<Image>, Refusal> {
     if seed.vm != vm {
         let message = format!("the seed is of {} ({}), not of VM {vm}", quoted(&seed.name), seed.vm);
-        return Err(Refusal::new(Class::Refused, "other_vm", message)
+        return Err(Refusal::new(Class::Refused, codes::OTHER_VM, message)
             .field("dir")
             .remedy("give the folder with the seed of this VM"));
     }
@@ -174,7 +175,7 @@ fn checked(seed: &Seed, vm: VmId, wanted: &[DiskSpec], folder: &Path) -> Result<
             shown(&mut theirs.into_iter()),
             shown(&mut ours.into_iter())
         );
-        return Err(Refusal::new(Class::Refused, "other_disks", message)
+        return Err(Refusal::new(Class::Refused, codes::OTHER_DISKS, message)
             .field("dir")
             .remedy("write a new seed with `landfall vm seed export`"));
     }

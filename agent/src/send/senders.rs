@@ -11,7 +11,6 @@ use landfall_proto::client::{BrokerClient, ReplicaRequest};
 use landfall_proto::feature;
 use landfall_proto::id::MemberId;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{SenderFigures, Traffic};
 use landfall_proto::model::{Frequency, Primary, VmSpec};
@@ -22,6 +21,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
+use crate::codes;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::targets::control_target;
@@ -361,7 +361,7 @@ impl Senders {
     /// Counts the statistics of a VM that this node sends from zero.
     pub fn reset_statistics(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.running.lock().contains_key(&vm) {
-            return Err(Refusal::new(Class::Failed, "not_the_sender", "this host does not send the VM")
+            return Err(Refusal::new(Class::Failed, codes::NOT_THE_SENDER, "this host does not send the VM")
                 .field("vm")
                 .remedy("`landfall vm show VM` shows the host that does"));
         }

@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::parcel::Parcel;
+use crate::codes;
 use crate::decide::send::cycle::Failure;
 use crate::send::limits::Pace;
 use crate::send::places::Place;
@@ -84,14 +85,17 @@ impl SessionError {
     /// The trouble as it is shown.
     pub fn refusal(&self) -> Refusal {
         match self {
-            Self::Moved(to) => Refusal::new(Class::Failed, "moved", format!("{} receives the replica now", to.node)),
-            Self::NotHere => Refusal::new(Class::Failed, "not_here", "the host does not receive this replica"),
+            Self::Moved(to) => {
+                Refusal::new(Class::Failed, codes::MOVED, format!("{} receives the replica now", to.node))
+            }
+            Self::NotHere => Refusal::new(Class::Failed, codes::NOT_HERE, "the host does not receive this replica"),
             Self::Refused(refusal) | Self::Spoilt(refusal) | Self::Here(refusal) => refusal.clone(),
-            Self::NoNode(why) | Self::Lost(why) => Refusal::new(Class::Unreachable, "connection_lost", why.clone())
-                .remedy(
+            Self::NoNode(why) | Self::Lost(why) => {
+                Refusal::new(Class::Unreachable, codes::CONNECTION_LOST, why.clone()).remedy(
                     "no action is needed: this is retried automatically; if it lasts, check `landfall node list` \
                      at the other site",
-                ),
+                )
+            }
         }
     }
 }

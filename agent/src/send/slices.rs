@@ -19,6 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::codes;
 use crate::decide::send::sharing::Sharing;
 use crate::node::Node;
 use crate::send::busy::BusyWait;
@@ -258,7 +259,7 @@ impl Slices {
         let (standstill, instant) = self.wait(busy.until_free(|| async {
             // This thread outlives its sender, and an operator pauses a VM to free it for another program.
             if states.borrow().primaries.get(vm).is_some_and(|primary| primary.paused.is_some()) {
-                return Err(Refusal::new(Class::Refused, "paused", "the replication is paused"));
+                return Err(Refusal::new(Class::Refused, codes::PAUSED, "the replication is paused"));
             }
             *asked.lock() = clock.now();
             Standstill::slice(service, *vm).await

@@ -12,6 +12,7 @@ use super::capture::nanos;
 use super::direct::{Offered, Pass};
 use super::slices::{Origin, Reading};
 use super::{Sender, SenderState};
+use crate::codes;
 
 /// Where a disk is read, and how its VM was found.
 pub(super) struct DiskSource {
@@ -31,7 +32,7 @@ impl DiskSource {
 impl Sender {
     /// The VM as its service has last reported it.
     pub(super) fn report(&self) -> Result<VmReport, Refusal> {
-        let gone = || Refusal::new(Class::Failed, "vm_gone", "the VM service does not list the VM now");
+        let gone = || Refusal::new(Class::Failed, codes::VM_GONE, "the VM service does not list the VM now");
         self.node.vms.vm(self.primary.vm.id).ok_or_else(gone)
     }
 

@@ -19,6 +19,7 @@ use super::folder::SenderFolder;
 use super::progress::Progress;
 use super::session::{Session, SessionError};
 use super::{Sender, SenderState, room};
+use crate::codes;
 use crate::decide::send::rounds::CYCLE_MOST;
 
 /// How much of a disk is searched between two looks at the clock.
@@ -29,7 +30,7 @@ const SAVE_EVERY: Duration = Duration::from_secs(10);
 const HASHED_FOR_A_BYTE: u64 = 64;
 
 fn ended() -> Refusal {
-    Refusal::new(Class::Failed, "session_ended", "the session has ended")
+    Refusal::new(Class::Failed, codes::SESSION_ENDED, "the session has ended")
 }
 
 impl Sender {

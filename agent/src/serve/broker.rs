@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, VmId};
-use landfall_proto::level::{Form, Level, Since};
+use landfall_proto::level::{Form, Since};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, PassedOver, Place};
 use landfall_proto::message::control::HolderFigures;
 use landfall_proto::model::VmSpec;
@@ -18,6 +18,7 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::codes;
 use crate::decide::keep::placement::{self, Candidate, PlacementRequest};
 use crate::decide::keep::take_over;
 use crate::decide::site::capacity;
@@ -157,7 +158,7 @@ async fn holder_figures(node: &Node, own: Option<&Replicas>, replica: &Replica) 
     };
     figures.ok_or_else(|| {
         let message = format!("the host that receives the replica of {} does not answer", replica.vm.name);
-        Refusal::new(Class::Unreachable, "holder_unreachable", message)
+        Refusal::new(Class::Unreachable, codes::HOLDER_UNREACHABLE, message)
             .remedy("try again when `landfall node list` at the replica's site shows that host as up")
     })
 }
@@ -238,7 +239,7 @@ async fn refuse_own_vm(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Result<(), R
     let Some(host) = runs_on.iter().find_map(|host| state.members.get(host)) else { return Ok(()) };
     let site = state.cap().unwrap_or(primary);
     let message = format!("a VM with the UUID of {} runs on {} at {site}", vm.name, host.node);
-    Err(Refusal::new(Class::Refused, "vm_exists", message)
+    Err(Refusal::new(Class::Refused, codes::VM_EXISTS, message)
         .field("vm")
         .remedy("find out which of the two VMs is the old copy, and stop it or give it a new UUID"))
 }
@@ -306,7 +307,7 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
             }
         }
     }
-    Err(Refusal::new(Class::Failed, "not_registered", "no chosen host registered the replica in time")
+    Err(Refusal::new(Class::Failed, codes::NOT_REGISTERED, "no chosen host registered the replica in time")
         .remedy("`landfall node list` shows the state of the hosts' VM services"))
 }
 
@@ -333,7 +334,7 @@ async fn registered(node: &Node, replica: &Replica, position: Position) -> Resul
         return await_registered(node, term, vm, epoch, position).await;
     }
     let question = question::await_registered(term, vm, epoch, position);
-    question.ask_member(node, receiver, REGISTER_DEADLINE, "node_unreachable").await
+    question.ask_member(node, receiver, REGISTER_DEADLINE, codes::NODE_UNREACHABLE).await
 }
 
 /// The draw of one try: the same request on the same cluster draws the same.

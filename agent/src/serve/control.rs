@@ -13,6 +13,7 @@ use crate::cluster::membership::renewal;
 use crate::cluster::membership::rollback;
 use crate::cluster::membership::rotation;
 use crate::cluster::owner;
+use crate::codes;
 use crate::decide::cluster::proposing;
 use crate::failover::running::rehearsal;
 use crate::failover::two_versions::rights;
@@ -230,7 +231,7 @@ async fn change_owner(node: &Node, to: Option<MemberId>) -> ControlAnswer {
 }
 
 fn not_for_peers() -> Refusal {
-    Refusal::new(Class::Refused, "not_allowed", "only members of the site may send this request")
+    Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only members of the site may send this request")
 }
 
 async fn vms_after(node: &Node, after: Option<VmId>) -> ControlAnswer {
@@ -238,7 +239,7 @@ async fn vms_after(node: &Node, after: Option<VmId>) -> ControlAnswer {
     let Some(all) = node.vms.local_now().await else {
         return ControlAnswer::Refused(Refusal::new(
             Class::Failed,
-            "vm_service_silent",
+            codes::VM_SERVICE_SILENT,
             "its VM service sends no status to its agent",
         ));
     };
@@ -254,7 +255,7 @@ fn confirm(node: &Node) -> ControlAnswer {
 }
 
 fn not_for_members() -> Refusal {
-    Refusal::new(Class::Refused, "not_allowed", "only other sites and joining hosts may send this request")
+    Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only other sites and joining hosts may send this request")
 }
 
 fn done(outcome: Result<(), Refusal>) -> ControlAnswer {

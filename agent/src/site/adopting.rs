@@ -14,6 +14,7 @@ use landfall_store::State;
 use super::ask_peer;
 use super::commands::{confirm, is_site, listed, resolve_all};
 use super::large::in_turns;
+use crate::codes;
 use crate::decide::vms::verb::command_of;
 use crate::node::levels::known_everywhere;
 use crate::node::question;
@@ -39,7 +40,7 @@ pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdo
              for each";
         return Err(Refusal::new(
             Class::Refused,
-            "other_site_answers",
+            codes::OTHER_SITE_ANSWERS,
             format!("{from} answers, and has the VMs' old copies"),
         )
         .remedy(remedy));
@@ -65,7 +66,7 @@ fn the_home(state: &State, named: Option<&str>) -> Result<Fqdn, Refusal> {
     match (meant.next(), meant.next()) {
         (Some(only), None) => Ok((*only).clone()),
         _ if homes.is_empty() => {
-            Err(Refusal::new(Class::NotFound, "nothing_to_adopt", "no VM of another site runs here")
+            Err(Refusal::new(Class::NotFound, codes::NOTHING_TO_ADOPT, "no VM of another site runs here")
                 .remedy("`landfall site failover SITE` starts the VMs of a lost site first"))
         }
         _ => Err(Refusal::invalid(

@@ -12,13 +12,14 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::site::FilesQuestion;
 
 use super::{arriving, commit, connecting, fitting, history, moving, removing, screens, signs, steps};
+use crate::codes;
 use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::vms::actions::rewinding;
 use crate::vms::context::AgentContext;
 
 fn unknown_request() -> Refusal {
-    Refusal::new(Class::Refused, "older_version", "this host does not know the request").remedy("upgrade it")
+    Refusal::new(Class::Refused, codes::OLDER_VERSION, "this host does not know the request").remedy("upgrade it")
 }
 
 /// `None` means done.
@@ -99,7 +100,7 @@ fn received<'a>(state: &'a State, from: &'a Fqdn) -> impl Iterator<Item = VmId> 
 }
 
 fn not_replicated(vm: VmId, with: &Fqdn) -> Refusal {
-    Refusal::new(Class::NotFound, "not_replicated", format!("VM {vm} is not replicated with {with}"))
+    Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("VM {vm} is not replicated with {with}"))
 }
 
 /// Answers `from`, as its certificate proved it. `None` means done.

@@ -14,6 +14,7 @@ use super::ask_node;
 use super::large::{self, in_turns};
 use super::moving::{DEADLINE, related};
 use super::starting::{self, Selection};
+use crate::codes;
 use crate::decide::failover::hosts::host_of_images;
 use crate::failover::running::rehearsal;
 use crate::node::answers::fits;
@@ -70,7 +71,7 @@ pub(super) async fn arrive(
     if !theirs.goal.has_two_halves() || coming.is_empty() || coming.len() != theirs.taking_part().count() {
         let here = state.cap().unwrap_or(from);
         let refusal =
-            Refusal::new(Class::NotFound, "not_replicated", format!("{here} does not know every VM of this run"));
+            Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{here} does not know every VM of this run"));
         return Err(refusal.remedy("compare `landfall vm list` at both sites, and leave such VMs out with --except"));
     }
     let row = |vm: &VmRecord<'_>| {
@@ -100,7 +101,8 @@ pub(super) async fn arrive(
         // That site may have just returned, and not know yet that its VMs were failed over.
         if let Some(vm) = coming.iter().find(|vm| vm.is_failed_over()).and_then(VmRecord::spec) {
             let here = state.cap().unwrap_or(from);
-            let refusal = Refusal::new(Class::Refused, "branched", format!("{} is failed over to {here}", vm.name));
+            let refusal =
+                Refusal::new(Class::Refused, codes::BRANCHED, format!("{} is failed over to {here}", vm.name));
             plan.blockers.push(refusal.remedy(format!("run `landfall site failback` at {here}")));
         }
         plan.blockers.extend(state.refuse_run(from, theirs.goal).err());

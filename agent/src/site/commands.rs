@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::homeward::{self, Homeward};
 use super::starting::{self, Selection};
 use super::{ask_peer, commit, large, minutes, moving, overview};
+use crate::codes;
 use crate::decide::site;
 use crate::decide::site::run::repeating::{self, Asked};
 use crate::decide::site::run_view::{self, exact, noun};
@@ -63,11 +64,11 @@ pub(super) fn the_peer(
         (_, None) => {
             let message = format!("this site is not paired with {}", named.map_or("another one", Fqdn::as_str));
             let remedy = "pair the sites first: `landfall peer invite --authorize` at one of them";
-            Err(Refusal::new(Class::NotFound, "unknown_peer", message).field(option).remedy(remedy))
+            Err(Refusal::new(Class::NotFound, codes::UNKNOWN_PEER, message).field(option).remedy(remedy))
         }
         _ => {
             let remedy = format!("name the other site with --{option}: {}", listed(all()));
-            Err(Refusal::new(Class::Usage, "ambiguous_peer", "this site has several peers")
+            Err(Refusal::new(Class::Usage, codes::AMBIGUOUS_PEER, "this site has several peers")
                 .field(option)
                 .remedy(remedy))
         }
@@ -113,7 +114,7 @@ fn options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) -> R
     ];
     if let Some((option, _)) = misplaced.iter().find(|(_, is)| *is) {
         let message = format!("a {} takes no --{option}", noun(goal));
-        return Err(Refusal::new(Class::Usage, "invalid_value", message).field(option).remedy("leave it out"));
+        return Err(Refusal::new(Class::Usage, codes::INVALID_VALUE, message).field(option).remedy("leave it out"));
     }
     check_start(node.outside.clock.wall(), start_at)?;
     // A time that has passed means now.
@@ -136,7 +137,7 @@ pub(super) fn confirm(state: &State, site: &Fqdn, typed: Option<&str>, yes: bool
         None => "the command is not confirmed".to_owned(),
     };
     let remedy = format!("confirm with --name {site} or --yes; --dry-run shows what would be done");
-    Err(Refusal::new(Class::Refused, "not_confirmed", message).field("name").remedy(remedy))
+    Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).field("name").remedy(remedy))
 }
 
 pub(super) async fn resolve_all(node: &Node, vms: &[String]) -> Result<Vec<VmId>, Refusal> {
@@ -260,7 +261,7 @@ async fn started_too_late(context: &AgentContext, state: &State, run: &SiteRun) 
                     vm.id
                 ),
             };
-            return Some(Refusal::new(Class::Refused, "failed_over", message).field("before").remedy(remedy));
+            return Some(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("before").remedy(remedy));
         }
     }
     None
@@ -291,7 +292,7 @@ pub(super) fn planned(
 }
 
 fn no_run() -> Refusal {
-    Refusal::new(Class::NotFound, "no_run", "this site has no such run")
+    Refusal::new(Class::NotFound, codes::NO_RUN, "this site has no such run")
         .field("run")
         .remedy("`landfall site status` shows the latest one")
 }

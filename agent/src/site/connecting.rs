@@ -14,6 +14,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::ask_node;
+use crate::codes;
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
 use crate::vms::context::AgentContext;
@@ -31,7 +32,7 @@ fn copy_of(state: &State, vm: VmId) -> Result<(PromotionId, MemberId), Refusal> 
     });
     found.ok_or_else(|| {
         let name = state.replicated(vm).map_or(vm.to_string(), |spec| spec.name.to_string());
-        Refusal::new(Class::NotFound, "no_drill", format!("no drill at this site has a copy of {name} now"))
+        Refusal::new(Class::NotFound, codes::NO_DRILL, format!("no drill at this site has a copy of {name} now"))
             .remedy("start a drill that keeps its copies running, at the replicas' site: `landfall site drill --keep`")
     })
 }

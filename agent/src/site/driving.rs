@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep};
 use super::large::{AT_A_TIME, scaled};
 use super::signs::confirm_off;
 use super::{ask_node, ask_peer, commit, rerouting, starting, steps};
+use crate::codes;
 use crate::decide::keep::dating;
 use crate::decide::site::run::repeating::may_go_back;
 use crate::decide::site::run::{Order, Other, Situation, last_step, node_of};
@@ -328,7 +329,7 @@ impl<'p> Driver<'p> {
         let (now, mut progress) = (self.context.node.outside.clock.wall(), row.progress.clone());
         progress.verified = figures.verified_at.map(|_| (now, begun.elapsed().as_millis() as u64));
         if let Some(damage) = figures.damage {
-            let damaged = Refusal::new(Class::Failed, "damaged", format!("its point is damaged: {damage}"));
+            let damaged = Refusal::new(Class::Failed, codes::DAMAGED, format!("its point is damaged: {damage}"));
             progress.fault =
                 Some(damaged.remedy(format!("`landfall point list {}` shows which points are intact", row.vm)));
         }

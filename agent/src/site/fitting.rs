@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use landfall_proto::Refusal;
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::room::{RoomNeed, VmLoad};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan, SiteAnswer, SiteRequest};
 use landfall_store::State;

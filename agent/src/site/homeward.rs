@@ -10,6 +10,7 @@ use super::commands::the_peer;
 use super::large::in_turns;
 use super::starting::Selection;
 use super::{arriving, moving, protecting};
+use crate::codes;
 use crate::decide::site::{home_again, named};
 use crate::vms::context::AgentContext;
 
@@ -66,12 +67,12 @@ impl Homeward {
             let message = format!(
                 "{peer} no longer has a record of every VM that has left it, so the failback cannot begin there"
             );
-            return Err(Refusal::new(Class::Refused, "only_from_away", message)
+            return Err(Refusal::new(Class::Refused, codes::ONLY_FROM_AWAY, message)
                 .remedy(format!("run `landfall site failback` at {here}")));
         }
         if rows().all(|vm| state.vm(vm).rival.is_some_and(|rival| rival.from == *peer)) {
             let message = format!("the VMs run at {peer} again, and {here} has only their old copies");
-            return Err(Refusal::new(Class::Refused, "branched", message)
+            return Err(Refusal::new(Class::Refused, codes::BRANCHED, message)
                 .remedy(format!("run `landfall site failback` at {peer}")));
         }
         Ok(())
@@ -79,7 +80,7 @@ impl Homeward {
 }
 
 fn not_paired(home: &Fqdn) -> Refusal {
-    Refusal::new(Class::NotFound, "unknown_peer", format!("the VMs' home {home} is not paired with this site")).remedy(
+    Refusal::new(Class::NotFound, codes::UNKNOWN_PEER, format!("the VMs' home {home} is not paired with this site")).remedy(
         "pair it again (`landfall peer invite --authorize`), name a new home with --to, or keep the VMs here: `landfall \
          site adopt`",
     )

@@ -11,7 +11,6 @@ use landfall_api::shapes::restart::LostHost;
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_proto::feature;
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Goal, PromotionId, Replica, RunOptions, RunStep, RunVm, Side, SiteRun, StayStep};
@@ -22,6 +21,7 @@ use landfall_store::State;
 use super::commands::{commit_plan, planned, resolve_all, status};
 use super::large::in_turns;
 use super::starting::{Selection, leave_out};
+use crate::codes;
 use crate::decide::failover::own_points::other_hosts;
 use crate::decide::keep::dating;
 use crate::decide::vms::verb::stay_command;
@@ -45,7 +45,7 @@ async fn refuse_answering(node: &Node, state: &State, host: &NodeName) -> Result
     if !is_live && census::of_node(node, member).await.is_none() {
         return Ok(());
     }
-    Err(Refusal::new(Class::Refused, "node_answers", format!("{host} answers, so its VMs may still run there"))
+    Err(Refusal::new(Class::Refused, codes::NODE_ANSWERS, format!("{host} answers, so its VMs may still run there"))
         .field("host")
         .remedy(format!(
             "`landfall node drain {host} --restart` moves them without loss; if {host} has only just died, repeat this \
@@ -63,7 +63,7 @@ fn confirm(request: &LostHost) -> Result<(), Refusal> {
         _ => return Ok(()),
     };
     let remedy = format!("confirm with --name {host} or --yes; --dry-run shows what would be done");
-    Err(Refusal::new(Class::Refused, "not_confirmed", message).field("name").remedy(remedy))
+    Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).field("name").remedy(remedy))
 }
 
 /// The host on which the VM of `replica` starts, and its newest point there.
@@ -71,7 +71,7 @@ async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> 
     let (node, vm) = (&context.node, replica.vm.id);
     // Somebody may have migrated it, and then it runs on.
     if let Some(host) = sightings::recent(node, Duration::ZERO).await.of(vm).runs_on.first() {
-        return Err(Refusal::new(Class::Refused, "still_running", format!("it runs on {}", name(state, *host)))
+        return Err(Refusal::new(Class::Refused, codes::STILL_RUNNING, format!("it runs on {}", name(state, *host)))
             .remedy("if it hangs because its disks are gone, switch it off there; then repeat this command"));
     }
     let live: BTreeSet<MemberId> = sight::live(node).into_iter().filter(|(_, is)| *is).map(|(host, _)| host).collect();
@@ -95,7 +95,7 @@ async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> 
         "start its host again; if that is lost for good, `landfall failover cancel {vm} --force` gives up what it wrote \
          there"
     );
-    Err(Refusal::new(Class::Refused, "no_copy", "no other host that answers has a copy of it").remedy(remedy))
+    Err(Refusal::new(Class::Refused, codes::NO_COPY, "no other host that answers has a copy of it").remedy(remedy))
 }
 
 async fn row(context: &AgentContext, state: &State, replica: &Replica, selection: &Selection) -> RunVm {
@@ -109,7 +109,7 @@ async fn row(context: &AgentContext, state: &State, replica: &Replica, selection
         Ok((_, point)) if was_off(&point) && selection.only.is_empty() => {
             let (name, host) = (&replica.vm.name, name(state, replica.holder));
             let why = format!("it was off; `landfall failover unplanned {name} --lost-host {host}` starts it");
-            leave_out(&mut row, Refusal::new(Class::Refused, "vm_off", why));
+            leave_out(&mut row, Refusal::new(Class::Refused, codes::VM_OFF, why));
         }
         Ok((host, point)) => {
             // With its failover in the row from the beginning, a run takes the VM to the host that the row names.
@@ -141,7 +141,7 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
     let Some(first) = replicas.iter().find(|one| selection.row(&state, &one.vm).progress.step != RunStep::LeftOut)
     else {
-        return Err(Refusal::new(Class::NotFound, "no_failover", format!("no such VM is failed over to {host}"))
+        return Err(Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("no such VM is failed over to {host}"))
             .field("host")
             .remedy("`landfall vm list` shows the host of each VM; `landfall site status` shows the latest run"));
     };

@@ -45,6 +45,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Command, SiteChange};
 
+use crate::codes;
 use crate::node::question::{self, Question};
 use crate::node::{Node, peers};
 use crate::vms::context::AgentContext;
@@ -103,5 +104,5 @@ pub(crate) async fn ask_node(
             .await?
             .ok_or_else(|| crate::node::answers::mismatched("this host"));
     }
-    question::member(asked).ask_member(&context.node, member, deadline, "node_unreachable").await
+    question::member(asked).ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await
 }

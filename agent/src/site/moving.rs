@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
 use landfall_proto::model::{Goal, HistoryStep, Primary, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
@@ -20,6 +20,7 @@ use super::homeward::{self, Homeward};
 use super::large::{self, for_request, in_turns, scaled};
 use super::starting::{self, Selection};
 use super::{ask_peer, fitting, is_new_enough, protecting, rerouting};
+use crate::codes;
 use crate::decide::site;
 use crate::node::answers::{fits, mismatched};
 use crate::node::levels::known_everywhere;
@@ -46,7 +47,7 @@ pub(super) async fn ask_for_plan(context: &AgentContext, peer: &Fqdn, asked: Sit
     if !is_new_enough(&context.node, peer) {
         let remedy = "upgrade it; or move the VMs one at a time: `landfall status` names each step";
         return Err(
-            Refusal::new(Class::Refused, "older_version", format!("{peer} runs an older version")).remedy(remedy)
+            Refusal::new(Class::Refused, codes::OLDER_VERSION, format!("{peer} runs an older version")).remedy(remedy)
         );
     }
     let state = context.node.state();
@@ -80,7 +81,7 @@ async fn rows(
             selection.row(state, spec)
         };
         if state.gone_since(vm).is_some() && row.progress.step == RunStep::Waiting {
-            let why = Refusal::new(Class::Refused, "vm_gone", "no host has it any more");
+            let why = Refusal::new(Class::Refused, codes::VM_GONE, "no host has it any more");
             starting::leave_out(&mut row, why.remedy(format!("`landfall vm show {vm}` says what to do")));
         }
         rows.push(row);
@@ -101,7 +102,7 @@ pub(super) async fn leave(
     run.arrives = false;
     if run.taking_part().next().is_none() {
         let message = format!("no VM runs at {} that would move to {peer}", state.cap().unwrap_or(&peer));
-        return Err(Refusal::new(Class::NotFound, "nothing_to_move", message)
+        return Err(Refusal::new(Class::NotFound, codes::NOTHING_TO_MOVE, message)
             .remedy("`landfall site status` shows where they run"));
     }
     state.refuse_run(&peer, run.goal)?;
@@ -154,7 +155,7 @@ fn refuse_too_many(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
         return Ok(());
     }
     let message = format!("one run with {} can handle {most} VMs, and this one has {}", run.peer, run.vms.len());
-    Err(Refusal::new(Class::Refused, "run_too_large", message).remedy("move them in parts, with --except"))
+    Err(Refusal::new(Class::Refused, codes::RUN_TOO_LARGE, message).remedy("move them in parts, with --except"))
 }
 
 /// Places the replicas of the VMs that the other site does not know. Its half of the run needs them.
@@ -212,7 +213,7 @@ pub(super) async fn blockers(context: &AgentContext, state: &State, row: &RunVm,
         found.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
     }
     // The run stops an old copy that runs.
-    found.blockers.retain(|blocker| blocker.code != "primary_runs");
+    found.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
     found.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));
     found
 }

@@ -17,6 +17,7 @@ use landfall_vm::site::{GuestQuestion, VmResources};
 use tokio::time::Instant;
 
 use super::{ask_peer, commit, is_new_enough, minutes};
+use crate::codes;
 use crate::decide::send::disk_size::needs_a_person;
 use crate::decide::site::capacity::Offer;
 use crate::failover::last_written;
@@ -38,7 +39,8 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
     known_everywhere(node, "a boot order", feature::RUNS)?;
     let record = state.vm(resolve(node, vm).await?);
     let (spec, peer) = record.spec().zip(record.peer()).ok_or_else(|| {
-        let refusal = Refusal::new(Class::NotFound, "not_replicated", format!("{vm} is not replicated")).field("vm");
+        let refusal =
+            Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated")).field("vm");
         refusal.remedy("protect it first: `landfall site protect`")
     })?;
     let before = state.site.boot(spec.id);
@@ -119,7 +121,7 @@ async fn observe(context: &AgentContext, memory: &mut Memory) {
         let notes = service.notes().await;
         for Observed { vm, is_stuck, .. } in now.iter().filter(|seen| seen.is_sent) {
             let is_transient = notes.as_ref().ok().map(|notes| {
-                notes.iter().any(|one| one.vm == *vm && ["vm_transient", PACEMAKER].contains(&&*one.code))
+                notes.iter().any(|one| one.vm == *vm && [codes::VM_TRANSIENT, PACEMAKER].contains(&&*one.code))
             });
             record_marks(node, &state, *vm, *is_stuck, is_transient).await;
         }

@@ -20,10 +20,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::commands::{resolve_all, the_peer};
 use super::{commit, minutes, rerouting};
+use crate::codes;
 use crate::decide::site;
 use crate::node::Node;
 use crate::node::levels::{check_frequency, known_everywhere};
-use crate::node::vm_side::TEST_VM;
 use crate::node::workers::Wake;
 use crate::vms::actions::{reaching, relationships};
 use crate::vms::context::AgentContext;
@@ -52,7 +52,7 @@ pub(super) async fn unprotected(node: &Node) -> Vec<UnprotectedVm> {
 fn among(census: &Census, state: &State) -> Vec<UnprotectedVm> {
     let own = census.local.values().map(|(_, local)| local).filter(|local| state.vm(local.vm.id).peer().is_none());
     let mut vms: Vec<UnprotectedVm> = own
-        .filter(|local| local.fault.as_ref().is_none_or(|fault| fault.code != TEST_VM))
+        .filter(|local| local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM))
         .map(|local| UnprotectedVm {
             uuid: local.vm.id,
             name: local.vm.name.to_string(),
@@ -138,7 +138,7 @@ fn refuse_past_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
     let most = site::run_limit(state, to);
     let sent = state.primaries.values().filter(|primary| primary.to == *to).count();
     let refusal =
-        Refusal::new(Class::Refused, "run_too_large", format!("one run with {to} can handle only {most} VMs"));
+        Refusal::new(Class::Refused, codes::RUN_TOO_LARGE, format!("one run with {to} can handle only {most} VMs"));
     let refusal = refusal.remedy(site::past_limit(most));
     for vm in vms.iter_mut().filter(|vm| is_due(vm)).skip(most.saturating_sub(sent)) {
         vm.fault = Some(refusal.clone().into());
@@ -178,7 +178,7 @@ async fn enable_in_rounds(context: &AgentContext, rule: &Protection, mut found: 
 }
 
 fn not_listed(vm: VmId) -> Refusal {
-    Refusal::new(Class::NotFound, "not_found", format!("no live host of this site has the VM {vm}"))
+    Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("no live host of this site has the VM {vm}"))
         .field("vm")
         .remedy("check its host with `landfall node list`, then repeat the command")
 }

@@ -16,6 +16,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::{ask_node, commit};
+use crate::codes;
 use crate::decide::keep::dating::{name_of, was_here_by};
 use crate::decide::vms::verb::no_replica;
 use crate::node::answers::mismatched;
@@ -116,7 +117,7 @@ pub(super) async fn here(context: &AgentContext, vm: VmId, points: Vec<PointName
         commit(node, change).await.map_err(|why| {
             Refusal::new(
                 Class::Failed,
-                "still_counted",
+                codes::STILL_COUNTED,
                 format!("the points are removed, but still count as kept: {why}"),
             )
             .remedy("no action is needed: this ends when the points would have expired")

@@ -10,6 +10,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::ask_peer;
+use crate::codes;
 use crate::decide::vms::verb::command_of;
 use crate::node::levels::known_everywhere;
 use crate::node::question;
@@ -33,7 +34,7 @@ pub(super) async fn prospect(context: &AgentContext, state: &State, vm: VmId, to
         return Ok(Prospect { has_old_copy: false, blockers: Vec::new() });
     };
     match ask(context, vm, &old, true).await {
-        Err(why) if why.code == "not_allowed" => {
+        Err(why) if why.code == codes::NOT_ALLOWED => {
             Ok(Prospect { has_old_copy: false, blockers: vec![other_peer(vm, to)] })
         }
         answer => answer,
@@ -41,7 +42,7 @@ pub(super) async fn prospect(context: &AgentContext, state: &State, vm: VmId, to
 }
 
 fn other_peer(vm: VmId, to: &Fqdn) -> Refusal {
-    Refusal::new(Class::Refused, "other_peer", format!("{to} replicates this VM with another site")).remedy(format!(
+    Refusal::new(Class::Refused, codes::OTHER_PEER, format!("{to} replicates this VM with another site")).remedy(format!(
         "if `landfall vm list` at {to} shows a replica, run `landfall vm disable {vm}` there; otherwise put this site \
          into the other site's trust group there: `landfall authorization add`"
     ))

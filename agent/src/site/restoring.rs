@@ -11,7 +11,6 @@ use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::RunPlan;
@@ -22,6 +21,7 @@ use landfall_vm::launching::is_disk_of_guest;
 
 use super::commands::{commit_plan, planned, status};
 use super::starting::Selection;
+use crate::codes;
 use crate::decide::keep::dating::{self, name_of};
 use crate::decide::site::way_back::{self, Arrival};
 use crate::decide::vms::verb::no_replica;
@@ -106,7 +106,7 @@ async fn from_there(context: &AgentContext, state: &State, vm: VmId, which: Whic
     rewinding::check_label(context, primary, true).await?;
     let (point, disks) = rewind::made(which, |asked| rewind::ask(&context.node, primary, asked)).await?;
     if point.state == PointState::Damaged {
-        return Err(Refusal::new(Class::Refused, "damaged", format!("point {} is damaged", point.sequence))
+        return Err(Refusal::new(Class::Refused, codes::DAMAGED, format!("point {} is damaged", point.sequence))
             .remedy(format!("choose another one: `landfall point list {vm}`")));
     }
     let RewindAnswer::Notes(notes) = rewinding::ask(context, sender, vm, RewindRequest::Plan(disks)).await? else {

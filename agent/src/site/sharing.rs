@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, Position, VmId, VmName};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::{SiteChange, SiteRun, VmPlan};
 use landfall_store::State;

@@ -18,10 +18,11 @@ use tokio::time::Instant;
 
 use super::large::in_turns;
 use super::{ask_node, ask_peer, room};
+use crate::codes;
 use crate::decide::keep::dating;
 use crate::decide::site;
 use crate::decide::site::capacity;
-use crate::decide::site::run::repeating::{EXCEPTED, NO_MEMORY, may_go_back};
+use crate::decide::site::run::repeating::{EXCEPTED, may_go_back};
 use crate::decide::vms::verb::runs_from_later;
 use crate::failover::running::rehearsal;
 use crate::node::{heard, question, sight};
@@ -61,7 +62,7 @@ pub(super) fn leave_out(row: &mut RunVm, why: Refusal) {
 pub(super) fn no_point(before: Option<UnixMillis>) -> Refusal {
     let message = before
         .map_or("it has no recovery point yet".to_owned(), |time| format!("it has no point from before {}", Utc(time)));
-    Refusal::new(Class::Refused, "no_point", message).remedy("`landfall point list VM` shows its points")
+    Refusal::new(Class::Refused, codes::NO_POINT, message).remedy("`landfall point list VM` shows its points")
 }
 
 /// The points of a replica, from its other copy if its holder does not answer.
@@ -118,7 +119,7 @@ async fn tick_of(context: &AgentContext, replica: &Replica, time: UnixMillis) ->
     };
     match found {
         Ok(RewindAnswer::Point(tick, _)) => Ok(Some(tick)),
-        Err(why) if why.class == Class::Unreachable || why.code == dating::SHOWN_TWICE => Err(why),
+        Err(why) if why.class == Class::Unreachable || why.code == codes::TIME_SHOWN_TWICE => Err(why),
         _ => Ok(None),
     }
 }
@@ -160,7 +161,7 @@ pub(super) async fn plan(context: &AgentContext, run: SiteRun, selection: &Selec
     if plan.run.taking_part().next().is_none() {
         let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
         let none =
-            Refusal::new(Class::NotFound, "no_replica", format!("this site has no replica of {}", plan.run.peer));
+            Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {}", plan.run.peer));
         plan.blockers.push(match first {
             Some((name, why)) => Refusal { message: format!("no VM would start; {name}: {}", why.message), ..why },
             None => none.remedy("run the command at the site that keeps the replicas"),
@@ -196,7 +197,7 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
     match (vm.promotion, state.site.ended.get(&vm.id)) {
         _ if row.progress.step == RunStep::LeftOut => {}
         (Some(_), _) if run.goal == Goal::Drill && before.is_none() && !state.makes_own_points(vm.id) => {
-            let why = refused("failed_over", "it is failed over".to_owned());
+            let why = refused(codes::FAILED_OVER, "it is failed over".to_owned());
             leave_out(&mut row, why.remedy("--before drills one of its older points"));
         }
         (Some(promotion), _) if run.goal == Goal::Failover && !may_go_back(state, run, vm.id) => {
@@ -204,7 +205,7 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
             row.progress.taken_at = Some(UnixMillis(promotion.started_at.0.saturating_sub(promotion.loss.millis)))
         }
         (_, Some(at)) if before.is_none() => {
-            let why = refused("replication_ended", format!("its site ended its replication at {}", Utc(*at)));
+            let why = refused(codes::REPLICATION_ENDED, format!("its site ended its replication at {}", Utc(*at)));
             leave_out(&mut row, why.remedy("--before starts it from a kept point"));
         }
         _ if deleted.is_some() => deleted.into_iter().for_each(|why| leave_out(&mut row, why)),
@@ -219,7 +220,7 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
             }
             Ok(Some(point)) => choose(context, state, &mut row, &point),
             Ok(None) => leave_out(&mut row, no_point(before)),
-            Err(why) if why.code == "other_lineage" => {
+            Err(why) if why.code == codes::OTHER_LINEAGE => {
                 let remedy = format!(
                     "`landfall point list {0}` shows its points, and `landfall failover unplanned {0} --point N` starts \
                      it from one",
@@ -246,7 +247,8 @@ fn choose(context: &AgentContext, state: &State, row: &mut RunVm, point: &Point)
     let off_since = state.site.plans.get(&row.vm).and_then(|plan| plan.profile.off_since);
     let is_long_off = |since: &UnixMillis| taken_at.0.saturating_sub(since.0) >= context.node.config.testing.day_ms();
     if let Some(since) = off_since.filter(is_long_off).filter(|_| point.consistency == Consistency::Off) {
-        let why = Refusal::new(Class::Refused, "stays_off", format!("it last ran on {:.10}", Utc(since).to_string()));
+        let why =
+            Refusal::new(Class::Refused, codes::STAYS_OFF, format!("it last ran on {:.10}", Utc(since).to_string()));
         leave_out(row, why.remedy(format!("`landfall failover unplanned {}` starts it", row.vm)));
         row.progress.stays_off = true;
     } else {
@@ -302,7 +304,7 @@ async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan)
             let message = format!(
                 "{site} does not answer requests, but has just sent data to this site: its VMs may still run there"
             );
-            plan.blockers.push(Refusal::new(Class::Refused, "primary_heard", message).remedy(planned));
+            plan.blockers.push(Refusal::new(Class::Refused, codes::PRIMARY_HEARD, message).remedy(planned));
         }
         return;
     }
@@ -315,7 +317,7 @@ async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan)
             Ok(Some(true)) if !force => {
                 leave_out(
                     row,
-                    Refusal::new(Class::Refused, "primary_runs", format!("it runs at {site}")).remedy(&planned),
+                    Refusal::new(Class::Refused, codes::PRIMARY_RUNS, format!("it runs at {site}")).remedy(&planned),
                 );
                 continue;
             }
@@ -346,7 +348,8 @@ fn give_nodes_of<'a>(
     for row in &mut plan.run.vms {
         row.progress.node = fit.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| name(state, *member));
         if fit.left_over.contains(&row.vm) && !overcommit {
-            let short = Refusal::new(Class::Refused, NO_MEMORY, "no host with a copy of it has enough free memory");
+            let short =
+                Refusal::new(Class::Refused, codes::NO_MEMORY, "no host with a copy of it has enough free memory");
             let remedy = "stop other VMs here, or leave some out with --except; --overcommit starts it anyway";
             (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(short.remedy(remedy)));
         }

@@ -8,6 +8,8 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
+use crate::codes;
+
 /// The work ended without a result: it panicked, or the runtime is closing. The log has more.
 #[derive(Clone, Copy, Debug)]
 pub struct BrokeOff;
@@ -55,7 +57,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {
     aside(work).await.unwrap_or_else(|BrokeOff| {
-        Err(Refusal::new(Class::Failed, "internal", "the VM service failed with an internal error")
+        Err(Refusal::new(Class::Failed, codes::INTERNAL, "the VM service failed with an internal error")
             .remedy("read vm-service.log in the .landfall folder of the VM path"))
     })
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use landfall_proto::{Class, Code, Refusal};
 
+use crate::codes;
 use crate::processes::{Process, Processes, Shared, read_start};
 
 /// A file, whatever it is called.
@@ -168,7 +169,7 @@ fn parse_lock(line: &str) -> Option<(FileId, i32, bool)> {
 
 /// The image cannot be used.
 pub(crate) fn unusable(image: &Path, why: &str) -> Refusal {
-    Refusal::new(Class::Failed, "image_unusable", format!("image {}: {why}", image.display()))
+    Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, format!("image {}: {why}", image.display()))
         .field("disk.path")
         .remedy("put a readable raw or qcow2 image there, or correct the path in vm.toml")
 }
@@ -182,9 +183,13 @@ pub(crate) fn locked(image: &Path, holder: &str) -> Refusal {
 
 /// Somebody else may be writing to an image.
 pub(crate) fn written(image: &Path, holder: &str) -> Refusal {
-    Refusal::new(Class::Refused, "stopped_only", format!("image {} is open for writing in {holder}", image.display()))
-        .field("disk.path")
-        .remedy("stop the process that writes: only VMs of this VM service can be read while they run")
+    Refusal::new(
+        Class::Refused,
+        codes::STOPPED_ONLY,
+        format!("image {} is open for writing in {holder}", image.display()),
+    )
+    .field("disk.path")
+    .remedy("stop the process that writes: only VMs of this VM service can be read while they run")
 }
 
 #[cfg(test)]

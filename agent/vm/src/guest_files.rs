@@ -12,6 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinHandle;
 
+use crate::codes;
 use crate::site::{FilesQuestion, FoundFiles};
 
 /// The most bytes of a listing: it travels in one frame.
@@ -34,7 +35,7 @@ pub(crate) async fn read(asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
         asked.folder.as_ref().map(|folder| (folder, [folder.join(&*name), folder.join(format!("{name}.tar"))]));
     if let Some(there) = places.iter().flat_map(|(_, places)| places).find(|place| place.symlink_metadata().is_ok()) {
         let message = format!("{} already exists", quoted(&there.to_string_lossy()));
-        let refusal = Refusal::new(Class::Refused, "file_exists", message).field("dir");
+        let refusal = Refusal::new(Class::Refused, codes::FILE_EXISTS, message).field("dir");
         return Err(refusal.remedy("copy into another folder, or move the file away"));
     }
     let mut fish = mounted(asked).await?;
@@ -114,9 +115,13 @@ fn listing(output: &str) -> FoundFiles {
 
 fn not_found(path: &str, said: &str) -> Refusal {
     let why = said.lines().next_back().unwrap_or_default().rsplit(": ").next().unwrap_or_default();
-    Refusal::new(Class::NotFound, "no_such_file", format!("{} cannot be read in this point: {why:.300}", quoted(path)))
-        .field("path")
-        .remedy("list its folder with `landfall point files VM FOLDER`, or choose another point with --point")
+    Refusal::new(
+        Class::NotFound,
+        codes::NO_SUCH_FILE,
+        format!("{} cannot be read in this point: {why:.300}", quoted(path)),
+    )
+    .field("path")
+    .remedy("list its folder with `landfall point files VM FOLDER`, or choose another point with --point")
 }
 
 /// A `guestfish` with the guest's file systems.
@@ -126,7 +131,7 @@ async fn mounted(asked: &FilesQuestion) -> Result<Guestfish, Refusal> {
     let Err(said) = fish.ask(&mount.unwrap_or_default()).await else { return Ok(fish) };
     let listed = Guestfish::start(&asked.disks, false)?.ask("run\nlist-filesystems").await.map_err(|failure| {
         let message = format!("guestfish does not start: {:.500}", failure.trim().replace('\n', " "));
-        Refusal::new(Class::Failed, "guestfish_failed", message).remedy("`libguestfs-test-tool` shows why")
+        Refusal::new(Class::Failed, codes::GUESTFISH_FAILED, message).remedy("`libguestfs-test-tool` shows why")
     })?;
     Err(unmountable(&said, &listed))
 }
@@ -138,7 +143,7 @@ fn unmountable(said: &str, listed: &str) -> Refusal {
     let has_ntfs = found.iter().any(|line| line.ends_with(": ntfs"));
     if has_ntfs && ["unsupported filesystem type", "unknown filesystem type"].iter().any(|words| said.contains(words)) {
         let message = "the guestfish of this host does not read NTFS; RHEL builds it without NTFS";
-        return Refusal::new(Class::Refused, "ntfs_unsupported", message)
+        return Refusal::new(Class::Refused, codes::NTFS_UNSUPPORTED, message)
             .remedy(format!("{EXPORT}; attach them to a VM"));
     }
     let remedy = match (found.is_empty(), has_ntfs) {
@@ -149,7 +154,7 @@ fn unmountable(said: &str, listed: &str) -> Refusal {
         _ => format!("name one with --file-system: {:.1000}", found.join(", ")),
     };
     let message = format!("the guest's files cannot be mounted: {:.300}", said.lines().next().unwrap_or_default());
-    Refusal::new(Class::NotFound, "no_file_system", message).field("file_system").remedy(remedy)
+    Refusal::new(Class::NotFound, codes::NO_FILE_SYSTEM, message).field("file_system").remedy(remedy)
 }
 
 /// One `guestfish`. It ends at the first command that fails, unless that begins with `-`.
@@ -171,7 +176,7 @@ impl Guestfish {
         command.args(inspects.then_some("--inspector"));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut process = command.spawn().map_err(|error| {
-            Refusal::new(Class::Failed, "guestfish_missing", format!("guestfish cannot be run: {error}")).remedy(
+            Refusal::new(Class::Failed, codes::GUESTFISH_MISSING, format!("guestfish cannot be run: {error}")).remedy(
                 "install it on the host that holds the replica: `apt install guestfish` on Debian and Ubuntu, `dnf \
                  install libguestfs` on RHEL",
             )

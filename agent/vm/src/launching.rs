@@ -9,6 +9,8 @@ use landfall_proto::model::{Launch, LaunchImage};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
+
 /// The program of such a command.
 pub const LIBVIRT: &str = "libvirt";
 
@@ -70,7 +72,7 @@ pub fn is_libvirt(command: &[String]) -> bool {
 /// The refusal of a node whose VMs are folders.
 pub(crate) fn needs_libvirt(node: &NodeName) -> Refusal {
     let message = format!("the VM runs in libvirt, and host {node} starts VMs from their folders");
-    Refusal::new(Class::Refused, "other_vm_service", message).field("vm_service.kind").remedy(
+    Refusal::new(Class::Refused, codes::OTHER_VM_SERVICE, message).field("vm_service.kind").remedy(
         "set kind = \"libvirt\" under [vm_service] in the file of each host of this site, which needs libvirt and \
          QEMU; or keep the VM where it is",
     )
@@ -80,7 +82,7 @@ pub(crate) fn needs_libvirt(node: &NodeName) -> Refusal {
 pub(crate) fn needs_folders(command: &[String]) -> Refusal {
     let program = command.first().map_or("", String::as_str);
     let message = format!("the VM is started by the command {}, and this host runs VMs in libvirt", quoted(program));
-    Refusal::new(Class::Refused, "other_vm_service", message).field("vm_service.kind").remedy(
+    Refusal::new(Class::Refused, codes::OTHER_VM_SERVICE, message).field("vm_service.kind").remedy(
         "import the VM into libvirt at its own site, or set kind = \"directory\" under [vm_service] in the file of each \
          host of this site",
     )
@@ -92,7 +94,7 @@ pub(crate) fn no_description(command: &[String]) -> Refusal {
         return needs_folders(command);
     }
     let message = format!("the recovery point has no disk {MACHINE_DISK}, which describes the VM to libvirt");
-    Refusal::new(Class::Refused, "no_description", message)
+    Refusal::new(Class::Refused, codes::NO_DESCRIPTION, message)
         .field("point")
         .remedy("choose a point that has it, and do not exclude that disk from replication")
 }

@@ -4,7 +4,8 @@
 pub mod aside;
 pub mod attach;
 pub mod cable;
-mod codes;
+#[doc(hidden)]
+pub mod codes;
 pub mod config;
 pub mod directory;
 mod domain_disks;

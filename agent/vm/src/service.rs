@@ -16,6 +16,7 @@ use landfall_proto::{Class, Code, Refusal};
 pub use landfall_replica::image::{Image, ImageFormat};
 use serde::{Deserialize, Serialize};
 
+#[doc(inline)]
 pub use crate::codes::{BOOT_FILES, MIGRATED_AWAY, MISSING_AT_REPLICA, PACEMAKER, PACEMAKER_GROUP, TRIAL_FAILED};
 pub use crate::faults::{fault_beside_untracked, fault_without};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};

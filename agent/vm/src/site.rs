@@ -11,6 +11,7 @@ use landfall_replica::evidence::{self, Uses};
 pub use landfall_replica::evidence::{FileUse, User};
 use serde::{Deserialize, Serialize};
 
+use crate::codes;
 use crate::service::{Image, ImageFormat, Terms, VmReport};
 
 /// What a host has, and what its VMs take of it.
@@ -94,7 +95,7 @@ pub enum Addressed {
 }
 
 /// The code of [`Addressed::Failed`].
-pub const ADDRESSES_NOT_SET: &str = "addresses_not_set";
+pub const ADDRESSES_NOT_SET: &str = codes::ADDRESSES_NOT_SET;
 
 /// How one adapter of a test reaches the test network of an agent of version 0.2: by UDP between two ports of loopback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,9 +141,9 @@ impl Opening {
 pub(crate) const HALF_WRITTEN: &str = "an image of this VM is being brought home, and is half written";
 
 /// The code of the finding about such an image.
-pub const HALF_WRITTEN_CODE: &str = "image_half_written";
+pub const HALF_WRITTEN_CODE: &str = codes::IMAGE_HALF_WRITTEN;
 /// The code of the finding about a VM that is locked although it is not replicated.
-pub const STRAY_LOCK_CODE: &str = "vm_still_locked";
+pub const STRAY_LOCK_CODE: &str = codes::VM_STILL_LOCKED;
 
 /// The durable marks that keep VMs from starting on a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,6 +8,7 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::{Class, Refusal};
 use tokio::time::timeout;
 
+use crate::codes;
 use crate::instant::{Asked, Instant, Mark};
 use crate::service::{FreezeId, Thawed, VmService};
 
@@ -78,7 +79,7 @@ impl Standstill {
         if thawed.held {
             return Ok(thawed);
         }
-        Err(Refusal::new(Class::Failed, "not_one_instant", "the VM did not stay frozen until its disks were read")
+        Err(Refusal::new(Class::Failed, codes::NOT_ONE_INSTANT, "the VM did not stay frozen until its disks were read")
             .remedy("this is retried automatically"))
     }
 
@@ -124,6 +125,6 @@ async fn to_its_end<T: Send + 'static>(
 }
 
 fn silent_service(verb: &str) -> Refusal {
-    Refusal::new(Class::Unreachable, "vm_service_silent", format!("the VM service did not {verb} the VM in time"))
+    Refusal::new(Class::Unreachable, codes::VM_SERVICE_SILENT, format!("the VM service did not {verb} the VM in time"))
         .remedy("check the state of the VM service with `landfall node list`")
 }

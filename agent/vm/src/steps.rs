@@ -16,6 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::time::{Instant, sleep};
 
+use crate::codes;
 use crate::config::NodeFile;
 
 /// How the files end that editors and package tools leave behind.
@@ -57,7 +58,7 @@ pub fn list(folder: &Path) -> Vec<StepFile> {
 }
 
 fn unusable(message: String, remedy: &str) -> Refusal {
-    Refusal::new(Class::Refused, "step_unusable", message).remedy(remedy)
+    Refusal::new(Class::Refused, codes::STEP_UNUSABLE, message).remedy(remedy)
 }
 
 /// `None` for what is no program, such as a README or a key.

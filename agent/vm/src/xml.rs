@@ -5,10 +5,12 @@ use std::fmt::Write;
 use landfall_proto::{Class, Refusal};
 use roxmltree::{Document, Node};
 
+use crate::codes;
+
 /// The domain that `text` describes.
 pub(crate) fn read(text: &str) -> Result<Document<'_>, Refusal> {
     let refused = |why: String| {
-        Refusal::new(Class::Failed, "domain_unreadable", format!("the VM's description cannot be read: {why}"))
+        Refusal::new(Class::Failed, codes::DOMAIN_UNREADABLE, format!("the VM's description cannot be read: {why}"))
             .remedy("see whether libvirt takes it: `virsh dumpxml VM > vm.xml; virt-xml-validate vm.xml domain`")
     };
     let document = Document::parse(text).map_err(|error| refused(error.to_string()))?;

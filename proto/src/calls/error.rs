@@ -5,6 +5,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 use crate::close::Close;
+use crate::codes;
 use crate::endpoint::DialError;
 use crate::level::Level;
 use crate::limits::POOL_MAX;
@@ -57,14 +58,14 @@ impl From<CallError> for Refusal {
         match error {
             CallError::Dial(error) => error.into(),
             CallError::Closed { close, .. } if !close.is_passing() => {
-                Self::new(Class::Refused, "not_admitted", text).remedy(close.remedy())
+                Self::new(Class::Refused, codes::NOT_ADMITTED, text).remedy(close.remedy())
             }
             CallError::Closed { .. } | CallError::Lost(_) | CallError::Silent | CallError::Late(_) => {
-                Self::new(Class::Unreachable, "unreachable", text)
+                Self::new(Class::Unreachable, codes::UNREACHABLE, text)
             }
-            CallError::Protocol(_) => Self::new(Class::Failed, "protocol", text).remedy(Self::UPGRADE),
-            CallError::TooOld { .. } => Self::new(Class::Refused, "older_version", text).remedy(Self::UPGRADE),
-            CallError::Full => Self::new(Class::Failed, "too_many_connections", text),
+            CallError::Protocol(_) => Self::new(Class::Failed, codes::PROTOCOL, text).remedy(Self::UPGRADE),
+            CallError::TooOld { .. } => Self::new(Class::Refused, codes::OLDER_VERSION, text).remedy(Self::UPGRADE),
+            CallError::Full => Self::new(Class::Failed, codes::TOO_MANY_CONNECTIONS, text),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::fmt;
 
 use quinn::ConnectionError;
 
+use crate::codes;
 use crate::refusal::Refusal;
 
 /// A TLS alert with which the other end has ended a handshake.
@@ -30,7 +31,7 @@ impl Alert {
     /// What was refused.
     pub const fn field(self) -> &'static str {
         match self.0 {
-            120 => "protocol",
+            120 => codes::PROTOCOL,
             _ => "certificate",
         }
     }

@@ -7,6 +7,7 @@ use thiserror::Error;
 
 use crate::alpn::Alpn;
 use crate::close::Close;
+use crate::codes;
 use crate::endpoint::Role;
 use crate::endpoint::alert::Alert;
 use crate::refusal::{Class, Refusal};
@@ -79,7 +80,7 @@ const CHECK_THE_LINE: &str = "if this repeats, run `landfall doctor` on both hos
 impl From<DialError> for Refusal {
     fn from(error: DialError) -> Self {
         let text = error.to_string();
-        let unreachable = |text| Self::new(Class::Unreachable, "unreachable", text);
+        let unreachable = |text| Self::new(Class::Unreachable, codes::UNREACHABLE, text);
         match error {
             DialError::Lost => unreachable(text).remedy("try again in a moment"),
             DialError::Silent(_) => {
@@ -91,7 +92,7 @@ impl From<DialError> for Refusal {
             DialError::Untrusted { distrust, .. } => Self { message: text, ..Self::from(&distrust) },
             DialError::Refused { close, .. } if close.is_passing() => unreachable(text).remedy(close.remedy()),
             DialError::Refused { close, .. } => {
-                let refusal = Self::new(Class::Refused, "not_admitted", text).remedy(close.remedy());
+                let refusal = Self::new(Class::Refused, codes::NOT_ADMITTED, text).remedy(close.remedy());
                 Self { field: close.field().map(str::to_owned), ..refusal }
             }
             DialError::Unable(refusal) => refusal,
@@ -107,7 +108,7 @@ pub(crate) fn not_bound(role: Role, address: SocketAddr, error: &std::io::Error,
         true => format!("{field}: this machine does not have the address {}", address.ip()),
         false => format!("{field}: {address} cannot be bound: {error}"),
     };
-    let refusal = Refusal::new(Class::Failed, "bind_failed", message).field(field);
+    let refusal = Refusal::new(Class::Failed, codes::BIND_FAILED, message).field(field);
     match absent {
         true => {
             refusal.remedy(format!("in the host's file, use one that it has ({}), or 0.0.0.0 for all", listed(here)))
@@ -129,13 +130,17 @@ pub(crate) fn not_listening(address: SocketAddr, error: &std::io::Error) -> Refu
         _ => "use an address of this machine, or 0.0.0.0 for all, and a free TCP port".to_owned(),
     };
     let message = format!("tcp_listen: {address} cannot be bound: {error}");
-    Refusal::new(Class::Failed, "bind_failed", message).field("tcp_listen").remedy(remedy)
+    Refusal::new(Class::Failed, codes::BIND_FAILED, message).field("tcp_listen").remedy(remedy)
 }
 
 /// Something answers at the TCP port `address`, but not as an agent does.
 pub(crate) fn another_program(address: SocketAddr) -> Refusal {
-    Refusal::new(Class::Unreachable, "unreachable", format!("{address} answers over TCP, but is not a Landfall agent"))
-        .remedy("forward that port to the host's `tcp_listen`, and exempt it from web proxies and TLS inspection")
+    Refusal::new(
+        Class::Unreachable,
+        codes::UNREACHABLE,
+        format!("{address} answers over TCP, but is not a Landfall agent"),
+    )
+    .remedy("forward that port to the host's `tcp_listen`, and exempt it from web proxies and TLS inspection")
 }
 
 /// Addresses for a sentence.
@@ -184,7 +189,7 @@ impl NotAccepted {
                     (None, Some(requested)) => unknown_protocol(requested),
                     (None, None) if is_without_certificate(error) => no_certificate(),
                     (None, None) => {
-                        Refusal::new(Class::Refused, "handshake_failed", format!("the handshake failed: {error}"))
+                        Refusal::new(Class::Refused, codes::HANDSHAKE_FAILED, format!("the handshake failed: {error}"))
                             .remedy(CHECK_THE_LINE)
                     }
                 }
@@ -204,12 +209,12 @@ fn is_without_certificate(error: &ConnectionError) -> bool {
 /// The other end requests protocols that this endpoint does not speak.
 pub(crate) fn unknown_protocol(requested: &str) -> Refusal {
     let message = format!("it requests the protocol {requested}, which this host does not speak");
-    Refusal::new(Class::Refused, "unknown_protocol", message).field("protocol").remedy(Refusal::UPGRADE)
+    Refusal::new(Class::Refused, codes::UNKNOWN_PROTOCOL, message).field("protocol").remedy(Refusal::UPGRADE)
 }
 
 /// The other end has sent no certificate.
 pub(crate) fn no_certificate() -> Refusal {
-    Refusal::new(Class::Refused, "untrusted", "it sent no certificate")
+    Refusal::new(Class::Refused, codes::UNTRUSTED, "it sent no certificate")
         .field("certificate")
         .remedy("only Landfall agents may connect here: check which program runs at that address")
 }
@@ -224,7 +229,7 @@ pub(crate) fn not_allowed(alpn: Alpn, caller: &Caller) -> Refusal {
         Caller::Member { member } => (format!("{} of this site", member.node), STALE_ADDRESS),
         Caller::PeerNode { cap, .. } | Caller::Unlisted { cap, .. } => (format!("a host of {cap}"), STALE_ADDRESS),
     };
-    Refusal::new(Class::Refused, "not_allowed", format!("{who} may not use {alpn} here"))
+    Refusal::new(Class::Refused, codes::NOT_ALLOWED, format!("{who} may not use {alpn} here"))
         .field("protocol")
         .remedy(remedy)
 }
@@ -233,6 +238,6 @@ const STALE_ADDRESS: &str = "check with `landfall peer list` that both sites kno
 
 /// A limit is reached, as `what` says.
 pub(crate) fn busy(what: &str) -> Refusal {
-    Refusal::new(Class::Failed, "busy", what)
+    Refusal::new(Class::Failed, codes::BUSY, what)
         .remedy("`landfall event tail --no-follow` shows which hosts connect so often")
 }

@@ -31,6 +31,7 @@ pub use link::{Direction, Link};
 
 use crate::alpn::Alpn;
 use crate::close::Close;
+use crate::codes;
 use crate::id::{Fingerprint, Fqdn};
 use crate::limits::{ACCEPT_QUEUE, SHUT_DOWN_TIME, TURNED_AWAY_QUEUE};
 use crate::refusal::{Class, Refusal};
@@ -240,7 +241,7 @@ impl Endpoint {
         }
         let driver = Driver::start(&inner.outside, inner.role, inner.identity.load().key(), inner.socket.clone());
         let driver = driver.map_err(|error| {
-            Refusal::new(Class::Failed, "bind_failed", format!("the endpoint cannot be bound again: {error}"))
+            Refusal::new(Class::Failed, codes::BIND_FAILED, format!("the endpoint cannot be bound again: {error}"))
         })?;
         inner.listen_as_identity(&driver)?;
         inner.driver.store(Arc::new(driver));

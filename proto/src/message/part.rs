@@ -3,8 +3,6 @@
 //! It travels, is verified and is copied like any change set, but is never listed. Only its number tells it from a point.
 //! Parts have a range of numbers of their own, so they use up no number of a point.
 
-use crate::feature;
-use crate::level::Level;
 use crate::message::data::Tip;
 
 /// The numbers of parts.
@@ -37,7 +35,7 @@ pub(super) mod leveled {
     use serde::{Deserialize, Deserializer, Serializer};
 
     use super::NUMBERS;
-    use crate::level;
+    use crate::{feature, level};
 
     pub fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
         if NUMBERS.contains(number) {
@@ -60,7 +58,9 @@ pub(super) mod leveled {
 mod tests {
     use super::*;
     use crate::codec::{decode, encode, encode_answer, level_of};
+    use crate::feature;
     use crate::id::Root;
+    use crate::level::Level;
 
     fn tip(sequence: u64) -> Tip {
         Tip { sequence, root: Root([7; 32]) }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::Refusal;
+use crate::codes;
 use crate::id::{DiskTarget, UnixMillis, VmId};
 use crate::message::cycle::Compared;
 
@@ -85,27 +86,27 @@ impl Note {
     /// Whether somebody should act on it. Other notes describe what the VM is, and may stay for ever.
     pub fn is_finding(&self) -> bool {
         const FINDINGS: &[&str] = &[
-            "paused_for_room",
-            "guest_frozen",
-            "adapter_unconnected",
-            "untrusted_definition",
-            "boot_files",
-            "definition_differs",
-            "image_half_written",
-            "vm_still_locked",
-            "old_copy",
-            "runs_unrecorded",
-            "snapshots_left_behind",
-            "pacemaker_file_outdated",
-            "addresses_not_set",
-            "points_stopped",
-            "trail_short",
-            "trail_damaged",
-            "start_overdue",
-            "points_overwritten",
-            "not_tried",
-            "guest_agent_lost",
-            "no_generation_id",
+            codes::PAUSED_FOR_ROOM,
+            codes::GUEST_FROZEN,
+            codes::ADAPTER_UNCONNECTED,
+            codes::UNTRUSTED_DEFINITION,
+            codes::BOOT_FILES,
+            codes::DEFINITION_DIFFERS,
+            codes::IMAGE_HALF_WRITTEN,
+            codes::VM_STILL_LOCKED,
+            codes::OLD_COPY,
+            codes::RUNS_UNRECORDED,
+            codes::SNAPSHOTS_LEFT_BEHIND,
+            codes::PACEMAKER_FILE_OUTDATED,
+            codes::ADDRESSES_NOT_SET,
+            codes::POINTS_STOPPED,
+            codes::TRAIL_SHORT,
+            codes::TRAIL_DAMAGED,
+            codes::START_OVERDUE,
+            codes::POINTS_OVERWRITTEN,
+            codes::NOT_TRIED,
+            codes::GUEST_AGENT_LOST,
+            codes::NO_GENERATION_ID,
         ];
         self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
     }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::codes;
 use crate::id::VmId;
 use crate::refusal::{Class, Refusal, quoted};
 
@@ -46,7 +47,7 @@ impl StepOutcome {
     /// The bytes that are kept of the output of all steps of one moment.
     pub const OUTPUT_MAX: usize = 4_000;
     /// The code of [`StepOutcome::fault`].
-    pub const FAILED: &str = "step_failed";
+    pub const FAILED: &str = codes::STEP_FAILED;
 
     /// Keeps the last `bytes` of the output.
     pub fn shorten(&mut self, bytes: usize) {
@@ -65,7 +66,7 @@ impl StepOutcome {
         let last = last.map(|line| format!(": {:.200}", line.replace(char::is_control, " "))).unwrap_or_default();
         let message = format!("the step {} {how} at {}{last}", quoted(&self.name), moment.word());
         let remedy = "its output is in `landfall site report` at the site where the VMs start";
-        Some(Refusal::new(Class::Failed, "step_failed", message).remedy(remedy))
+        Some(Refusal::new(Class::Failed, codes::STEP_FAILED, message).remedy(remedy))
     }
 }
 

@@ -6,6 +6,7 @@ use landfall_proto::{Class, Refusal};
 use openraft::EmptyNode;
 use openraft::error::{ChangeMembershipError, ClientWriteError, Fatal, RaftError};
 
+use crate::codes;
 use crate::limits;
 
 /// Why something was not proposed, confirmed or changed. Except for [`ProposeError::Stopped`] nothing was written; a
@@ -47,19 +48,19 @@ pub enum ProposeError {
 }
 
 /// The code of what an older version keeps from being done.
-pub const OLDER_VERSION: &str = "older_version";
+pub const OLDER_VERSION: &str = codes::OLDER_VERSION;
 
 impl ProposeError {
     /// The error as it is shown.
     pub fn refusal(&self) -> Refusal {
         let (class, code) = match self {
-            Self::NotLeader { .. } => (Class::Unreachable, "not_leader"),
-            Self::NoQuorum => (Class::Unreachable, "no_quorum"),
-            Self::TooLarge { .. } => (Class::Usage, "too_large"),
+            Self::NotLeader { .. } => (Class::Unreachable, codes::NOT_LEADER),
+            Self::NoQuorum => (Class::Unreachable, codes::NO_QUORUM),
+            Self::TooLarge { .. } => (Class::Usage, codes::TOO_LARGE),
             Self::OldMembers { .. } => (Class::Refused, OLDER_VERSION),
-            Self::Busy(_) => (Class::Failed, "busy"),
-            Self::Membership(_) => (Class::Failed, "membership"),
-            Self::Stopped(_) => (Class::Failed, "stopped"),
+            Self::Busy(_) => (Class::Failed, codes::BUSY),
+            Self::Membership(_) => (Class::Failed, codes::MEMBERSHIP),
+            Self::Stopped(_) => (Class::Failed, codes::STOPPED),
         };
         Refusal::new(class, code, self.to_string())
     }

@@ -17,6 +17,7 @@ use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal, refusal::quoted};
 use serde::Serialize;
 
+use crate::codes;
 use crate::limits;
 pub use declaration::{DECLARATIONS, Declaration, Kind};
 pub use page::page;
@@ -47,7 +48,7 @@ pub fn declaration_of(key: &str) -> Result<&'static Declaration, Refusal> {
     DECLARATIONS.iter().find(|declaration| declaration.key == key).ok_or_else(|| {
         let nearest = DECLARATIONS.iter().min_by_key(|declaration| distance(key, declaration.key));
         let remedy = nearest.map_or(String::new(), |nearest| format!("did you mean {}?", nearest.key));
-        Refusal::new(Class::Usage, "unknown_setting", format!("there is no setting {}", quoted(key)))
+        Refusal::new(Class::Usage, codes::UNKNOWN_SETTING, format!("there is no setting {}", quoted(key)))
             .field("key")
             .remedy(format!("{remedy} `landfall settings show` lists them all"))
     })
@@ -71,7 +72,7 @@ pub fn validate(key: &str, text: &str) -> Result<String, Refusal> {
         value::Fault::NotAllowed => declaration.refuse(text),
         value::Fault::Because(remedy) => Refusal::invalid(key, text, remedy),
         value::Fault::Unsupported(remedy) => {
-            Refusal::new(Class::Refused, "not_supported", format!("{key}: {} is not supported", quoted(text)))
+            Refusal::new(Class::Refused, codes::NOT_SUPPORTED, format!("{key}: {} is not supported", quoted(text)))
                 .field(key)
                 .remedy(remedy)
         }
@@ -124,7 +125,7 @@ pub fn change(values: &Values, changes: &BTreeMap<String, Option<String>>) -> Re
     if settings.allowed_from_any_server && settings.default_storage_location.is_none() {
         return Err(Refusal::new(
             Class::Usage,
-            "incomplete",
+            codes::INCOMPLETE,
             "allowed_from_any_server: 'true' needs a default_storage_location, which is not set",
         )
         .field("default_storage_location")

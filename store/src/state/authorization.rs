@@ -8,6 +8,7 @@ use landfall_proto::model::{Allowance, Amendment, Answer, AuthorizationEntry, Ou
 use landfall_proto::{Class, Code, Refusal};
 
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 
 /// The trust group of replicas while any server is allowed.
@@ -145,7 +146,7 @@ impl State {
             return Ok(());
         }
         let message = "every paired site may replicate here, so an entry can only give trust and limits";
-        Err(Refusal::new(Class::Refused, "any_server_allowed", message).field("allowed_from_any_server").remedy(
+        Err(Refusal::new(Class::Refused, codes::ANY_SERVER_ALLOWED, message).field("allowed_from_any_server").remedy(
             "no entry is needed, and --trusted, --quota and --networks work without other options; to use the table, run `landfall settings \
              set allowed_from_any_server=false`: only primaries with an entry then replicate here, and all others \
              stop until they have one",

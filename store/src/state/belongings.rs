@@ -6,12 +6,13 @@
 
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::{Level, Since};
+use landfall_proto::level::Since;
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
 use super::origin::Origin;
 use super::{Entry, State};
+use crate::codes;
 
 impl State {
     /// The failover by which `vm` has left this site, its home. Its old images and its definition are recorded under it.
@@ -114,7 +115,7 @@ impl State {
             let message = format!("VM {vm} is replicated to this site, so a failback can still complete its images");
             let remedy =
                 format!("run `landfall site failback`, or first end its replication: `landfall vm disable {vm}`");
-            return Err(Refusal::new(Class::Refused, "vm_is_replica", message).field("vm").remedy(remedy));
+            return Err(Refusal::new(Class::Refused, codes::VM_IS_REPLICA, message).field("vm").remedy(remedy));
         }
         let has_writer = |node| self.member_named(node).is_some();
         if self.site.restore_of(vm).is_some_and(|(.., row)| row.progress.node.as_ref().is_some_and(has_writer)) {

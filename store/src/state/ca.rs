@@ -16,6 +16,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, State};
+use crate::codes;
 
 /// How long a rotation waits for members and peers: past the validity of a certificate a node that has not followed
 /// could not take part any more anyway.
@@ -42,13 +43,13 @@ pub struct CaState {
 }
 
 fn no_rotation() -> Refusal {
-    Refusal::new(Class::Refused, "no_rotation", "no rotation to this CA is under way")
+    Refusal::new(Class::Refused, codes::NO_ROTATION, "no rotation to this CA is under way")
         .field("ca")
         .remedy("`landfall cluster status` shows the CA; `landfall cluster rotate-ca` begins a rotation")
 }
 
 fn unfit(cap: &Fqdn, unfit: &Unfit) -> Refusal {
-    Refusal::new(Class::Refused, "ca_not_followed", format!("the CA that {cap} presents is not accepted: {unfit}"))
+    Refusal::new(Class::Refused, codes::CA_NOT_FOLLOWED, format!("the CA that {cap} presents is not accepted: {unfit}"))
         .field("ca")
         .remedy(format!(
             "if {cap} was founded again, or rotated its CA more than {CHAIN_MAX} times since the last contact, run \
@@ -142,7 +143,7 @@ impl State {
     pub fn rotation_under_way(&self) -> Option<Refusal> {
         self.ca.rotation.as_ref()?;
         let message = format!("a rotation to the CA {} is under way", ca_fingerprint(self.ca.line.newest()));
-        Some(Refusal::new(Class::Refused, "rotation_under_way", message).field("ca").remedy(
+        Some(Refusal::new(Class::Refused, codes::ROTATION_UNDER_WAY, message).field("ca").remedy(
             "`landfall cluster status` shows which hosts and peers it waits for; `landfall cluster rotate-ca --finish` \
              ends it without them",
         ))
@@ -154,7 +155,7 @@ impl State {
         let (members, peers) = self.waits_for().ok_or_else(no_rotation)?;
         if 2 * members.len() >= self.members.len() {
             let message = "fewer than half of the members have a certificate of the new CA";
-            return Err(Refusal::new(Class::Refused, "too_few_renewed", message).field("ca").remedy(
+            return Err(Refusal::new(Class::Refused, codes::TOO_FEW_RENEWED, message).field("ca").remedy(
                 "start the agents of the other hosts, which would be locked out; `landfall cluster status` lists \
                  them",
             ));
@@ -164,7 +165,7 @@ impl State {
         let complete = members.is_empty() && peers.is_empty();
         if !(complete || over || give_up) {
             let message = format!("these do not use the new CA yet: {}", self.names_waited_for().join(", "));
-            return Err(Refusal::new(Class::Refused, "not_followed", message).field("ca").remedy(
+            return Err(Refusal::new(Class::Refused, codes::NOT_FOLLOWED, message).field("ca").remedy(
                 "start their agents, or end the rotation without them: `landfall cluster rotate-ca --finish`; such a \
                  host must then join again with a token, and a peer follows once it is reached",
             ));
@@ -197,7 +198,8 @@ impl State {
         match self.peers.values().find(taken) {
             Some(other) => Err(ca_in_use(cap, other)),
             None if self.ca.line.all().any(|known| line.all().any(|ca| ca == known)) => {
-                Err(Refusal::new(Class::Refused, "same_cluster", format!("{cap} names a CA of this site")).field("ca"))
+                Err(Refusal::new(Class::Refused, codes::SAME_CLUSTER, format!("{cap} names a CA of this site"))
+                    .field("ca"))
             }
             None => Ok(()),
         }
@@ -239,7 +241,7 @@ impl State {
 
 fn ca_in_use(cap: &Fqdn, other: &Peer) -> Refusal {
     let message = format!("the CA of {cap} is pinned to {}", other.list.cap);
-    Refusal::new(Class::Refused, "ca_in_use", message)
+    Refusal::new(Class::Refused, codes::CA_IN_USE, message)
         .field("ca")
         .remedy(format!("if that site has a new name, run `landfall peer remove {}` first", other.list.cap))
 }

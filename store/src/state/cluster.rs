@@ -10,6 +10,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
 use super::{Claim, Entry, State};
+use crate::codes;
 use crate::limits;
 
 /// Refuses what a node announces as its own where that is the CAP's address: it would be without one whenever another
@@ -43,12 +44,12 @@ impl State {
                 return Ok(Outcome::Done);
             }
             let message = format!("this agent already belongs to site {}", present.cluster);
-            return Err(Refusal::new(Class::Refused, "already_founded", message)
+            return Err(Refusal::new(Class::Refused, codes::ALREADY_FOUNDED, message)
                 .remedy("use another data_dir to make another site"));
         }
         if found.founder.id != Found::FOUNDER || found.founder.witness {
             let message = format!("a site is founded by member {}, which must not be a witness", Found::FOUNDER);
-            return Err(Refusal::new(Class::Usage, "wrong_founder", message).field("founder"));
+            return Err(Refusal::new(Class::Usage, codes::WRONG_FOUNDER, message).field("founder"));
         }
         if found.ca.is_empty() || found.ca.len() > limits::CA_CERTIFICATE {
             return Err(Refusal::invalid("ca", &format!("{} bytes", found.ca.len()), "give a certificate in DER"));
@@ -87,7 +88,7 @@ impl State {
         let claimer = self.require_member(member)?;
         if claimer.witness && !planted::is(Bug::WitnessClaims) {
             let message = format!("{} is a witness, which never owns the CAP", claimer.node);
-            return Err(Refusal::new(Class::Refused, "witness", message).field("member"));
+            return Err(Refusal::new(Class::Refused, codes::WITNESS, message).field("member"));
         }
         let term = Term(entry.position);
         let vacant = self.claim.is_none() || planted::is(Bug::AlwaysVacant);
@@ -105,7 +106,7 @@ impl State {
             }
             _ => {
                 let message = format!("member {member} does not own the CAP");
-                Err(Refusal::new(Class::Refused, "not_owner", message).field("member"))
+                Err(Refusal::new(Class::Refused, codes::NOT_OWNER, message).field("member"))
             }
         }
     }

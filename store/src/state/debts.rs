@@ -9,6 +9,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, State};
+use crate::codes;
 
 /// The start that a VM is owed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +39,7 @@ impl State {
         if self.awaits_shutdown(vm) != Some(by) {
             return Err(Refusal::new(
                 Class::Refused,
-                "run_moved_on",
+                codes::RUN_MOVED_ON,
                 format!("nothing waits for VM {vm} to shut down"),
             ));
         }

@@ -10,12 +10,12 @@
 
 use landfall_proto::feature;
 use landfall_proto::id::{Epoch, UnixMillis, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::model::{Answer, Outcome, PointName, PromotionId, SeenDisk, StayStep};
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 
 /// The latest fork of a replica.
@@ -44,7 +44,7 @@ pub(super) struct Cancelled {
 }
 
 pub(super) fn moved_on(vm: VmId) -> Refusal {
-    Refusal::new(Class::Refused, "run_moved_on", format!("the failover of VM {vm} has changed meanwhile"))
+    Refusal::new(Class::Refused, codes::RUN_MOVED_ON, format!("the failover of VM {vm} has changed meanwhile"))
         .remedy(format!("`landfall failover status {vm}` shows it"))
 }
 

@@ -14,6 +14,7 @@ use super::authorization::Permit;
 use super::promotion::NewPromotion;
 use super::replica::first_assignment;
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 
 /// What is left to do of a rewind.
@@ -107,12 +108,12 @@ impl State {
         let (name, export) = (&primary.vm.name, format!("`landfall point export {vm} DIR --point N` writes its disks"));
         let Some(lineage) = self.lineage(vm).filter(|_| !self.homes.contains(&vm)) else {
             let message = format!("{name} is at home, and a failover here would take it off its own images");
-            return Err(refused("at_home", message, format!("fail over at {}; or {export}", primary.to)));
+            return Err(refused(codes::AT_HOME, message, format!("fail over at {}; or {export}", primary.to)));
         };
         if primary.sender != Some(rewind.node) {
             let node = self.node_name(rewind.node);
             let message = format!("point {} is on {node}, but {name} is not on that host", rewind.point.sequence);
-            return Err(refused("other_node", message, format!("migrate the VM to {node}; or {export}")));
+            return Err(refused(codes::OTHER_NODE, message, format!("migrate the VM to {node}; or {export}")));
         }
         self.refuse_departing(vm)?;
         if self.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::There)) {

@@ -11,6 +11,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::{Entry, State};
+use crate::codes;
 
 /// What helps where a replica was assigned again since the caller looked it up.
 pub(super) const ASSIGNED_AGAIN: &str =
@@ -33,7 +34,9 @@ impl State {
             Some(node) => {
                 let node = self.node_name(node);
                 let message = format!("the replica of {} is being copied to {node} from its primary", replica.vm.name);
-                Err(Refusal::new(Class::Refused, "seeding", message).field("vm").remedy("wait until it is complete"))
+                Err(Refusal::new(Class::Refused, codes::SEEDING, message)
+                    .field("vm")
+                    .remedy("wait until it is complete"))
             }
         }
     }
@@ -50,15 +53,15 @@ impl State {
                 let name = &replica.vm.name;
                 if !replica.acknowledged {
                     let message = format!("{name} has no recovery point yet");
-                    return Err(Refusal::new(Class::Refused, "no_point_yet", message).field("vm"));
+                    return Err(Refusal::new(Class::Refused, codes::NO_POINT_YET, message).field("vm"));
                 }
                 if replica.in_sync.contains(&to) {
                     let message = format!("{} is already in the in-sync set of {name}", self.node_name(to));
-                    return Err(Refusal::new(Class::Refused, "in_sync", message).field("to"));
+                    return Err(Refusal::new(Class::Refused, codes::IN_SYNC, message).field("to"));
                 }
                 if let Some(handover) = &replica.handover {
                     let message = format!("the replica of {name} is being moved to {}", self.node_name(handover.to));
-                    return Err(Refusal::new(Class::Refused, "handover_under_way", message)
+                    return Err(Refusal::new(Class::Refused, codes::HANDOVER_UNDER_WAY, message)
                         .field("vm")
                         .remedy("wait until it is done"));
                 }
@@ -85,7 +88,7 @@ impl State {
         if replica.copying_since(member) != Some(begun) && !planted::is(Bug::GivenUpNodeJoins) {
             let node = self.node_name(member);
             let message = format!("{node} is not assigned to join the in-sync set of {}", replica.vm.name);
-            return Err(Refusal::new(Class::Refused, "not_joining", message).field("member"));
+            return Err(Refusal::new(Class::Refused, codes::NOT_JOINING, message).field("member"));
         }
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.in_sync.insert(member);
@@ -100,7 +103,7 @@ impl State {
         self.refuse_seeding(replica)?;
         if member == replica.holder {
             let message = format!("the holder of {} cannot leave the in-sync set", replica.vm.name);
-            return Err(Refusal::new(Class::Refused, "is_holder", message).field("member"));
+            return Err(Refusal::new(Class::Refused, codes::IS_HOLDER, message).field("member"));
         }
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.in_sync.remove(&member);
@@ -140,14 +143,14 @@ impl State {
                 self.refuse_returning(vm)?;
                 if self.tests.contains(&vm) {
                     let message = format!("a test failover of {} is running", replica.vm.name);
-                    return Err(Refusal::new(Class::Refused, "test_running", message)
+                    return Err(Refusal::new(Class::Refused, codes::TEST_RUNNING, message)
                         .field("vm")
                         .remedy("end it first: `landfall failover test VM --stop`"));
                 }
                 self.refuse_seeding(replica)?;
                 if to == replica.holder {
                     let message = format!("{} already holds the replica of {}", self.node_name(to), replica.vm.name);
-                    return Err(Refusal::new(Class::Refused, "already_holder", message).field("to"));
+                    return Err(Refusal::new(Class::Refused, codes::ALREADY_HOLDER, message).field("to"));
                 }
                 if replica.in_sync.contains(&to) {
                     return self.assign(entry, vm, epoch, to);
@@ -157,7 +160,7 @@ impl State {
                     Some(under_way) => {
                         let (name, node) = (&replica.vm.name, self.node_name(under_way.to));
                         let message = format!("the replica of {name} is already being moved to {node}");
-                        return Err(Refusal::new(Class::Refused, "handover_under_way", message)
+                        return Err(Refusal::new(Class::Refused, codes::HANDOVER_UNDER_WAY, message)
                             .field("to")
                             .remedy("wait until it is done"));
                     }
@@ -184,7 +187,7 @@ impl State {
         if !replica.in_sync.contains(&to) && !planted::is(Bug::InSyncSetNotConsulted) {
             let node = self.node_name(to);
             let message = format!("{node} does not have every acknowledged byte of {}", replica.vm.name);
-            return Err(Refusal::new(Class::Refused, "not_in_sync", message).field("to"));
+            return Err(Refusal::new(Class::Refused, codes::NOT_IN_SYNC, message).field("to"));
         }
         let copies = self.resolved_settings().copies;
         if let Some(replica) = self.replicas.edit(&vm) {
@@ -211,7 +214,7 @@ impl State {
         if replica.in_sync.contains(&to) || replica.holder == to {
             let node = self.node_name(to);
             let message = format!("{node} already has the replica of {} and can be made its holder", replica.vm.name);
-            return Err(Refusal::new(Class::Refused, "in_sync", message).field("to"));
+            return Err(Refusal::new(Class::Refused, codes::IN_SYNC, message).field("to"));
         }
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.seeding = Some(to);
@@ -231,7 +234,7 @@ impl State {
                 return Ok(Outcome::Epoch(epoch));
             }
             let message = format!("the replica of {} is not being copied from its primary", replica.vm.name);
-            return Err(Refusal::new(Class::Refused, "not_seeding", message).field("vm"));
+            return Err(Refusal::new(Class::Refused, codes::NOT_SEEDING, message).field("vm"));
         };
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.holder = node;

@@ -5,6 +5,7 @@ use landfall_proto::model::{Dating, KeptPoint, PointName, Replica};
 use landfall_proto::{Class, Refusal};
 
 use super::{Entry, SiteState, State};
+use crate::codes;
 use crate::limits;
 
 impl SiteState {
@@ -92,7 +93,7 @@ impl State {
         let replica = self.require_replica(vm)?;
         if replica.epoch != epoch {
             let message = format!("the replica of {} is at epoch {}, not at {epoch}", replica.vm.name, replica.epoch);
-            return Err(Refusal::new(Class::Refused, "stale_epoch", message).field("epoch"));
+            return Err(Refusal::new(Class::Refused, codes::STALE_EPOCH, message).field("epoch"));
         }
         let kept = KeptPoint { root: point.root, at: entry.at, vm: replica.vm.clone() };
         if keep {

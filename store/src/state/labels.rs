@@ -7,6 +7,7 @@ use landfall_proto::model::{Label, PointName};
 use landfall_proto::{Class, Refusal};
 
 use super::{Entry, SiteState, State};
+use crate::codes;
 use crate::settings::value::parse_span;
 
 /// The most labelled points of a VM. Each makes its chains one file deeper.
@@ -24,7 +25,7 @@ pub fn check_room_for_label(vm: VmId, labels: &[Label], undoes: bool) -> Result<
     };
     let oldest = first.map_or(0, |label| label.point.sequence);
     let message = format!("the VM has {count} labelled points already; the oldest is point {oldest}");
-    Err(Refusal::new(Class::Refused, "too_many_labels", message).remedy(format!(
+    Err(Refusal::new(Class::Refused, codes::TOO_MANY_LABELS, message).remedy(format!(
         "`landfall point list {vm}` shows them; remove one at the replica's site: `landfall point remove {vm} --point N`"
     )))
 }

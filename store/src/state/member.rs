@@ -11,6 +11,7 @@ use super::cluster::check_own;
 use super::promotion::KEEP_OR_CANCEL;
 use super::ticket::Purpose;
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 
 /// A node that asks to be admitted.
@@ -31,7 +32,7 @@ impl State {
     /// The member `id`, or a refusal.
     pub(super) fn require_member(&self, id: MemberId) -> Result<&Member, Refusal> {
         self.members.get(&id).ok_or_else(|| {
-            Refusal::new(Class::Refused, "not_a_member", format!("member {id} no longer exists")).field("member")
+            Refusal::new(Class::Refused, codes::NOT_A_MEMBER, format!("member {id} no longer exists")).field("member")
         })
     }
 
@@ -40,7 +41,7 @@ impl State {
         let member = self.require_member(id)?;
         if member.witness {
             let message = format!("{} is a witness, which runs no VM and no replica", member.node);
-            return Err(Refusal::new(Class::Refused, "witness", message).field("node"));
+            return Err(Refusal::new(Class::Refused, codes::WITNESS, message).field("node"));
         }
         Ok(member)
     }
@@ -50,7 +51,7 @@ impl State {
         let member = self.require_host(id)?;
         if self.drained.contains(&id) {
             let message = format!("{} is drained and takes no new replicas", member.node);
-            return Err(Refusal::new(Class::Refused, "drained", message)
+            return Err(Refusal::new(Class::Refused, codes::DRAINED, message)
                 .field("node")
                 .remedy(format!("choose another host, or end the drain: `landfall node restore {}`", member.node)));
         }
@@ -77,7 +78,7 @@ impl State {
         self.check_announced(newcomer.control, newcomer.data)?;
         let used = kept.used_by.is_some() && !planted::is(Bug::TokenTakesSecondKey);
         let TicketKind::Join { witness, replaces } = kept.kind.clone() else {
-            return Err(Refusal::new(Class::Refused, "unknown_ticket", "this token admits no host").field("token"));
+            return Err(Refusal::new(Class::Refused, codes::UNKNOWN_TICKET, "this token admits no host").field("token"));
         };
         let admitted = self.members.values().find(|member| member.key == newcomer.key).cloned();
         if let Some(member) = admitted {
@@ -85,7 +86,7 @@ impl State {
         }
         if used {
             let message = "this token admitted a host that has been removed since";
-            return Err(Refusal::new(Class::Refused, "ticket_used", message)
+            return Err(Refusal::new(Class::Refused, codes::TICKET_USED, message)
                 .field("token")
                 .remedy("make a new one with `landfall token create`"));
         }
@@ -93,7 +94,7 @@ impl State {
         let taken = |member: &Member| member.fqdn == *newcomer.fqdn && Some(member.id) != replaced;
         if let Some(other) = self.members.values().find(|member| taken(member)) {
             let message = format!("the name {} already belongs to {}", newcomer.fqdn, other.node);
-            return Err(Refusal::new(Class::Refused, "name_taken", message)
+            return Err(Refusal::new(Class::Refused, codes::NAME_TAKEN, message)
                 .field("fqdn")
                 .remedy("set another `fqdn` in this host's file"));
         }
@@ -137,7 +138,7 @@ impl State {
     ) -> Answer {
         if member.witness != witness || member.node != *newcomer.node || member.fqdn != *newcomer.fqdn {
             let message = format!("the key of {} already belongs to {}", newcomer.node, member.node);
-            return Err(Refusal::new(Class::Refused, "key_in_use", message).field("key").remedy(
+            return Err(Refusal::new(Class::Refused, codes::KEY_IN_USE, message).field("key").remedy(
                 "each host needs a key of its own: move node.key out of this host's data_dir, start its agent \
                      again, then join",
             ));
@@ -153,7 +154,7 @@ impl State {
         match replaces {
             Some(name) if name != newcomer.node => {
                 let message = format!("this token is for host {name}, not for {}", newcomer.node);
-                Err(Refusal::new(Class::Refused, "ticket_for_other_node", message)
+                Err(Refusal::new(Class::Refused, codes::TICKET_FOR_OTHER_NODE, message)
                     .field("node")
                     .remedy("make another one with `landfall token create`"))
             }
@@ -165,7 +166,7 @@ impl State {
                      --replaces {}`",
                     newcomer.node
                 );
-                Err(Refusal::new(Class::Refused, "name_taken", message).field("node").remedy(remedy))
+                Err(Refusal::new(Class::Refused, codes::NAME_TAKEN, message).field("node").remedy(remedy))
             }
             None => Ok(None),
         }
@@ -205,7 +206,7 @@ impl State {
         if self.claim.is_none_or(|claim| claim.member != id) {
             return Ok(());
         }
-        Err(Refusal::new(Class::Refused, "is_owner", format!("{} owns the CAP", self.node_name(id)))
+        Err(Refusal::new(Class::Refused, codes::IS_OWNER, format!("{} owns the CAP", self.node_name(id)))
             .field("node")
             .remedy("run `landfall broker move HOST` first"))
     }
@@ -218,7 +219,7 @@ impl State {
         if hosts == 0 && !another {
             return Err(Refusal::new(
                 Class::Refused,
-                "last_node",
+                codes::LAST_NODE,
                 format!("{name} is the only host that can own the CAP"),
             )
             .field("node")
@@ -229,7 +230,7 @@ impl State {
         };
         if let Some(replica) = self.replicas.values().find(only_copy) {
             let message = format!("{name} has the only copy of the replica of {}", replica.vm.name);
-            return Err(Refusal::new(Class::Refused, "only_copy", message).field("node").remedy(format!(
+            return Err(Refusal::new(Class::Refused, codes::ONLY_COPY, message).field("node").remedy(format!(
                 "run `landfall vm move {} --to HOST` first; if {name} is gone for good, wait until the primary has \
                  sent the replica to another host (setting rehome_without_copy_after), then remove it",
                 replica.vm.id
@@ -237,7 +238,7 @@ impl State {
         }
         if let Some(vm) = self.runs_promotion(id) {
             let message = format!("VM {vm} is failed over to {name}");
-            return Err(Refusal::new(Class::Refused, "failed_over", message).field("node").remedy(format!(
+            return Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("node").remedy(format!(
                 "{KEEP_OR_CANCEL}; if {name} is gone for good, run `landfall failover cancel {vm} --force` at another \
                  host, then repeat this command"
             )));

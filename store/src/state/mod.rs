@@ -63,6 +63,7 @@ use landfall_proto::model::{
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 
+use crate::codes;
 use crate::settings::{Settings, Values};
 pub use archive::ArchiveError;
 pub use authorization::Permit;
@@ -221,7 +222,7 @@ impl State {
             return Ok(());
         }
         if self.found.is_none() {
-            return Err(Refusal::new(Class::Refused, "not_founded", "this site has not been initialized"));
+            return Err(Refusal::new(Class::Refused, codes::NOT_FOUNDED, "this site has not been initialized"));
         }
         if matches!(proposal.command, Command::Claim(_)) {
             return Ok(());
@@ -367,7 +368,7 @@ impl State {
             return Ok(());
         }
         let message = format!("there are {count} {what}, the most that a site keeps");
-        Err(Refusal::new(Class::Failed, "too_many", message).remedy(format!("remove {what} that are not needed")))
+        Err(Refusal::new(Class::Failed, codes::TOO_MANY, message).remedy(format!("remove {what} that are not needed")))
     }
 }
 

@@ -2,11 +2,11 @@
 
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Level;
 use landfall_proto::model::{Answer, Outcome, PointName, Progress, PromotionId, PromotionState, RunStep, SiteRun};
 use landfall_proto::{Class, Refusal};
 
 use super::{Entry, State, departure_in};
+use crate::codes;
 
 impl State {
     /// Whether a failback would move `vm`, which is failed over to its home, into its own images.
@@ -32,7 +32,7 @@ impl State {
     pub(super) fn move_in(&mut self, entry: Entry, vm: VmId, point: PointName) -> Answer {
         let Some(id) = self.moves_in_as(vm) else {
             let message = format!("no run waits for VM {vm} to move into its own images");
-            return Err(Refusal::new(Class::Refused, "run_moved_on", message).remedy("see `landfall site status`"));
+            return Err(Refusal::new(Class::Refused, codes::RUN_MOVED_ON, message).remedy("see `landfall site status`"));
         };
         if self.is_recovered(vm) {
             self.site.recovered.put(vm, id);

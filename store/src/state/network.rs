@@ -12,6 +12,7 @@ use landfall_proto::model::{
 use landfall_proto::{Class, Refusal};
 
 use super::State;
+use crate::codes;
 use crate::limits;
 
 impl State {
@@ -33,7 +34,7 @@ impl State {
     fn require_replicated(&self, vm: VmId) -> Result<&VmSpec, Refusal> {
         self.replicated(vm).ok_or_else(|| {
             let message = format!("VM {vm} is not replicated, so it has no failover addresses");
-            Refusal::new(Class::Refused, "not_replicated", message)
+            Refusal::new(Class::Refused, codes::NOT_REPLICATED, message)
                 .field("vm")
                 .remedy("enable its replication first: `landfall vm enable`, at the primary's site")
         })
@@ -50,13 +51,13 @@ impl State {
         if found.kind == AdapterKind::Legacy {
             let message =
                 format!("adapter {} of {} is a legacy adapter, which cannot be given addresses", found.name, spec.name);
-            return Err(Refusal::new(Class::Refused, "legacy_adapter", message)
+            return Err(Refusal::new(Class::Refused, codes::LEGACY_ADAPTER, message)
                 .field("adapter")
                 .remedy("make it a synthetic one at the primary, or configure the addresses within the guest"));
         }
         if given.is_empty() {
             let message = format!("no address is given for adapter {}", found.name);
-            return Err(Refusal::new(Class::Usage, "no_address", message)
+            return Err(Refusal::new(Class::Usage, codes::NO_ADDRESS, message)
                 .field("ipv4")
                 .remedy("give --ipv4 or --ipv6; `landfall network clear` removes addresses"));
         }
@@ -135,7 +136,7 @@ impl State {
         let bytes = definition.xml.len();
         if bytes > HOME_DEFINITION_MAX {
             let message = format!("the definition of VM {vm} has {bytes} bytes; a site keeps {HOME_DEFINITION_MAX}");
-            return Err(Refusal::new(Class::Refused, "too_large", message).field("definition"));
+            return Err(Refusal::new(Class::Refused, codes::TOO_LARGE, message).field("definition"));
         }
         if self.homes.contains(&vm) {
             self.home_definitions.put(vm, definition.clone());
@@ -180,7 +181,7 @@ impl State {
         }
         if let Some(taken) = self.network_rules.get(&(peer.clone(), *from)) {
             let message = format!("{from} of {peer} already has a rule, which maps it to {taken}");
-            return Err(Refusal::new(Class::Refused, "rule_exists", message)
+            return Err(Refusal::new(Class::Refused, codes::RULE_EXISTS, message)
                 .field("from")
                 .remedy(format!("remove it first: `landfall network map remove {from} --peer {peer}`")));
         }
@@ -188,7 +189,7 @@ impl State {
         if let Some(((_, other), target)) = self.network_rules.iter().find(overlaps) {
             let message =
                 format!("{to} overlaps {target}, to which {other} is mapped: two VMs could get the same address");
-            return Err(Refusal::new(Class::Refused, "rules_overlap", message)
+            return Err(Refusal::new(Class::Refused, codes::RULES_OVERLAP, message)
                 .field("to")
                 .remedy("give a subnet to which no other rule of this peer maps"));
         }

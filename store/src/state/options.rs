@@ -2,7 +2,6 @@
 
 use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::model::{Bandwidth, Boot, VmPlan};
 use serde::{Deserialize, Serialize};
 

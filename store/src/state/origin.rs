@@ -6,7 +6,7 @@
 use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::feature;
 use landfall_proto::id::{Fingerprint, Fqdn, SenderEpoch, VmId};
-use landfall_proto::level::{Level, Since};
+use landfall_proto::level::Since;
 use landfall_proto::model::{
     Answer, OldCopy, Outcome, Peer, Primary, PromotionId, PromotionState, Provenance, Return, Side,
 };
@@ -14,6 +14,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +34,7 @@ pub(super) struct Origin {
 }
 
 fn not_here(vm: VmId) -> Refusal {
-    Refusal::new(Class::NotFound, "not_here", format!("VM {vm} does not run at this site"))
+    Refusal::new(Class::NotFound, codes::NOT_HERE, format!("VM {vm} does not run at this site"))
         .field("vm")
         .remedy("`landfall site status` shows where it runs")
 }

@@ -1,5 +1,5 @@
 use landfall_proto::id::UnixMillis;
-use landfall_proto::level::Form;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Boot, Command, FailoverStep, HistoryStep, Loss, Rival, SiteChange};
 
 use super::super::fixture::{Bench, R1, cap, entry, peer};

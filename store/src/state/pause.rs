@@ -5,6 +5,7 @@ use landfall_proto::model::{Answer, Outcome};
 use landfall_proto::{Class, Refusal};
 
 use super::{Entry, State};
+use crate::codes;
 
 /// How far ahead a first copy may be set to begin: Hyper-V's seven days.
 const START_MOST_MS: u64 = 7 * 24 * 3600 * 1000;
@@ -16,7 +17,7 @@ const START_PAST_MS: u64 = 60 * 1000;
 pub fn check_start(now: UnixMillis, starts_at: Option<UnixMillis>) -> Result<(), Refusal> {
     let Some(starts_at) = starts_at else { return Ok(()) };
     let wrong = |why: &str| {
-        Refusal::new(Class::Usage, "invalid_value", format!("start_at: the first copy cannot begin {why}"))
+        Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("start_at: the first copy cannot begin {why}"))
             .field("start_at")
             .remedy("give a time within the next seven days, or none to begin immediately")
     };

@@ -7,6 +7,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::ticket::Purpose;
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 
 fn check_list(list: &MemberList) -> Result<(), Refusal> {
@@ -38,17 +39,17 @@ impl State {
         }
         if self.found.as_ref().is_some_and(|own| own.cap == *cap || own.ca == peer.ca) {
             let message = format!("{cap} is this site itself");
-            return Err(Refusal::new(Class::Refused, "same_cluster", message).field("peer"));
+            return Err(Refusal::new(Class::Refused, codes::SAME_CLUSTER, message).field("peer"));
         }
         if let Some(other) = self.peers.values().find(|other| other.ca == peer.ca && other.list.cap != *cap) {
             let message = format!("the CA of {cap} is pinned to {}", other.list.cap);
-            return Err(Refusal::new(Class::Refused, "ca_in_use", message)
+            return Err(Refusal::new(Class::Refused, codes::CA_IN_USE, message)
                 .field("ca")
                 .remedy(format!("if that site has a new name, run `landfall peer remove {}` first", other.list.cap)));
         }
         if self.peers.get(cap).is_some_and(|known| known.ca != peer.ca) {
             let message = format!("{cap} is pinned to another CA");
-            return Err(Refusal::new(Class::Refused, "cap_in_use", message).field("peer").remedy(format!(
+            return Err(Refusal::new(Class::Refused, codes::CAP_IN_USE, message).field("peer").remedy(format!(
                 "if that site was founded again, run `landfall peer remove {cap}` at the site that it is paired \
                  with"
             )));
@@ -81,7 +82,7 @@ impl State {
                 "the member list of {} as of {} is not newer than the one as of {present}",
                 list.cap, list.position
             );
-            return Err(Refusal::new(Class::Refused, "stale_list", message).field("position"));
+            return Err(Refusal::new(Class::Refused, codes::STALE_LIST, message).field("position"));
         }
         if let Some(peer) = self.peers.edit(&list.cap) {
             peer.list = list.clone();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_proto::feature;
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, MemberId, SenderEpoch, UnixMillis, VmId};
-use landfall_proto::level::{Level, Since};
+use landfall_proto::level::Since;
 use landfall_proto::model::{Answer, Bandwidth, Frequency, Outcome, Primary, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -12,6 +12,7 @@ use landfall_proto::{Class, Refusal};
 use super::pause::check_start;
 use super::vm::{check_excluded, check_points, check_vm};
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 
 /// How a VM is to be replicated.
@@ -42,17 +43,17 @@ impl State {
         check_start(entry.at, starts_at)?;
         if self.cap() == Some(to) {
             let message = format!("{to} is this site itself");
-            return Err(Refusal::new(Class::Refused, "same_cluster", message).field("to"));
+            return Err(Refusal::new(Class::Refused, codes::SAME_CLUSTER, message).field("to"));
         }
         if !self.peers.contains(to) {
             let message = format!("{to} is not paired with this site");
-            return Err(Refusal::new(Class::Refused, "unknown_peer", message)
+            return Err(Refusal::new(Class::Refused, codes::UNKNOWN_PEER, message)
                 .field("to")
                 .remedy("pair the sites: `landfall peer invite` on one, `landfall peer accept CODE` on the other"));
         }
         if self.replicas.contains(&vm.id) {
             let message = format!("{} is a replica at this site", vm.name);
-            return Err(Refusal::new(Class::Refused, "is_replica_here", message).field("vm").remedy(
+            return Err(Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, message).field("vm").remedy(
                 "if it runs here since a failover, run `landfall failover complete VM`, then `landfall failover \
                  reverse VM`; otherwise bring it here first, by `landfall failover planned VM` at the primary's \
                  site or by a migration",
@@ -62,7 +63,7 @@ impl State {
             && primary.to != *to
         {
             let message = format!("{} already replicates to {}", vm.name, primary.to);
-            return Err(Refusal::new(Class::Refused, "already_enabled", message).field("to").remedy(format!(
+            return Err(Refusal::new(Class::Refused, codes::ALREADY_ENABLED, message).field("to").remedy(format!(
                 "run `landfall vm disable {}` first; that also ends its recovery points there",
                 vm.name
             )));
@@ -143,7 +144,7 @@ impl State {
         self.end_primary(entry, vm, None);
         self.retain_lineage(vm);
         self.departures.take(&vm);
-        if self.level >= feature::ORIGINS {
+        if self.level >= feature::HISTORY {
             self.tests.take(&vm);
         }
         if let Some(primary) = self.primaries.take(&vm) {
@@ -195,7 +196,7 @@ impl State {
         if primary.sender_epoch != epoch {
             let message =
                 format!("the sender of {} is at epoch {}, not at {epoch}", primary.vm.name, primary.sender_epoch);
-            return Err(Refusal::new(Class::Refused, "stale_epoch", message)
+            return Err(Refusal::new(Class::Refused, codes::STALE_EPOCH, message)
                 .field("epoch")
                 .remedy("the sender has changed meanwhile: try again"));
         }

@@ -15,6 +15,7 @@ use landfall_proto::{Class, Code, Refusal};
 
 use super::holder::ASSIGNED_AGAIN;
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 
 /// What helps where a replica is moved or filled again: its primary, or the node that had it.
@@ -125,11 +126,15 @@ impl State {
     pub(super) fn refuse_departing(&self, vm: VmId) -> Result<(), Refusal> {
         match self.departures.get(&vm) {
             None => self.site.refuse_restoring(vm),
-            Some(_) => Err(Refusal::new(Class::Refused, "failing_over", format!("VM {vm} has a planned failover"))
-                .field("vm")
-                .remedy(format!(
-                    "`landfall failover status {vm}` shows how far it is; `landfall failover cancel {vm}` takes it back"
-                ))),
+            Some(_) => Err(Refusal::new(
+                Class::Refused,
+                codes::FAILING_OVER,
+                format!("VM {vm} has a planned failover"),
+            )
+            .field("vm")
+            .remedy(format!(
+                "`landfall failover status {vm}` shows how far it is; `landfall failover cancel {vm}` takes it back"
+            ))),
         }
     }
 
@@ -141,17 +146,17 @@ impl State {
             |code, why: String, remedy: &str| Err(Refusal::new(Class::Refused, code, why).field("vm").remedy(remedy));
         if replica.epoch != epoch {
             let why = format!("the replica of {name} is at epoch {}, not at {epoch}", replica.epoch);
-            return refuse("stale_epoch", why, ASSIGNED_AGAIN);
+            return refuse(codes::STALE_EPOCH, why, ASSIGNED_AGAIN);
         }
         if !replica.acknowledged {
             let why = format!("the replica of {name} has no complete point yet");
-            return refuse("no_point", why, "wait for the first copy: `landfall vm show VM` shows how far it is");
+            return refuse(codes::NO_POINT, why, "wait for the first copy: `landfall vm show VM` shows how far it is");
         }
         if replica.seeding.is_some() {
-            return refuse("seeding", format!("the replica of {name} is being copied again"), FILLED_BY);
+            return refuse(codes::SEEDING, format!("the replica of {name} is being copied again"), FILLED_BY);
         }
         if replica.handover.is_some() {
-            return refuse("moving", format!("the replica of {name} is being moved"), "wait until it has moved");
+            return refuse(codes::MOVING, format!("the replica of {name} is being moved"), "wait until it has moved");
         }
         Ok(replica)
     }
@@ -174,7 +179,7 @@ impl State {
         if !self.tests.contains(&vm) {
             return Ok(());
         }
-        Err(Refusal::new(Class::Refused, "test_running", format!("a test failover of VM {vm} is already running"))
+        Err(Refusal::new(Class::Refused, codes::TEST_RUNNING, format!("a test failover of VM {vm} is already running"))
             .field("vm")
             .remedy("end it first: `landfall failover test VM --stop`"))
     }
@@ -220,7 +225,7 @@ impl State {
 
     pub(super) fn require_promotion(&self, vm: VmId, id: PromotionId) -> Result<&Promotion, Refusal> {
         self.promotions.get(&vm).filter(|promotion| promotion.id == id).ok_or_else(|| {
-            Refusal::new(Class::NotFound, "no_failover", format!("there is no failover {id} of VM {vm}"))
+            Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no failover {id} of VM {vm}"))
                 .field("vm")
                 .remedy(format!("`landfall failover status {vm}` shows its failover"))
         })
@@ -236,9 +241,11 @@ impl State {
     pub(super) fn may_start(&self, vm: VmId, id: PromotionId) -> Answer {
         match self.require_promotion(vm, id)?.state {
             PromotionState::Running | PromotionState::Completed | PromotionState::Reversing => Ok(Outcome::Done),
-            PromotionState::Withdrawing | PromotionState::Abandoning => {
-                Err(Refusal::new(Class::Refused, "withdrawn", format!("the failover of VM {vm} is being taken back")))
-            }
+            PromotionState::Withdrawing | PromotionState::Abandoning => Err(Refusal::new(
+                Class::Refused,
+                codes::WITHDRAWN,
+                format!("the failover of VM {vm} is being taken back"),
+            )),
         }
     }
 
@@ -257,17 +264,19 @@ impl State {
                 self.set_promotion(vm, PromotionState::Withdrawing)
             }
             PromotionState::Abandoning => Ok(Outcome::Done),
-            PromotionState::Reversing => {
-                Err(Refusal::new(Class::Refused, "reversing", format!("the replication of VM {vm} is being reversed"))
-                    .field("vm")
-                    .remedy(
-                        "wait until that is done; then `landfall failover planned VM` where it runs brings it \
+            PromotionState::Reversing => Err(Refusal::new(
+                Class::Refused,
+                codes::REVERSING,
+                format!("the replication of VM {vm} is being reversed"),
+            )
+            .field("vm")
+            .remedy(
+                "wait until that is done; then `landfall failover planned VM` where it runs brings it \
                              back",
-                    ))
-            }
+            )),
             PromotionState::Completed => Err(Refusal::new(
                 Class::Refused,
-                "completed",
+                codes::COMPLETED,
                 format!("the failover of VM {vm} is complete: its other points are gone"),
             )
             .field("vm")
@@ -284,7 +293,7 @@ impl State {
         };
         if !promotion.state.is_over() {
             let message = format!("the failover of VM {vm} is not being taken back");
-            return Err(Refusal::new(Class::Refused, "not_withdrawing", message).field("vm"));
+            return Err(Refusal::new(Class::Refused, codes::NOT_WITHDRAWING, message).field("vm"));
         }
         self.drop_promotion(vm);
         self.resume_rewind(entry, vm);
@@ -313,7 +322,7 @@ impl State {
         })?;
         if !self.vm(vm).is_sent() {
             let message = format!("{} is not being replicated now", primary.vm.name);
-            return Err(Refusal::new(Class::Refused, "not_replicating", message)
+            return Err(Refusal::new(Class::Refused, codes::NOT_REPLICATING, message)
                 .field("vm")
                 .remedy(format!("`landfall vm show {vm}` shows why")));
         }
@@ -324,7 +333,7 @@ impl State {
 
     fn require_departure(&self, vm: VmId, id: PromotionId) -> Result<&Departure, Refusal> {
         self.departures.get(&vm).filter(|departure| departure.id == id).ok_or_else(|| {
-            Refusal::new(Class::NotFound, "no_failover", format!("there is no planned failover {id} of VM {vm}"))
+            Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no planned failover {id} of VM {vm}"))
                 .field("vm")
                 .remedy(format!("`landfall failover status {vm}` shows its failover"))
         })
@@ -356,7 +365,7 @@ impl State {
             }
             DepartureState::Departed(_) => Err(Refusal::new(
                 Class::Refused,
-                "departed",
+                codes::DEPARTED,
                 format!("the other site has taken VM {vm} over"),
             )
             .field("vm")
@@ -371,7 +380,8 @@ impl State {
         match self.require_departure(vm, id)?.state.released() {
             Some(point) => self.set_departure(vm, DepartureState::Departed(point)),
             None => {
-                Err(Refusal::new(Class::Refused, "not_released", format!("VM {vm} was not handed over")).field("vm"))
+                Err(Refusal::new(Class::Refused, codes::NOT_RELEASED, format!("VM {vm} was not handed over"))
+                    .field("vm"))
             }
         }
     }
@@ -392,7 +402,7 @@ impl State {
         let replica = self.require_replica(vm)?;
         if replica.primary != *from {
             let message = format!("the replica of {} belongs to {}, not to {from}", replica.vm.name, replica.primary);
-            return Err(Refusal::new(Class::Refused, "wrong_primary", message).field("vm"));
+            return Err(Refusal::new(Class::Refused, codes::WRONG_PRIMARY, message).field("vm"));
         }
         self.room_for_floor(vm, from)?;
         self.promote(entry, vm, epoch, new)?;

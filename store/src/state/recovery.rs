@@ -11,6 +11,7 @@ use landfall_proto::model::{PromotionId, Replica, UnknownRight};
 use landfall_proto::{Class, Refusal};
 
 use super::State;
+use crate::codes;
 
 /// The node with which the next incarnation begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +37,7 @@ impl State {
         let me = survivor.member;
         self.require_host(me)?;
         let incarnation = self.incarnation.checked_add(1).ok_or_else(|| {
-            Refusal::new(Class::Refused, "too_many_lives", "this site has reached the limit of recoveries")
+            Refusal::new(Class::Refused, codes::TOO_MANY_LIVES, "this site has reached the limit of recoveries")
         })?;
         self.incarnation = incarnation;
         let now = Position::new(incarnation, index);

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use landfall_proto::feature;
 use landfall_proto::id::{Epoch, Fqdn, MemberId, VmId};
-use landfall_proto::level::{Level, Since};
+use landfall_proto::level::Since;
 use landfall_proto::model::{Answer, Frequency, Outcome, PromotionId, Replica, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::authorization::Permit;
 use super::vm::{check_points, check_vm};
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 
 /// The most points of replaced primaries that one replica retains: each makes its chains of overlays longer.
@@ -130,7 +131,7 @@ impl State {
         let here = self.named();
         if self.primaries.contains(&id) {
             let message = format!("{} is a primary of {here}", request.vm.name);
-            return Err(Refusal::new(Class::Refused, "is_primary_here", message).field("vm").remedy(format!(
+            return Err(Refusal::new(Class::Refused, codes::IS_PRIMARY_HERE, message).field("vm").remedy(format!(
                 "if it was failed over, run `landfall failover complete {id}`, then `landfall failover reverse \
                      {id}`, both where it runs; otherwise run `landfall vm disable {id}` at {here} first"
             )));
@@ -138,7 +139,7 @@ impl State {
         self.refuse_promoted(id)?;
         if self.is_detached(id) {
             let message = format!("{} belongs to {here} since a failover", request.vm.name);
-            return Err(Refusal::new(Class::Refused, "own_vm", message).field("vm").remedy(format!(
+            return Err(Refusal::new(Class::Refused, codes::OWN_VM, message).field("vm").remedy(format!(
                 "to replicate it in the other direction, run `landfall vm enable {id} --to {}` at {here}",
                 request.primary
             )));
@@ -183,7 +184,7 @@ impl State {
         let kept = replica.recovery_points;
         if replica.primary != *request.primary && request.recovery_points < kept {
             let message = format!("the replica of {} keeps {kept} older recovery points", replica.vm.name);
-            return Err(Refusal::new(Class::Refused, "fewer_points", message).field("recovery_points").remedy(
+            return Err(Refusal::new(Class::Refused, codes::FEWER_POINTS, message).field("recovery_points").remedy(
                 format!(
                     "add `--recovery-points {kept}` so that they stay; `landfall vm set` can reduce them afterwards"
                 ),

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::forks::moved_on;
 use super::{Entry, State};
+use crate::codes;
 
 /// The run of a failed-over VM: its images on one host, over one point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +72,7 @@ impl State {
             return Ok(());
         }
         let message = format!("{} has no second copy of {}", self.node_name(to), replica.vm.name);
-        Err(Refusal::new(Class::Refused, "not_in_sync", message)
+        Err(Refusal::new(Class::Refused, codes::NOT_IN_SYNC, message)
             .field("to")
             .remedy(format!("`landfall vm show {vm}` shows the hosts that have one")))
     }
@@ -81,7 +82,7 @@ impl State {
         self.refuse_tested(vm)?;
         if self.site.run_of(vm).is_some() || !self.may_hand_over(vm, to) {
             let message = format!("VM {vm} is still being started, or takes part in a site run");
-            return Err(Refusal::new(Class::Refused, "site_run", message)
+            return Err(Refusal::new(Class::Refused, codes::SITE_RUN, message)
                 .field("vm")
                 .remedy("`landfall site status` shows how far that is; then repeat the command"));
         }

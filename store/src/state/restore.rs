@@ -6,12 +6,12 @@
 
 use landfall_proto::feature;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
 use super::{Entry, SiteState, State};
+use crate::codes;
 use crate::limits;
 
 impl SiteState {
@@ -50,7 +50,7 @@ impl SiteState {
             "repeat this once it has ended; `landfall site status {number}` shows how far it is. If its host is lost for \
              good, `landfall node remove` ends it"
         );
-        Err(Refusal::new(Class::Refused, "site_run", format!("{} is being restored", row.name)).remedy(remedy))
+        Err(Refusal::new(Class::Refused, codes::SITE_RUN, format!("{} is being restored", row.name)).remedy(remedy))
     }
 }
 
@@ -79,14 +79,14 @@ impl State {
             Err(Refusal::new(Class::Refused, code, format!("VM {vm} {why}")).field("vm").remedy(remedy))
         };
         if self.site.run_of(vm).is_some() || self.rewinds_to(vm).is_some() {
-            return refused("site_run", "takes part in a site run", "`landfall site status` shows it".to_owned());
+            return refused(codes::SITE_RUN, "takes part in a site run", "`landfall site status` shows it".to_owned());
         }
         let Some(promotion) = self.promotions.get(&vm) else { return self.refuse_branched(vm) };
         self.may_start(vm, promotion.id)?;
         // The site that has handed it over would take the end of this failover for a cancel, and start the VM again.
         if promotion.order.is_some() && self.rewound_under(vm).is_none() {
             let remedy = format!("protect it first: `landfall failover reverse {vm} --wait`");
-            return refused("failed_over", "was handed over, and is not replicated back yet", remedy);
+            return refused(codes::FAILED_OVER, "was handed over, and is not replicated back yet", remedy);
         }
         Ok(())
     }
@@ -116,19 +116,19 @@ impl State {
             Err(Refusal::new(Class::Refused, code, format!("{} {why}", primary.vm.name)).field("vm").remedy(remedy))
         };
         if self.site.run_of(vm).is_some() && booting.is_none() {
-            return refused("site_run", "takes part in a site run", "`landfall site status` shows it".to_owned());
+            return refused(codes::SITE_RUN, "takes part in a site run", "`landfall site status` shows it".to_owned());
         }
         if self.site.half_restored.contains(&vm) {
             let why = "has images that an earlier restore has left half written";
-            return refused("image_half_written", why, "`landfall doctor` names the next step".to_owned());
+            return refused(codes::IMAGE_HALF_WRITTEN, why, "`landfall doctor` names the next step".to_owned());
         }
         if primary.paused.is_some() {
             let why = "is paused, so its present state cannot be kept";
-            return refused("not_replicating", why, format!("resume it first: `landfall vm resume {vm}`"));
+            return refused(codes::NOT_REPLICATING, why, format!("resume it first: `landfall vm resume {vm}`"));
         }
         if !record.is_sent() {
             return refused(
-                "not_replicating",
+                codes::NOT_REPLICATING,
                 "is not being sent by any host",
                 format!("`landfall vm show {vm}` shows why"),
             );

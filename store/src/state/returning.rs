@@ -7,12 +7,11 @@ use landfall_proto::{Code, Refusal};
 use super::replica::first_assignment;
 use super::reversal::{COMPARE_STATUS, keep_what_runs_at, refused};
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 
 /// The code of the blocker if this site knows nothing of the VM.
-pub const NO_PRIMARY: &str = "no_primary";
-/// The code of the blocker if no node has the VM's old copy.
-const NO_DISKS: &str = "no_disks";
+pub const NO_PRIMARY: &str = codes::NO_PRIMARY;
 
 impl State {
     /// Why this cluster cannot keep the replica of `vm`, which `from` runs under the promotion `id`: all reasons.
@@ -34,7 +33,7 @@ impl State {
         if primary.to != *from {
             let message = format!("{name} replicates to {}, not to {from}", primary.to);
             let remedy = format!("run `landfall vm disable {vm}` at {here} first");
-            blockers.push(refused("other_peer", message, &remedy));
+            blockers.push(refused(codes::OTHER_PEER, message, &remedy));
         }
         if primary.sender.is_none() {
             let message = format!("no host of {here} has the disks of {name}");
@@ -42,12 +41,12 @@ impl State {
                 "start every host of {here} and its VM service, or remove those that are lost: `landfall node list` \
                  there shows them. If its disks are gone, `landfall vm disable {vm}` there makes room for a first copy"
             );
-            blockers.push(refused(NO_DISKS, message, &remedy));
+            blockers.push(refused(codes::NO_DISKS, message, &remedy));
         }
         if self.lineage(vm) != parent {
             let message =
                 format!("{here} has a newer or different version of {name} than the one that was failed over");
-            blockers.push(refused("other_promotion", message, COMPARE_STATUS));
+            blockers.push(refused(codes::OTHER_PROMOTION, message, COMPARE_STATUS));
         }
         if let Err(blocker) = self.has_yielded(vm, id, name.as_str(), from) {
             blockers.push(blocker);
@@ -65,7 +64,7 @@ impl State {
         };
         let remedy =
             format!("run `{command}` at {here}; `landfall status` there then leads to the choice between them");
-        refused("branched", format!("VM {vm} is failed over at {here} too, so it has two versions"), &remedy)
+        refused(codes::BRANCHED, format!("VM {vm} is failed over at {here} too, so it has two versions"), &remedy)
     }
 
     /// Whether the right to run went over with the promotion `id`, or was given up for it.
@@ -78,13 +77,13 @@ impl State {
             let message = format!("another planned failover of {name} is under way");
             let remedy =
                 format!("wait until that one ends, or take it back: `landfall failover cancel {vm}` at {here}");
-            return Err(refused("failing_over", message, &remedy));
+            return Err(refused(codes::FAILING_OVER, message, &remedy));
         }
         match self.rivals.get(&vm).filter(|rival| rival.id == id) {
             Some(rival) if rival.yielded => Ok(()),
             Some(rival) if rival.keep == Some(Side::Here) => {
                 let message = format!("the branch of {name} at {} was chosen to be kept", self.named());
-                Err(refused("kept_here", message, "do not reverse: replication continues in the old direction"))
+                Err(refused(codes::KEPT_HERE, message, "do not reverse: replication continues in the old direction"))
             }
             _ => {
                 let message = format!("{} has not handed {name} over", self.named());
@@ -128,8 +127,8 @@ impl State {
         from: &Fqdn,
     ) -> Vec<Refusal> {
         let mut blockers = self.return_blockers(vm, id, parent, from);
-        if blockers.iter().any(|one| one.code == NO_DISKS) {
-            blockers.retain(|one| one.code != NO_DISKS && Code::of(one) != Some(Code::NotYielded));
+        if blockers.iter().any(|one| one.code == codes::NO_DISKS) {
+            blockers.retain(|one| one.code != codes::NO_DISKS && Code::of(one) != Some(Code::NotYielded));
         }
         blockers.extend(self.refuse_unknown(vm).err());
         if !self.departures.contains(&vm) {
@@ -148,7 +147,7 @@ impl State {
         holder: MemberId,
     ) -> Answer {
         if self.require_primary(vm)?.sender.is_some() {
-            return Err(refused("stale_epoch", format!("a host has VM {vm} again"), "repeat the command"));
+            return Err(refused(codes::STALE_EPOCH, format!("a host has VM {vm} again"), "repeat the command"));
         }
         self.empty_return_blockers(vm, back.id, parent, from).into_iter().next().map_or(Ok(()), Err)?;
         self.require_taker(holder)?;

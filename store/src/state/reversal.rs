@@ -10,12 +10,13 @@
 
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::{Level, Since};
+use landfall_proto::level::Since;
 use landfall_proto::model::{Answer, Outcome, PointName, Primary, Promotion, PromotionId, PromotionState, Rival, Side};
 use landfall_proto::{Class, Refusal};
 
 use super::site::SentAs;
 use super::{Entry, Phase, State};
+use crate::codes;
 use crate::limits;
 
 /// What makes the other cluster's VM give way to the one that `from` runs; read at either.
@@ -62,7 +63,7 @@ impl State {
         match self.returns.contains(&vm) {
             false => Ok(()),
             true => Err(refused(
-                "returning",
+                codes::RETURNING,
                 format!("the disks that VM {vm} had before its failover are still being turned into a replica"),
                 "wait until that is done: `landfall failover status VM` shows how far it is",
             )),
@@ -74,7 +75,7 @@ impl State {
         match self.rivals.get(&vm) {
             None => Ok(()),
             Some(rival) => Err(refused(
-                "branched",
+                codes::BRANCHED,
                 format!("{} runs its own version of VM {vm}", rival.from),
                 "decide which one is kept: `landfall failover resolve VM --keep here` or `--keep there`",
             )),
@@ -104,7 +105,7 @@ impl State {
         }
         if self.require_promotion(vm, id)?.state != PromotionState::Reversing {
             let message = format!("the replication of VM {vm} is not being reversed");
-            return Err(refused("not_reversing", message, "see `landfall failover status VM`"));
+            return Err(refused(codes::NOT_REVERSING, message, "see `landfall failover status VM`"));
         }
         let replica = self.require_replica(vm)?.clone();
         Self::room(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
@@ -156,7 +157,7 @@ impl State {
         }
         if self.require_promotion(vm, id)?.state != PromotionState::Completed {
             let message = format!("the failover of VM {vm} is not completed");
-            return Err(refused("not_completed", message, "complete it first: `landfall failover complete VM`"));
+            return Err(refused(codes::NOT_COMPLETED, message, "complete it first: `landfall failover complete VM`"));
         }
         self.refuse_detaching()?;
         self.retain_old_copy(vm, None);
@@ -202,7 +203,7 @@ impl State {
         let stale = (primary.to != rival.from && !is_third) || other || dropped;
         if stale {
             let message = format!("{} is no longer the version from which the branch was made", primary.vm.name);
-            return Err(refused("other_promotion", message, COMPARE_STATUS));
+            return Err(refused(codes::OTHER_PROMOTION, message, COMPARE_STATUS));
         }
         // The choice is made with the site that runs it.
         if is_third && self.level >= feature::THIRD_SITES {
@@ -217,7 +218,7 @@ impl State {
 
     fn require_rival(&self, vm: VmId, id: PromotionId) -> Result<&Rival, Refusal> {
         self.rivals.get(&vm).filter(|rival| rival.id == id).ok_or_else(|| {
-            Refusal::new(Class::NotFound, "no_rival", format!("there is no branch {id} of VM {vm}"))
+            Refusal::new(Class::NotFound, codes::NO_RIVAL, format!("there is no branch {id} of VM {vm}"))
                 .field("vm")
                 .remedy(format!("`landfall failover status {vm}` shows its branches"))
         })
@@ -229,7 +230,7 @@ impl State {
         let settled = rival.yielded || rival.keep == Some(Side::Here);
         if settled && rival.keep != Some(keep) {
             let message = format!("it is already decided which version of VM {vm} is kept");
-            return Err(refused("resolved", message, "see `landfall failover status VM`"));
+            return Err(refused(codes::RESOLVED, message, "see `landfall failover status VM`"));
         }
         if let Some(rival) = self.rivals.edit(&vm) {
             rival.keep = Some(keep);
@@ -241,7 +242,7 @@ impl State {
     pub(super) fn yielded(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if self.require_rival(vm, id)?.keep != Some(Side::There) {
             let message = format!("it is not decided that this site gives VM {vm} up");
-            return Err(refused("not_resolved", message, "run `landfall failover resolve VM --keep there` first"));
+            return Err(refused(codes::NOT_RESOLVED, message, "run `landfall failover resolve VM --keep there` first"));
         }
         if let Some(rival) = self.rivals.edit(&vm) {
             rival.yielded = true;
@@ -273,12 +274,12 @@ impl State {
         if promotion.order.is_some() {
             let message = format!("VM {vm} was handed over to this site and is not a branch");
             let remedy = "use `landfall failover cancel VM` or `landfall failover reverse VM` instead";
-            return Err(refused("no_branch", message, remedy));
+            return Err(refused(codes::NO_BRANCH, message, remedy));
         }
         if promotion.state == PromotionState::Reversing && !decided_there {
             let message = format!("the replication of VM {vm} is being reversed");
             return Err(refused(
-                "reversing",
+                codes::REVERSING,
                 message,
                 "wait until that is done, then run `landfall failover planned VM`",
             ));
@@ -304,12 +305,12 @@ impl State {
             // What was handed over belongs to no other cluster.
             PromotionState::Running if promotion.order.is_some() => None,
             PromotionState::Running => Some(refused(
-                "not_completed",
+                codes::NOT_COMPLETED,
                 "the failover is not completed: its other points could still be chosen".to_owned(),
                 "complete it first: `landfall failover complete VM`",
             )),
             PromotionState::Withdrawing | PromotionState::Abandoning => Some(refused(
-                "withdrawn",
+                codes::WITHDRAWN,
                 "the failover is being taken back".to_owned(),
                 "wait until replication continues in the old direction",
             )),

@@ -15,6 +15,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::promotion::NewPromotion;
 use super::{Entry, State};
+use crate::codes;
 
 /// What an answer of the other cluster makes of an unknown right.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +67,7 @@ impl State {
             return Ok(());
         }
         let message = format!("since `cluster recover` it is unknown whether this site may run VM {vm}");
-        Err(Refusal::new(Class::Refused, "right_unknown", message).field("vm").remedy(
+        Err(Refusal::new(Class::Refused, codes::RIGHT_UNKNOWN, message).field("vm").remedy(
             "wait until the other site answers; if it is gone, decide: `landfall failover resolve VM --keep here` \
              or `--keep there`",
         ))
@@ -209,7 +210,7 @@ impl State {
     ) -> Answer {
         let Some(mark) = self.unknown_rights.get(&vm).copied() else {
             let message = format!("it is already known which site may run VM {vm}");
-            return Err(Refusal::new(Class::Refused, "right_known", message)
+            return Err(Refusal::new(Class::Refused, codes::RIGHT_KNOWN, message)
                 .field("vm")
                 .remedy(format!("`landfall failover status {vm}` shows it")));
         };
@@ -228,7 +229,7 @@ impl State {
             (Side::Here, false, _) => {
                 let message =
                     format!("VM {vm} does not run here, and the other site has not reported that it gave it up");
-                return Err(Refusal::new(Class::Refused, "nothing_here", message).field("keep").remedy(
+                return Err(Refusal::new(Class::Refused, codes::NOTHING_HERE, message).field("keep").remedy(
                     "decide for the other site: `landfall failover resolve VM --keep there`; then, if that is gone, \
                      run `landfall failover unplanned VM`",
                 ));
@@ -255,7 +256,7 @@ impl State {
         let from = self.require_replica(vm)?.primary.clone();
         let Some((epoch, point)) = begin else {
             let message = format!("there is no recovery point from which VM {vm} could start here");
-            return Err(Refusal::new(Class::Refused, "no_point", message)
+            return Err(Refusal::new(Class::Refused, codes::NO_POINT, message)
                 .field("vm")
                 .remedy("decide for the other site: `landfall failover resolve VM --keep there`"));
         };

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::model::{
     Answer, DepartureState, FailoverStep, Goal, Progress, PromotionId, Proven, Rewind, RunStep, RunVm, SiteRun,
     StepOutcome,
@@ -15,6 +14,7 @@ use landfall_proto::model::{
 use landfall_proto::{Class, Refusal};
 
 use super::{Entry, SiteState, State};
+use crate::codes;
 use crate::limits;
 
 /// When a VM that was handed over to this cluster starts.
@@ -76,7 +76,7 @@ fn refused(code: &str, message: String, remedy: &str) -> Refusal {
 }
 
 pub(super) fn overtaken(run: u64) -> Refusal {
-    refused("run_moved_on", format!("site run {run} has advanced meanwhile"), "see `landfall site status`")
+    refused(codes::RUN_MOVED_ON, format!("site run {run} has advanced meanwhile"), "see `landfall site status`")
 }
 
 impl State {
@@ -110,7 +110,7 @@ impl State {
             return self.failover(entry, vm, step);
         }
         let remedy = "`landfall site status` shows how far that is; `landfall site cancel` takes it back";
-        Err(refused("site_run", format!("VM {vm} moves with its whole site"), remedy).field("vm"))
+        Err(refused(codes::SITE_RUN, format!("VM {vm} moves with its whole site"), remedy).field("vm"))
     }
 
     /// Why a run of this `goal` cannot begin with `peer`. A failover ends a drill, or a move that has not arrived.
@@ -134,7 +134,7 @@ impl State {
             Ok(()) => "`landfall site status` shows how far it is; `landfall site cancel` takes it back",
             Err(_) => "repeat this once it has ended; `landfall site status` shows how far it is",
         };
-        Err(refused("site_run", format!("site run {number} with {peer} has not ended"), remedy))
+        Err(refused(codes::SITE_RUN, format!("site run {number} with {peer} has not ended"), remedy))
     }
 
     pub(super) fn begin_run(&mut self, entry: Entry, run: &SiteRun) -> Result<(), Refusal> {
@@ -212,7 +212,7 @@ impl State {
         let mut vms = known.map(|known| known.vms.clone()).unwrap_or_default();
         let Some(repeated) = vms.len().checked_sub(before) else {
             let message = format!("another run with {} is starting", part.peer);
-            return Err(refused("site_run", message, "`landfall site status` shows it"));
+            return Err(refused(codes::SITE_RUN, message, "`landfall site status` shows it"));
         };
         vms.extend(part.vms.iter().skip(repeated).cloned());
         let run = SiteRun { vms, ..part.clone() };
@@ -308,17 +308,17 @@ impl State {
         };
         if run.goal == Goal::Restore && run.vms.iter().any(has_left) {
             let remedy = "let it end; `landfall site status` then names the command that undoes it";
-            return Err(refused("released", "the restore has begun to write the VM's images".to_owned(), remedy));
+            return Err(refused(codes::RELEASED, "the restore has begun to write the VM's images".to_owned(), remedy));
         }
         if run.goal == Goal::Rewind && run.vms.iter().any(has_left) {
             let remedy = "let it end; what the VM had written then stays as a branch";
-            return Err(refused("released", "the restore has begun to stop the VM".to_owned(), remedy));
+            return Err(refused(codes::RELEASED, "the restore has begun to stop the VM".to_owned(), remedy));
         }
         if !run.goal.has_two_halves() || run.moves_in() || !run.taking_part().any(has_left) {
             return Ok(());
         }
         let remedy = "let it end; `landfall site failover SITE` at the VMs' new site then moves them back without loss";
-        Err(refused("released", "the VMs are already handed over".to_owned(), remedy))
+        Err(refused(codes::RELEASED, "the VMs are already handed over".to_owned(), remedy))
     }
 
     pub(super) fn cancel_run(&mut self, entry: Entry, number: u64, why: Option<&Refusal>) -> Result<(), Refusal> {
@@ -334,7 +334,7 @@ impl State {
         let other = self.site.active_with(&run.peer).filter(|(other, _)| *other != number);
         if let Some((other, _)) = other {
             let remedy = "cancel that one first: `landfall site cancel`";
-            return Err(refused("site_run", format!("site run {other} has not ended"), remedy));
+            return Err(refused(codes::SITE_RUN, format!("site run {other} has not ended"), remedy));
         }
         if let Some(run) = self.site.runs.edit(&number) {
             (run.cancelled, run.ended_at) = (true, None);

@@ -11,6 +11,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 use crate::settings::{self, Settings, Values};
 
@@ -65,10 +66,12 @@ impl State {
         if expect.is_some_and(|expected| expected != present.revision) && !planted::is(Bug::ExpectedRevisionIgnored) {
             let seen = expect.unwrap_or_default();
             let message = format!("the settings are at revision {}, not at {seen}", present.revision);
-            return Err(Refusal::new(Class::Refused, "revision_conflict", message).field("expect").remedy(format!(
-                "check `landfall settings show`, then repeat the command with --expect {}",
-                present.revision.number()
-            )));
+            return Err(Refusal::new(Class::Refused, codes::REVISION_CONFLICT, message).field("expect").remedy(
+                format!(
+                    "check `landfall settings show`, then repeat the command with --expect {}",
+                    present.revision.number()
+                ),
+            ));
         }
         let values = settings::change(&present.values, changes)?;
         let differs = |key: &String| {

@@ -3,7 +3,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Fqdn, UnixMillis, VmId, VmName};
-use landfall_proto::level::{Form, Level, Since};
+use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
     Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, Moment, Outcome, PointName, Primary,
     PromotionId, Protection, Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,

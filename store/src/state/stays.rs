@@ -9,7 +9,6 @@
 
 use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::model::{Answer, KnownDisk, PromotionId, SeenDisk, TakenIn};
 use serde::{Deserialize, Serialize};
 

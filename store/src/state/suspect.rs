@@ -7,9 +7,10 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
 use super::{Entry, State};
+use crate::codes;
 
 /// The code with which a suspect site is refused.
-pub const ONLY_FROM_AWAY: &str = "only_from_away";
+pub const ONLY_FROM_AWAY: &str = codes::ONLY_FROM_AWAY;
 
 /// The VMs that `run` has recovered from a suspect site, with their failovers.
 fn recovered_by(run: &SiteRun) -> impl Iterator<Item = (VmId, PromotionId)> {

@@ -6,6 +6,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
 use super::{Entry, State};
+use crate::codes;
 use crate::limits;
 
 /// What the commands that take tickets want of one.
@@ -21,7 +22,7 @@ impl State {
             return Err(Refusal::invalid("ttl", "0", "give a time to live such as 1h"));
         }
         if ticket.used_by.is_some() {
-            return Err(Refusal::new(Class::Usage, "invalid_value", "a new token must be unused").field("used_by"));
+            return Err(Refusal::new(Class::Usage, codes::INVALID_VALUE, "a new token must be unused").field("used_by"));
         }
         if let TicketKind::Join { replaces: Some(node), .. } = &ticket.kind
             && self.member_named(node).is_none()
@@ -32,7 +33,7 @@ impl State {
         let live = self.tickets.values().filter(|kept| kept.expires_at > entry.at);
         Self::room(live.count(), limits::TICKETS, "tickets")?;
         if self.tickets.get(&ticket.id).is_some_and(|kept| kept.expires_at > entry.at) {
-            return Err(Refusal::new(Class::Failed, "ticket_exists", "a token with this number already exists"));
+            return Err(Refusal::new(Class::Failed, codes::TICKET_EXISTS, "a token with this number already exists"));
         }
         self.purge_tickets(entry.at);
         self.tickets.put(ticket.id, ticket.clone());
@@ -71,13 +72,13 @@ impl State {
         };
         let known = self.tickets.get(&id).filter(|ticket| ticket.kind.pairs() == (purpose == Purpose::Pair));
         let ticket = known.ok_or_else(|| {
-            refuse("unknown_ticket", "this token is unknown: it was used or revoked, or it has expired")
+            refuse(codes::UNKNOWN_TICKET, "this token is unknown: it was used or revoked, or it has expired")
         })?;
         if ticket.expires_at <= entry.at {
-            return Err(refuse("ticket_expired", "this token has expired"));
+            return Err(refuse(codes::TICKET_EXPIRED, "this token has expired"));
         }
         if ticket.used_by.is_some_and(|user| user != *key) && !planted::is(Bug::TokenTakesSecondKey) {
-            return Err(refuse("ticket_used", "this token has been used"));
+            return Err(refuse(codes::TICKET_USED, "this token has been used"));
         }
         Ok(ticket)
     }

@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use landfall_proto::{Class, Refusal};
 use serde::Serialize;
 
+use crate::codes;
 use crate::shapes::Failure;
 
 /// A refusal on its way out, with the HTTP status where its class alone does not say it.
@@ -36,7 +37,7 @@ impl Refused {
 
     /// All slots of a kind are taken: `what` names the kind and the bound.
     pub(super) fn busy(what: &str) -> Self {
-        let refusal = Refusal::new(Class::Failed, "busy", format!("this agent has reached its limit of {what}"));
+        let refusal = Refusal::new(Class::Failed, codes::BUSY, format!("this agent has reached its limit of {what}"));
         Self::under(
             StatusCode::SERVICE_UNAVAILABLE,
             refusal.remedy(

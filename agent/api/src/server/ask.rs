@@ -15,6 +15,7 @@ use serde_json::{Map, Value};
 
 use super::answer::Refused;
 use super::limits::{BODY_MAX, BODY_TIMEOUT, REPORT_MAX};
+use crate::codes;
 use crate::shapes::event::EventQuery;
 use crate::shapes::run::RunStart;
 use crate::shapes::{Caller, WaitSeconds};
@@ -36,7 +37,7 @@ impl Asked {
     /// The name in a route such as `/v1/vms/{vm}`, percent-decoded.
     pub(super) async fn path<T: FromStr<Err = Refusal>>(&mut self) -> Result<T, Refused> {
         let Path(name) = Path::<String>::from_request_parts(&mut self.head, &()).await.map_err(|rejection| {
-            Refusal::new(Class::Usage, "invalid_path", rejection.body_text())
+            Refusal::new(Class::Usage, codes::INVALID_PATH, rejection.body_text())
                 .remedy("write the name in UTF-8 with percent-encoding")
         })?;
         Ok(name.parse()?)
@@ -53,7 +54,7 @@ impl Asked {
 
     /// Who has opened the connection.
     pub(super) async fn caller(&mut self) -> Result<Caller, Refused> {
-        let unknown = || Refusal::new(Class::Failed, "internal", "the caller of this request is not known").into();
+        let unknown = || Refusal::new(Class::Failed, codes::INTERNAL, "the caller of this request is not known").into();
         self.head.extensions.get().copied().ok_or_else(unknown)
     }
 
@@ -136,19 +137,19 @@ async fn body<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, Refused>
             let message = format!("the request's body did not arrive within {} s", BODY_TIMEOUT.as_secs());
             return Err(Refused::under(
                 StatusCode::REQUEST_TIMEOUT,
-                Refusal::new(Class::Usage, "body_too_slow", message),
+                Refusal::new(Class::Usage, codes::BODY_TOO_SLOW, message),
             ));
         }
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
             let message = format!("the request's body is longer than {max} bytes");
             return Err(Refused::under(
                 StatusCode::PAYLOAD_TOO_LARGE,
-                Refusal::new(Class::Usage, "body_too_large", message),
+                Refusal::new(Class::Usage, codes::BODY_TOO_LARGE, message),
             ));
         }
         Ok(Err(error)) => {
             let message = format!("the request's body cannot be read: {error}");
-            return Err(Refusal::new(Class::Usage, "invalid_body", message).into());
+            return Err(Refusal::new(Class::Usage, codes::INVALID_BODY, message).into());
         }
         Ok(Ok(collected)) => collected.to_bytes(),
     };
@@ -164,13 +165,13 @@ fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refused> {
         // Text that is no JSON has no fields, and a missing field is not on the path to itself.
         let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next());
         let field = missing.map(str::to_owned).or_else(|| (fault.is_data() && path != ".").then_some(path));
-        let refusal = Refusal::new(Class::Usage, "invalid_body", message.clone());
+        let refusal = Refusal::new(Class::Usage, codes::INVALID_BODY, message.clone());
         match field {
             Some(field) => refusal.field(&field),
             None => refusal,
         }
     })?;
-    reader.end().map_err(|error| Refusal::new(Class::Usage, "invalid_body", error.to_string()))?;
+    reader.end().map_err(|error| Refusal::new(Class::Usage, codes::INVALID_BODY, error.to_string()))?;
     Ok(shape)
 }
 
@@ -183,7 +184,7 @@ impl Parameters {
         let query = Query::<Vec<(String, String)>>::try_from_uri(uri);
         query
             .map(|Query(pairs)| Self(pairs))
-            .map_err(|rejection| Refusal::new(Class::Usage, "invalid_query", rejection.body_text()))
+            .map_err(|rejection| Refusal::new(Class::Usage, codes::INVALID_QUERY, rejection.body_text()))
     }
 
     /// Takes out parameter `name` and reads it by `read`. Refused where it is given twice.
@@ -212,7 +213,7 @@ impl Parameters {
             None => Ok(()),
             Some((key, _)) => {
                 let message = format!("this route has no parameter {}", quoted(key));
-                Err(Refusal::new(Class::Usage, "unknown_parameter", message).field(key).remedy(known))
+                Err(Refusal::new(Class::Usage, codes::UNKNOWN_PARAMETER, message).field(key).remedy(known))
             }
         }
     }

@@ -18,6 +18,7 @@ use super::answer::{Refused, json};
 use super::ask::Asked;
 use super::feed::{self, Feed};
 use super::limits::{FEEDS_MAX, REQUESTS_MAX};
+use crate::codes;
 use crate::shapes::Operations;
 use crate::shapes::table::names::*;
 use crate::shapes::table::{operations, site_operations};
@@ -59,7 +60,7 @@ impl Api {
                 tracing::error!(err = %error, "local request panicked or was cancelled");
                 let message = "the agent failed with an internal error, which its log describes; the request may \
                 have been carried out";
-                Err(Refusal::new(Class::Failed, "internal", message).into())
+                Err(Refusal::new(Class::Failed, codes::INTERNAL, message).into())
             }
         }
     }
@@ -76,7 +77,7 @@ impl Api {
             async {
                 tokio::select! {
                     answer = work => answer,
-                    _ = gone => Err(Refusal::new(Class::Failed, "internal", "the caller has hung up")),
+                    _ = gone => Err(Refusal::new(Class::Failed, codes::INTERNAL, "the caller has hung up")),
                 }
             }
         })
@@ -142,13 +143,14 @@ pub(super) fn router(operations: Arc<dyn Operations>, ending: watch::Receiver<bo
 }
 
 async fn no_such_route(uri: Uri) -> Refused {
-    let refusal = Refusal::new(Class::NotFound, "no_such_route", format!("there is no route {}", quoted(uri.path())));
+    let refusal =
+        Refusal::new(Class::NotFound, codes::NO_SUCH_ROUTE, format!("there is no route {}", quoted(uri.path())));
     refusal.remedy("docs/openapi.json lists the routes; they begin with /v1/").into()
 }
 
 async fn wrong_method(method: Method, uri: Uri) -> Refused {
     let message = format!("{} does not take {method}", quoted(uri.path()));
-    let refusal =
-        Refusal::new(Class::Usage, "wrong_method", message).remedy("docs/openapi.json lists the methods of a route");
+    let refusal = Refusal::new(Class::Usage, codes::WRONG_METHOD, message)
+        .remedy("docs/openapi.json lists the methods of a route");
     Refused::under(StatusCode::METHOD_NOT_ALLOWED, refusal)
 }

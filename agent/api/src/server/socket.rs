@@ -16,6 +16,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, 
 use tokio::net::UnixListener;
 
 use super::limits::BACKLOG;
+use crate::codes;
 
 /// The agent's socket, listening. Dropping it removes the file.
 #[derive(Debug)]
@@ -110,7 +111,7 @@ fn clear(path: &Path, address: &SocketAddrUnix) -> Result<(), Refusal> {
     };
     if !file.file_type().is_socket() {
         let message = format!("{} exists and is not a socket", quoted(&path.display().to_string()));
-        return Err(Refusal::new(Class::Refused, "not_a_socket", message)
+        return Err(Refusal::new(Class::Refused, codes::NOT_A_SOCKET, message)
             .field("socket")
             .remedy("move the file away, or set another `socket` in this host's file"));
     }
@@ -129,12 +130,12 @@ fn clear(path: &Path, address: &SocketAddrUnix) -> Result<(), Refusal> {
 
 fn in_use(path: &Path) -> Refusal {
     let message = format!("the socket {} is in use by a running agent", quoted(&path.display().to_string()));
-    Refusal::new(Class::Refused, "socket_in_use", message)
+    Refusal::new(Class::Refused, codes::SOCKET_IN_USE, message)
         .field("socket")
         .remedy("stop that agent, or set another `socket` in this host's file")
 }
 
 fn failed(what: &str, path: &Path, error: &io::Error) -> Refusal {
     let message = format!("cannot {what} the socket {}: {error}", quoted(&path.display().to_string()));
-    Refusal::new(Class::Failed, "socket_failed", message).field("socket")
+    Refusal::new(Class::Failed, codes::SOCKET_FAILED, message).field("socket")
 }

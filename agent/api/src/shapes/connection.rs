@@ -3,10 +3,12 @@
 use landfall_proto::id::VmId;
 use serde::{Deserialize, Serialize};
 
+use crate::codes;
+
 /// The most bytes of one piece.
 pub const PIECE_MAX: usize = 32 << 10;
 /// The code of the refusal to open more connections at a time.
-pub const TOO_MANY: &str = "too_many_connections";
+pub const TOO_MANY: &str = codes::TOO_MANY_CONNECTIONS;
 
 /// What is done with a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

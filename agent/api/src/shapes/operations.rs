@@ -6,6 +6,7 @@ use futures_util::stream::BoxStream;
 use super::Utc;
 use super::table::names::*;
 use super::table::operations;
+use crate::codes;
 
 /// A stream of events. It ends when there will be no more; an error is its last item.
 pub type Stream<T> = BoxStream<'static, Result<T, Refusal>>;
@@ -65,5 +66,5 @@ macro_rules! declare {
 operations!(declare);
 
 pub(super) fn not_supported() -> Refusal {
-    Refusal::new(landfall_proto::Class::Refused, "not_supported", "this agent does not support that request")
+    Refusal::new(landfall_proto::Class::Refused, codes::NOT_SUPPORTED, "this agent does not support that request")
 }

@@ -7,12 +7,14 @@ use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
+
 /// How a request names a VM: by UUID, or by its name where no other VM has the same.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct VmSelector(String);
 
 /// The code of the refusal of a name that several VMs have.
-pub const AMBIGUOUS_NAME: &str = "ambiguous_name";
+pub const AMBIGUOUS_NAME: &str = codes::AMBIGUOUS_NAME;
 
 /// The most bytes of a selector: a name has at most 100 characters of four bytes.
 const SELECTOR_MAX: usize = 400;

@@ -5,6 +5,8 @@ use std::time::Duration;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+use crate::codes;
+
 /// How long to wait for the effect of a request, in whole seconds from 1 to [`WaitSeconds::MAX`].
 ///
 /// A request without one is answered as soon as it is committed.
@@ -43,7 +45,11 @@ impl From<WaitSeconds> for u64 {
 /// The answer if the wait ended first. `committed` says what was changed, `missing` what had not happened yet. Unlike
 /// every other refusal, this one does not mean that nothing was changed.
 pub fn timed_out(committed: &str, missing: &str, wait: WaitSeconds) -> Refusal {
-    Refusal::new(Class::Failed, "timed_out", format!("{committed}; the wait has ended after {} s: {missing}", wait.0))
-        .field("wait_seconds")
-        .remedy("the work continues automatically: check again later, or wait longer with --timeout")
+    Refusal::new(
+        Class::Failed,
+        codes::TIMED_OUT,
+        format!("{committed}; the wait has ended after {} s: {missing}", wait.0),
+    )
+    .field("wait_seconds")
+    .remedy("the work continues automatically: check again later, or wait longer with --timeout")
 }

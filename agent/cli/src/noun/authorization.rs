@@ -7,6 +7,7 @@ use landfall_proto::model::{Networks, Quota};
 use serde::Deserialize;
 
 use crate::amount::bytes;
+use crate::codes;
 use crate::peer_name::PeerName;
 use crate::session::{Ended, Session};
 use crate::style::Style;
@@ -138,7 +139,7 @@ async fn confirm(primary: &PrimaryPattern, path: &str, session: &mut Session<'_>
     let stopped = match session.fetch::<AuthorizationRemoved>(path).await {
         Ok(preview) => vm_names(preview.stopped.iter().map(|vm| &vm.name)),
         // An agent of 0.1.0 has no preview.
-        Err(refusal) if refusal.code == "wrong_method" => Some("every VM that the entry allows".to_owned()),
+        Err(refusal) if refusal.code == codes::WRONG_METHOD => Some("every VM that the entry allows".to_owned()),
         Err(refusal) => return Err(refusal.into()),
     };
     let Some(vms) = stopped else { return Ok(()) };

@@ -10,6 +10,7 @@ use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::{Class, Refusal};
 
 use super::status::Overview;
+use crate::codes;
 use crate::console::Console;
 use crate::session::{Ended, Session};
 use crate::table::{printable, word};
@@ -26,7 +27,7 @@ pub(crate) struct Check {
 }
 
 pub(crate) async fn run(asked: &Check, session: &mut Session<'_>) -> Result<(), Ended> {
-    let silent = |_| Err(Refusal::new(Class::Unreachable, "unreachable", "the agent does not answer"));
+    let silent = |_| Err(Refusal::new(Class::Unreachable, codes::UNREACHABLE, "the agent does not answer"));
     let overview = match tokio::time::timeout(DEADLINE, Overview::fetch(session)).await.unwrap_or_else(silent) {
         Ok(overview) => overview,
         Err(refusal) => return unknown(session.console(), &refusal),

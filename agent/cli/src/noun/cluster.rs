@@ -11,6 +11,7 @@ use landfall_proto::model::HostAddress;
 use landfall_proto::{Class, Refusal};
 
 use crate::amount::{MINUTE, Waiting, timeout};
+use crate::codes;
 use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::summary::{Summary, counted};
@@ -197,7 +198,7 @@ async fn connect(address: SocketAddr, session: &mut Session<'_>) -> Result<Answe
     let token = invitation::to_text(Purpose::Join, &invitation)?;
     let answer = session.ask(Method::POST, "/v1/cluster/join", Some(&ClusterJoin { token }), None, doing).await;
     answer.map_err(|ended| match ended {
-        Ended::Failed(refusals) if refusals.iter().any(|refusal| refusal.code == "already_member") => {
+        Ended::Failed(refusals) if refusals.iter().any(|refusal| refusal.code == codes::ALREADY_MEMBER) => {
             Ended::from(already_connected(&known))
         }
         ended => ended,
@@ -209,7 +210,7 @@ fn already_connected(known: &ClusterStatus) -> Refusal {
     let own = known.members.iter().find(|member| member.node == known.node);
     let own = own.map_or_else(|| "ADDRESS".to_owned(), |member| member.address.to_string());
     let message = format!("{} is connected to its site already", known.node);
-    Refusal::new(Class::Refused, "already_connected", message)
+    Refusal::new(Class::Refused, codes::ALREADY_CONNECTED, message)
         .field("address")
         .remedy(format!("run the command on the host that is not connected: `landfall cluster connect {own}`"))
 }

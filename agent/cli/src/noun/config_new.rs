@@ -13,6 +13,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_vm::config::NodeConfig;
 use serde_json::json;
 
+use crate::codes;
 use crate::console::{Console, Format};
 use crate::session::Ended;
 use crate::table::Facts;
@@ -49,7 +50,7 @@ pub(crate) struct New {
 pub(super) fn run(asked: &New, output: Format, console: &mut Console) -> Result<(), Ended> {
     let New { file, storage, outside, .. } = asked;
     if file.exists() {
-        let refusal = Refusal::new(Class::Refused, "file_exists", format!("{} exists already", file.display()));
+        let refusal = Refusal::new(Class::Refused, codes::FILE_EXISTS, format!("{} exists already", file.display()));
         return Err(refusal.remedy(format!("edit it, then run `landfall config check {}`", file.display())).into());
     }
     let node = asked.node.clone().map_or_else(host_name, Ok)?;
@@ -113,7 +114,7 @@ fn make_storage(folder: &Path) -> io::Result<()> {
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> Refusal {
-    Refusal::new(Class::Failed, "io", format!("{} cannot be created: {error}", path.display()))
+    Refusal::new(Class::Failed, codes::IO, format!("{} cannot be created: {error}", path.display()))
         .remedy("run the command as root")
 }
 
@@ -156,7 +157,7 @@ fn choose(ipv4: &[Address], routes: &str, ipv6: &[Address], ipv6_routes: &str) -
     let found = by_ipv4.chain(by_ipv6).next().or(family.first().filter(|_| family.len() == 1));
     found.map(|(_, address)| *address).ok_or_else(|| {
         let message = format!("this machine has {} addresses and no default route", ipv4.len() + ipv6.len());
-        Refusal::new(Class::Usage, "no_address", message)
+        Refusal::new(Class::Usage, codes::NO_ADDRESS, message)
             .field("address")
             .remedy("choose one of `ip -brief address`, and give it with --address")
     })

@@ -3,6 +3,7 @@
 use clap::Subcommand;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::session::{Ended, Session};
 use crate::table::{or_dash, printable, word};
 use landfall_api::shapes::event::{Event, RECENT_DEFAULT, RECENT_MAX};
@@ -29,7 +30,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         session.print_event::<Event>(&message, line)?;
     }
     if follow {
-        return Err(Refusal::new(Class::Unreachable, "feed_ended", "the agent closed the event stream")
+        return Err(Refusal::new(Class::Unreachable, codes::FEED_ENDED, "the agent closed the event stream")
             .remedy("check that the agent runs, then repeat `landfall event tail`")
             .into());
     }

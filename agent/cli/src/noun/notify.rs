@@ -14,6 +14,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
+use crate::codes;
 use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::table::printable;
@@ -83,7 +84,7 @@ pub(crate) async fn run(asked: &Notify, session: &mut Session<'_>) -> Result<(),
 }
 
 fn no_recipient(hook: &Path) -> Refusal {
-    Refusal::new(Class::Failed, "nobody_to_notify", "nobody would be notified")
+    Refusal::new(Class::Failed, codes::NOBODY_TO_NOTIFY, "nobody would be notified")
         .remedy(format!("run `landfall settings set notify_mail=ADDRESS`, or put a program at {}", hook.display()))
 }
 
@@ -129,7 +130,7 @@ async fn feed(command: &mut Command, input: &str) -> Result<(), Refusal> {
         Ok(Err(error)) => format!("cannot be run: {error}"),
         Err(_) => format!("did not end within {} s", DEADLINE.as_secs()),
     };
-    Err(Refusal::new(Class::Failed, "not_delivered", format!("an alert was not delivered: {program} {why}")))
+    Err(Refusal::new(Class::Failed, codes::NOT_DELIVERED, format!("an alert was not delivered: {program} {why}")))
 }
 
 fn message(to: &str, notice: &Notice) -> String {

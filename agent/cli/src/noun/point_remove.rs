@@ -10,6 +10,7 @@ use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::{Class, Refusal};
 
 use crate::amount::{bytes, duration};
+use crate::codes;
 use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::summary::Summary;
@@ -48,7 +49,7 @@ pub(super) async fn run(removal: Removal, session: &mut Session<'_>) -> Result<(
     if !dry_run && !yes && !meant.points.is_empty() {
         let what = format!("These points of {vm} would be removed for good: {}", named(&meant));
         if !session.console().can_ask() {
-            return Err(Refusal::new(Class::Refused, "not_confirmed", what).remedy("confirm with --yes").into());
+            return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, what).remedy("confirm with --yes").into());
         }
         session.console().confirm(&format!("{what}. Remove them?"))?;
         // Only what the person has seen: more points may have become old meanwhile.

@@ -9,6 +9,7 @@ use landfall_proto::{Class, Refusal};
 use serde_json::Value;
 
 use crate::amount::{MINUTE, Waiting};
+use crate::codes;
 use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::summary::Summary;
@@ -58,7 +59,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             for (key, value) in settings {
                 if changes.insert(key.clone(), value).is_some() {
                     let message = format!("{key} is given twice");
-                    return Err(Refusal::new(Class::Usage, "given_twice", message).field(&key).into());
+                    return Err(Refusal::new(Class::Usage, codes::GIVEN_TWICE, message).field(&key).into());
                 }
             }
             let wait = waiting.limit();
@@ -88,7 +89,7 @@ async fn watch(from: Option<u64>, session: &mut Session<'_>) -> Result<(), Ended
                 reached = message.id.or(reached);
             }
             Ok(None) => {
-                break Refusal::new(Class::Unreachable, "feed_ended", "the agent closed the stream of settings");
+                break Refusal::new(Class::Unreachable, codes::FEED_ENDED, "the agent closed the stream of settings");
             }
             Err(refusal) => break refusal,
         }

@@ -19,6 +19,7 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
+use crate::codes;
 use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::table::ToText;
@@ -71,7 +72,7 @@ pub(super) async fn run(
     let unusable = |error: std::io::Error| {
         Refusal::new(
             Class::Failed,
-            "cannot_listen",
+            codes::CANNOT_LISTEN,
             format!("port {} of 127.0.0.1: {error}", listen.unwrap_or_default()),
         )
         .remedy("leave --listen out, for a free port")
@@ -109,7 +110,9 @@ async fn run_command(command: &[OsString], port: u16) -> Result<(), Ended> {
     let status = child.args(arguments).env("LANDFALL_PORT", port.to_string()).kill_on_drop(true).status().await;
     let status = status.map_err(|error| {
         let message = format!("{} cannot be run: {error}", quoted(&program.to_string_lossy()));
-        Refusal::new(Class::Usage, "invalid_value", message).field("command").remedy("install it, or give its path")
+        Refusal::new(Class::Usage, codes::INVALID_VALUE, message)
+            .field("command")
+            .remedy("install it, or give its path")
     })?;
     Err(Ended::Exit(status.code().and_then(|code| code.try_into().ok()).unwrap_or(1)))
 }
@@ -131,7 +134,7 @@ impl Copy {
             Some(user) => {
                 let message =
                     format!("a connection of the user {user} was closed: only you and root may use this port");
-                return Err(Refusal::new(Class::Refused, "not_allowed", message));
+                return Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, message));
             }
             None => return Ok(()),
         }

@@ -15,6 +15,7 @@ use landfall_proto::{Class, Refusal};
 use tokio::time::Instant;
 
 use super::site_text;
+use crate::codes;
 use crate::session::{Ended, Session};
 use crate::table::{ToText, printable};
 
@@ -107,7 +108,7 @@ pub(super) async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result
     let of_vms = ended.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::fault_of);
     let faults = match (ended.state, &ended.fault) {
         (RunState::Cancelled, _) => {
-            vec![Refusal::new(Class::Failed, "cancelled", "another command has cancelled the run")]
+            vec![Refusal::new(Class::Failed, codes::CANCELLED, "another command has cancelled the run")]
         }
         (_, Some(fault)) => {
             // Any other fault of a run is the cause of those of its VMs.

@@ -6,6 +6,7 @@ use landfall_api::shapes::node::{MemberRole, NodeState};
 use landfall_api::shapes::vm::{ReplicationState, VmRole, VmStatus};
 use serde::Serialize;
 
+use crate::codes;
 use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::table::{Facts, Table, ToText, or_dash, word};
@@ -76,7 +77,7 @@ fn of_vm(cluster: &ClusterStatus, vm: &VmStatus) -> Option<Remark> {
     use ReplicationState::{
         FailedOverWaitingCompletion, InitialReplication, Moving, PreparedForFailover, Resynchronizing, Seeding,
     };
-    let lacks_copy = vm.health_details.iter().any(|reason| reason.code == "copies_missing");
+    let lacks_copy = vm.health_details.iter().any(|reason| reason.code == codes::COPIES_MISSING);
     let (level, what) = match vm.state {
         _ if lacks_copy && vm.in_sync.iter().eq([&cluster.node]) => {
             (Level::Critical, "its only copy is on this host: wait until the second copy is complete")

@@ -5,6 +5,8 @@ use landfall_proto::{Class, Code, Refusal};
 
 use landfall_api::shapes::doctor::{Finding, Level};
 
+use crate::codes;
+
 /// What became of notifying the other cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerNotice {
@@ -41,7 +43,7 @@ pub fn notice(answer: &Result<(), Refusal>) -> PeerNotice {
 pub fn findings(waiting: &[(String, Fqdn)]) -> Vec<Finding> {
     let finding = |(name, cap): &(String, Fqdn)| Finding {
         level: Level::Warning,
-        code: REPLICA_LEFT.to_owned(),
+        code: codes::REPLICA_LEFT.to_owned(),
         about: name.clone(),
         message: format!("it is no longer replicated, but {cap} could not be notified yet and keeps its replica"),
         remedy: format!(
@@ -51,9 +53,6 @@ pub fn findings(waiting: &[(String, Fqdn)]) -> Vec<Finding> {
     };
     waiting.iter().map(finding).collect()
 }
-
-/// The code for a replica whose cluster has not been notified that replication has ended.
-pub const REPLICA_LEFT: &str = "replica_left";
 
 #[cfg(test)]
 mod tests {

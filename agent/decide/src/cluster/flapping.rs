@@ -22,6 +22,7 @@ use landfall_proto::seam::Time;
 use serde::{Deserialize, Serialize};
 
 use super::node_loss::SELF_DOUBT;
+use crate::codes;
 use landfall_api::shapes::doctor::{Finding, Level};
 
 /// Losses within [`WINDOW`] that count as flapping: one is a restart, and two are a repeated restart.
@@ -207,14 +208,11 @@ impl Quarantined {
     }
 }
 
-/// The code for a node that flaps.
-pub const QUARANTINED: &str = "node_quarantined";
-
 /// What is wrong, of the nodes that are quarantined.
 pub fn findings(held: &[(NodeName, Quarantined)]) -> Vec<Finding> {
     let finding = |(node, held): &(NodeName, Quarantined)| Finding {
         level: Level::Warning,
-        code: QUARANTINED.to_owned(),
+        code: codes::NODE_QUARANTINED.to_owned(),
         about: node.to_string(),
         message: format!(
             "it {}: until then it gets no new replicas or copies, no vote, and cannot own the CAP",

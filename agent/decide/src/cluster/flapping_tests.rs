@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::codes;
 
 fn id(number: u64) -> MemberId {
     MemberId::from_number(number)
@@ -132,7 +133,7 @@ fn a_node_that_is_removed_is_forgotten_and_one_that_was_never_seen_was_not_lost(
 fn people_are_told_why_and_what_to_do() {
     let held = Quarantined { member: id(3), losses: 4, steady_seconds: 600, until: None };
     let found = findings(&[("r3".parse().unwrap(), held)]);
-    assert_eq!((found[0].code.as_str(), found[0].about.as_str()), (QUARANTINED, "r3"));
+    assert_eq!((found[0].code.as_str(), found[0].about.as_str()), (codes::NODE_QUARANTINED, "r3"));
     assert!(found[0].message.contains("lost 4 times within 10 minutes") && found[0].message.contains("10 minutes"));
     assert!(found[0].remedy.contains("node restore r3"));
 }

@@ -4,6 +4,8 @@ use landfall_api::shapes::doctor::{Finding, Level as Severity};
 use landfall_proto::id::NodeName;
 use landfall_proto::level::Level;
 
+use crate::codes;
+
 /// What a member says of its program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program {
@@ -41,7 +43,7 @@ pub fn findings(now: Level, programs: &[Program]) -> Vec<Finding> {
         let (level, code, message) = match program.level {
             level if level < now => (
                 Severity::Critical,
-                "node_too_old",
+                codes::NODE_TOO_OLD,
                 format!(
                     "it runs {} (level {level}), but the site uses level {now}: it receives no new log entries",
                     program.version
@@ -49,7 +51,7 @@ pub fn findings(now: Level, programs: &[Program]) -> Vec<Finding> {
             ),
             level if level < highest => (
                 Severity::Warning,
-                "level_kept_down",
+                codes::LEVEL_KEPT_DOWN,
                 format!("it still runs {} (level {level}), which keeps the site at level {now}", program.version),
             ),
             _ => return None,

@@ -9,6 +9,8 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::model::Peer;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
+
 /// How long a list is believed without being confirmed: lists are exchanged hourly, so that a day of tries has failed.
 pub const LIST_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
@@ -27,7 +29,7 @@ pub fn refusal(peer: &Peer, now: UnixMillis) -> Option<Refusal> {
     is_old(peer, now).then(|| {
         let (cap, hours) = (&peer.list.cap, age(peer, now).as_secs() / 3600);
         let message = format!("the member list of {cap} was last confirmed {hours} h ago: its hosts are refused");
-        Refusal::new(Class::Refused, "peer_list_old", message).remedy(format!(
+        Refusal::new(Class::Refused, codes::PEER_LIST_OLD, message).remedy(format!(
             "check that the agents of both sites reach each other's control addresses and that their clocks are \
              right; if the hosts of both have new addresses, run `landfall peer connect {cap} ADDRESS`; once the member \
              lists are exchanged (`landfall peer list`), replication resumes automatically"

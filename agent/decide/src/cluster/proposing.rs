@@ -11,6 +11,8 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 
+use crate::codes;
+
 /// Who may propose a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Speaker {
@@ -127,7 +129,7 @@ pub fn check(state: &State, from: &Member, command: &Command) -> Result<(), Refu
         return Ok(());
     }
     let message = format!("only {who} may commit this command, not {}", from.node);
-    Err(Refusal::new(Class::Refused, "not_allowed", message).field("command"))
+    Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, message).field("command"))
 }
 
 /// Refuses what is ordered under `term` if this node has applied the claim of a later one, `newest` (R1).

@@ -4,6 +4,8 @@ use landfall_proto::id::NodeName;
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::GivenUp;
 
+use crate::codes;
+
 /// What is known of the cluster where it is to be recovered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryConditions {
@@ -30,27 +32,27 @@ pub fn blockers(conditions: &RecoveryConditions) -> Vec<Refusal> {
     let mut blockers = Vec::new();
     if *witness {
         blockers.push(refused(
-            "witness",
+            codes::WITNESS,
             format!("{node} is a witness: it runs no VM and does not have the key of the CA"),
             "run the command on a host that can run VMs; if none is left, create a new site and pair it again",
         ));
     }
     if *others == 0 {
         blockers.push(refused(
-            "nothing_lost",
+            codes::NOTHING_LOST,
             format!("{node} is the only member of its site"),
             "there is nothing to recover: this host alone has the majority",
         ));
     } else if *quorate {
         blockers.push(refused(
-            "quorate",
+            codes::QUORATE,
             "a majority of the voters answers, so the site can still decide".to_owned(),
             "remove hosts that are lost for good: `landfall node remove HOST`",
         ));
     } else if !answering.is_empty() {
         let names: Vec<&str> = answering.iter().map(NodeName::as_str).collect();
         blockers.push(refused(
-            "others_answer",
+            codes::OTHERS_ANSWER,
             format!("{} still answers, and would continue as a member of the old site", names.join(", ")),
             "start enough of the other hosts again; or switch the other machines off for good, and recover on the one \
              that has the newest state (`applied` in `landfall node show`)",

@@ -19,6 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use landfall_api::shapes::doctor::{Finding, Level};
 
+use crate::codes;
+
 /// What one member remembers of the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Remembered {
@@ -93,9 +95,6 @@ pub struct Loss {
     pub had: Option<LogMark>,
 }
 
-/// The code for a node that was rolled back.
-pub const ROLLED_BACK: &str = "rolled_back";
-
 /// What happened to `node`.
 pub fn message(node: &str, loss: &Loss) -> String {
     let Loss { kept, had } = loss;
@@ -121,7 +120,7 @@ pub fn told(node: &NodeName, loss: &Loss) -> String {
 pub fn findings(lost: &[(NodeName, Loss)]) -> Vec<Finding> {
     let finding = |(node, loss): &(NodeName, Loss)| Finding {
         level: Level::Critical,
-        code: ROLLED_BACK.to_owned(),
+        code: codes::ROLLED_BACK.to_owned(),
         about: node.to_string(),
         message: message(node.as_str(), loss),
         remedy: remedy(node.as_str()),

@@ -7,6 +7,8 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::ROTATION_MOST;
 
+use crate::codes;
+
 /// What the owner does about a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -36,7 +38,7 @@ pub fn check_issuers(issuers: usize, missed: &[NodeName]) -> Result<(), Refusal>
         "the new CA's key must be on most of the {issuers} hosts that can run VMs, but {} cannot receive it now",
         names.join(", ")
     );
-    Err(Refusal::new(Class::Refused, "too_few_issuers", message)
+    Err(Refusal::new(Class::Refused, codes::TOO_FEW_ISSUERS, message)
         .field("node")
         .remedy("start their agents; if a host is lost for good: `landfall node remove HOST`"))
 }
@@ -52,7 +54,7 @@ pub fn check_voters(voters: &BTreeSet<MemberId>, left_behind: &[MemberId]) -> Re
         "{left} of {} voters have no certificate of the new CA: without them, the site has no majority",
         voters.len()
     );
-    Err(Refusal::new(Class::Refused, "no_quorum_left", message)
+    Err(Refusal::new(Class::Refused, codes::NO_QUORUM_LEFT, message)
         .field("finish")
         .remedy("start their agents; `landfall cluster status` shows which hosts use the new CA"))
 }

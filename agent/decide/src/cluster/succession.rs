@@ -4,6 +4,8 @@ use landfall_proto::id::{MemberId, NodeName};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
+
 /// Entries that a next owner may lack when it is chosen: it catches up while the owner still acts.
 const LAG_MAX: u64 = 100;
 
@@ -34,7 +36,7 @@ pub fn check(heir: &Heir) -> Result<(), Refusal> {
     let node = &heir.node;
     if heir.quarantined {
         let remedy = format!("name another host, or end the quarantine: `landfall node restore {node}`");
-        return refused("quarantined", format!("{node} failed repeatedly and is quarantined"), remedy);
+        return refused(codes::QUARANTINED, format!("{node} failed repeatedly and is quarantined"), remedy);
     }
     Ok(())
 }
@@ -49,22 +51,22 @@ pub fn check_able(heir: &Heir) -> Result<(), Refusal> {
     let node = &heir.node;
     if heir.witness {
         let message = format!("{node} is a witness, which never owns the CAP");
-        return refused("witness", message, "name a host that can run VMs".to_owned());
+        return refused(codes::WITNESS, message, "name a host that can run VMs".to_owned());
     }
     if heir.drained {
         let remedy = format!("end the drain first (`landfall node restore {node}`), or name another host");
-        return refused("drained", format!("{node} is drained"), remedy);
+        return refused(codes::DRAINED, format!("{node} is drained"), remedy);
     }
     if !heir.up {
         let remedy = "name a host that is up; `landfall node list` shows them".to_owned();
-        return refused("node_down", format!("{node} does not answer"), remedy);
+        return refused(codes::NODE_DOWN, format!("{node} does not answer"), remedy);
     }
     match heir.lag {
         Some(lag) if lag <= LAG_MAX => Ok(()),
         _ if planted::is(Bug::SuccessorBehind) => Ok(()),
         _ => {
             let message = format!("{node} does not have the site's newest state yet");
-            refused("node_behind", message, "try again in a moment".to_owned())
+            refused(codes::NODE_BEHIND, message, "try again in a moment".to_owned())
         }
     }
 }

@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use landfall_api::shapes::doctor::{Finding, Level};
 
+use crate::codes;
+
 /// How long an alarm is remembered after its last reason.
 pub const REMEMBERED: Duration = Duration::from_secs(120);
 
@@ -110,16 +112,13 @@ impl Twins {
 pub fn findings(twins: &[(String, Twin)]) -> Vec<Finding> {
     let finding = |(heard_by, twin): &(String, Twin)| Finding {
         level: Level::Critical,
-        code: TWICE.to_owned(),
+        code: codes::IDENTITY_TWICE.to_owned(),
         about: twin.who.clone(),
         message: message(heard_by, &twin.addresses),
         remedy: remedy(&twin.who),
     };
     twins.iter().map(finding).collect()
 }
-
-/// The code for a key that two hosts use.
-pub const TWICE: &str = "identity_twice";
 
 fn message(heard_by: &str, addresses: &[String]) -> String {
     format!(

@@ -24,6 +24,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
+use crate::codes;
 use crate::vms::reason::CHECK_LOG;
 use landfall_api::shapes::words::Step;
 
@@ -76,7 +77,10 @@ pub fn last_content(before: u64, off_since: Option<u64>, acknowledged: Option<&P
 /// What the `notes` of a VM's service have against shutting it down for a planned failover.
 pub fn obstacles<'a>(vm: &'a VmSpec, notes: impl IntoIterator<Item = Note> + 'a) -> impl Iterator<Item = Refusal> + 'a {
     let is_obstacle = |note: &Note| {
-        matches!(note.code.as_str(), "vm_transient" | "vm_saved" | "vm_cannot_write" | "disk_not_defined")
+        matches!(
+            note.code.as_str(),
+            codes::VM_TRANSIENT | codes::VM_SAVED | codes::VM_CANNOT_WRITE | codes::DISK_NOT_DEFINED
+        )
     };
     notes.into_iter().filter(is_obstacle).map(move |Note { code, message, remedy, .. }| {
         Refusal::new(Class::Refused, &code, format!("{}: {message}", vm.name)).field("vm").remedy(remedy)
@@ -86,7 +90,8 @@ pub fn obstacles<'a>(vm: &'a VmSpec, notes: impl IntoIterator<Item = Note> + 'a)
 /// The obstacle to a move or a restore of a VM that is paused at its own site: its last changes would not be sent.
 pub fn paused(primary: &Primary) -> Option<Refusal> {
     let VmSpec { id, name, .. } = &primary.vm;
-    let refusal = || Refusal::new(Class::Refused, "paused", format!("the replication of {name} is paused")).field("vm");
+    let refusal =
+        || Refusal::new(Class::Refused, codes::PAUSED, format!("the replication of {name} is paused")).field("vm");
     primary.paused.map(|_| refusal().remedy(format!("resume it first: `landfall vm resume {id}`")))
 }
 
@@ -118,7 +123,7 @@ pub fn not_running(replica: &Replica, promotion: &Promotion, run: &RunFigures) -
     let why = match &run.fault {
         Some(fault) => fault.clone(),
         None if Step::of(&run.step) == Some(Step::Stopped) => {
-            Refusal::new(Class::Failed, "vm_stopped", "it has stopped").remedy(CHECK_LOG)
+            Refusal::new(Class::Failed, codes::VM_STOPPED, "it has stopped").remedy(CHECK_LOG)
         }
         None => return None,
     };

@@ -12,6 +12,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::Image;
 
+use crate::codes;
 use crate::keep::share::size;
 
 /// Writing leaves this part of a file system free, because other VMs write there.
@@ -172,7 +173,7 @@ pub fn left_free(total_bytes: u64) -> u64 {
 
 /// The refusal for images that cannot be used.
 pub fn unusable(why: String) -> Refusal {
-    Refusal::new(Class::Refused, "old_image_unusable", why)
+    Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, why)
 }
 
 /// The refusal for a VM that has no images on `node`.
@@ -191,7 +192,7 @@ pub fn refuse_new_image(folder: &Path, free_bytes: u64, bytes: u64) -> Result<()
         return Ok(());
     }
     let message = format!("{} has only {} free for a new image", quoted(&folder.to_string_lossy()), size(free_bytes));
-    Err(Refusal::new(Class::Refused, "no_room", message))
+    Err(Refusal::new(Class::Refused, codes::NO_ROOM, message))
 }
 
 /// The plan, or why nothing may be written.
@@ -253,7 +254,7 @@ impl Survey {
     fn new_image(&self, content: Content, found: &Findings, why: &str) -> Result<DiskAction, Refusal> {
         let Some(Place { path, free_bytes }) = found.place.clone() else {
             let message = format!("{why}, and the pool `default` is not a folder, or is not mounted");
-            return Err(Refusal::new(Class::Refused, "no_pool", message));
+            return Err(Refusal::new(Class::Refused, codes::NO_POOL, message));
         };
         refuse_new_image(path.parent().unwrap_or(&path), free_bytes, self.data_bytes.unwrap_or(0).min(content.bytes))?;
         let why = if found.is_encrypted { format!("{why}; the new image is not encrypted") } else { why.to_owned() };
@@ -277,7 +278,7 @@ impl Survey {
                     "it has none of that point's disks ({}) any more, so nothing would be restored",
                     gone.join(", ")
                 );
-                Err(Refusal::new(Class::Refused, "disks_changed", message).remedy(START_THERE))
+                Err(Refusal::new(Class::Refused, codes::DISKS_CHANGED, message).remedy(START_THERE))
             }
             Purpose::Homecoming | Purpose::HomecomingOfCommand if !has_any => Err(none_on(&self.node)),
             Purpose::HomecomingOfCommand if has_other_disks => {
@@ -309,7 +310,7 @@ impl Survey {
             quoted(&image.path.to_string_lossy()),
             size(room.free_bytes)
         );
-        Err(Refusal::new(Class::Refused, "no_room", message)
+        Err(Refusal::new(Class::Refused, codes::NO_ROOM, message)
             .remedy(format!("free space there and repeat the restore, or {START_THERE}")))
     }
 }

@@ -5,6 +5,8 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::Debt;
 
+use crate::codes;
+
 /// For so many minutes a VM may be shutting down or off. Then what has stopped it is taken back, if it still can be.
 const DEADLINE_MINUTES: u64 = 60;
 
@@ -39,7 +41,7 @@ pub fn overdue(state: &State, vm: VmId, now: Now) -> Option<Refusal> {
         "it was asked to shut down {DEADLINE_MINUTES} minutes ago, and its last state is not at the other site yet"
     );
     let remedy = format!("it runs here again; `landfall vm show {vm}` shows what is slow, then repeat the command");
-    Some(Refusal::new(Class::Failed, "start_overdue", message).remedy(remedy))
+    Some(Refusal::new(Class::Failed, codes::START_OVERDUE, message).remedy(remedy))
 }
 
 /// The host that is to start `vm`.

@@ -184,6 +184,3 @@ impl Ledger {
 #[cfg(test)]
 #[path = "copies_tests.rs"]
 pub(crate) mod tests;
-
-#[cfg(test)]
-pub(crate) use tests::sample;

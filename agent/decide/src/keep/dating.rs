@@ -12,9 +12,7 @@ use landfall_store::State;
 use landfall_store::state::Stay;
 
 use super::holds;
-
-/// The code of the refusal for a time that a clock has shown twice.
-pub const SHOWN_TWICE: &str = "time_shown_twice";
+use crate::codes;
 
 /// A listed point, as one node has first seen it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +112,7 @@ pub fn refuse_during_stay(state: &State, vm: VmId, time: UnixMillis, point: &Poi
          site had a replica then, `landfall failover unplanned {vm} --before TIME --force` starts the VM from it",
         point.sequence
     );
-    Err(Refusal::new(Class::Refused, "other_lineage", message).field("before").remedy(remedy))
+    Err(Refusal::new(Class::Refused, codes::OTHER_LINEAGE, message).field("before").remedy(remedy))
 }
 
 /// Refuses a `time` at which `vm` ran at this site, if it was set back since: the newest point before it may be far older.
@@ -122,7 +120,7 @@ pub fn refuse_given_up_stay(state: &State, vm: VmId, time: UnixMillis) -> Result
     let Some(until) = state.given_up_at(vm, time) else { return Ok(()) };
     let message = format!("the VM's state of {} was abandoned at {}", Utc(time), Utc(until));
     let remedy = format!("choose by number with --point; `landfall point list {vm}` shows the points");
-    Err(Refusal::new(Class::Refused, "other_lineage", message).field("before").remedy(remedy))
+    Err(Refusal::new(Class::Refused, codes::OTHER_LINEAGE, message).field("before").remedy(remedy))
 }
 
 /// Refuses `point` as the state of `vm` at `time`, if a restore has set that point aside before then. The newest of
@@ -144,7 +142,7 @@ pub fn refuse_set_aside(
         Utc(time)
     );
     let remedy = format!("choose by number with --point; `landfall point list {vm}` shows the points");
-    Err(Refusal::new(Class::Refused, "other_lineage", message).field("before").remedy(remedy))
+    Err(Refusal::new(Class::Refused, codes::OTHER_LINEAGE, message).field("before").remedy(remedy))
 }
 
 /// Whether `point` is known to have arrived by `time`.

@@ -13,6 +13,8 @@ use landfall_proto::model::Replica;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 
+use crate::codes;
+
 /// How long files must have been superseded, without a break, before they are removed: a day. An operator can export
 /// from them meanwhile, and a replica that comes back to the node is compared with them instead of being sent whole. It
 /// counts while the agent runs: a restart begins it anew, because no clock that outlives a process is trusted with
@@ -111,7 +113,7 @@ pub struct Left {
 pub fn findings(left: &[Left]) -> Vec<Finding> {
     let of = |Left { at, replicas, bytes }: &Left| Finding {
         level: Level::Warning,
-        code: "files_left".to_owned(),
+        code: codes::FILES_LEFT.to_owned(),
         about: at.clone(),
         message: format!("the files of {replicas} replicas that have ended take {} MiB", bytes >> 20),
         remedy: "on this host, `landfall storage list` shows them, and `landfall storage remove VM` removes them"

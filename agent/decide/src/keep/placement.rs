@@ -12,6 +12,8 @@ use rand::Rng;
 use rand::SeedableRng;
 use rand_chacha::ChaCha20Rng;
 
+use crate::codes;
+
 /// A node's state in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeState {
@@ -89,7 +91,7 @@ impl PlacementRequest {
 }
 
 /// What a replica's disks hold; their whole size if that is not known.
-pub(crate) fn held_bytes(replica: &Replica) -> u64 {
+pub fn held_bytes(replica: &Replica) -> u64 {
     let (bytes, allocated) = size(replica);
     allocated.map_or(bytes, |held| held.min(bytes))
 }
@@ -122,7 +124,7 @@ fn counted(bytes: u64, allocated: Option<u64>) -> u64 {
 
 /// The refusal if all nodes were passed over.
 pub fn no_node(passed_over: &[PassedOver]) -> Refusal {
-    Refusal::new(Class::Failed, "no_node", format!("no host can take the replica ({})", told(passed_over)))
+    Refusal::new(Class::Failed, codes::NO_NODE, format!("no host can take the replica ({})", told(passed_over)))
         .remedy("correct one of these causes, then try again")
 }
 

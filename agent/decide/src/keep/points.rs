@@ -10,6 +10,7 @@ use landfall_api::shapes::Utc;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
 
+use crate::codes;
 use crate::vms::reason::{Reasons, Verdict};
 
 /// Whether a change set that is applied now stays as a point. `since` is how long ago the last one that stays was
@@ -63,7 +64,7 @@ pub fn with_read_back(vm: VmId, read_at: UnixMillis, now: UnixMillis, interval: 
     let mut reasons = Reasons::of(vm);
     reasons.extend(verdict.details);
     let message = format!("parts of its replica have not been read back since {}", Utc(read_at));
-    reasons.warning("read_back_overdue", message, "landfall settings show");
+    reasons.warning(codes::READ_BACK_OVERDUE, message, "landfall settings show");
     let remedy = "wait if Landfall was just upgraded; otherwise raise scrub_rate or scrub_interval with `landfall \
                   settings set`, and end test failovers, during which nothing is read";
     reasons.mended_by(Some(remedy.to_owned()));

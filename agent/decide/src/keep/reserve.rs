@@ -7,6 +7,7 @@ use landfall_store::State;
 use landfall_store::settings::{Values, effective};
 
 use super::share::size;
+use crate::codes;
 
 /// By default this part of a file system is reserved, up to [`DEFAULT_MOST`].
 const DEFAULT_PART: u64 = 20;
@@ -48,12 +49,12 @@ pub fn finding(state: &State, member: MemberId, room: &StorageRoom) -> Option<Fi
     let (level, code, message) = match writes {
         true => (
             Level::Critical,
-            "failover_room_low",
+            codes::FAILOVER_ROOM_LOW,
             format!("the VMs that are failed over to {node} have only {} left to write", size(*free)),
         ),
         false => (
             Level::Warning,
-            "reserve_used",
+            codes::RESERVE_USED,
             format!(
                 "{node} has only {} free for what VMs write after a failover; its reserve is {}",
                 size(*free),

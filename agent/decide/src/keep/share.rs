@@ -5,6 +5,7 @@ use landfall_proto::model::Replica;
 use landfall_proto::{Class, Code, Refusal};
 
 use super::reserve::FREE_ROOM;
+use crate::codes;
 
 /// What helps a VM that keeps no older points.
 const ENLARGE: &str = "enlarge the storage; `landfall storage list` shows what else uses it";
@@ -67,12 +68,12 @@ pub fn refusal(replica: &Replica, here: &str, needed: u64, room: &Room) -> Refus
     let fewer = "keep fewer points (`landfall vm set VM --recovery-points N`)";
     let (code, why, remedy) = match room.limit {
         Limit::Quota(quota) => (
-            "over_quota",
+            codes::OVER_QUOTA,
             format!("the next changes do not fit into its quota of {}", size(quota)),
             format!("run `landfall authorization add {primary} --quota SIZE` at {here} with a larger size"),
         ),
         Limit::Kept(kept) => (
-            "room_kept",
+            codes::ROOM_KEPT,
             format!("the next changes do not fit, since the last {} are kept for other primaries", size(kept)),
             format!("free space in the storage location of {node}"),
         ),

@@ -9,6 +9,7 @@ use landfall_proto::message::control::HolderFigures;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::operations::silence::SILENT_AFTER;
 use crate::vms::health_rules::late;
 use landfall_api::shapes::authorization::DEFAULT_TRUST_GROUP;
@@ -45,7 +46,7 @@ pub fn check(
     }
     let (owner, vm) = (&replica.primary, replica.vm.id);
     let message = format!("{owner} still replicates a VM with this UUID to {here}: {}", replica.vm.name);
-    Err(Refusal::new(Class::Refused, "primary_still_sends", message).field("take_over").remedy(format!(
+    Err(Refusal::new(Class::Refused, codes::PRIMARY_STILL_SENDS, message).field("take_over").remedy(format!(
         "if yours is a different VM, give it a UUID of its own; if it has moved, run `landfall vm pause {vm}` at \
          {here}, repeat this command, and run `landfall vm resume {vm}` there"
     )))

@@ -2,6 +2,8 @@
 
 use landfall_api::shapes::doctor::{Finding, Level};
 
+use crate::codes;
+
 /// The CAP's own address, as the checking node sees it.
 #[derive(Clone, Debug, Default)]
 pub struct CapAddressFact {
@@ -44,13 +46,13 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
             fact.fault.as_deref().unwrap_or("it has only just become the owner, or its report has not arrived yet");
         let message = format!("{owner} owns the CAP but does not have its address {addresses}: {why}");
         let remedy = "correct this on the host; until then, clients reach the CAP at its agents' own addresses";
-        add(Level::Critical, "cap_address_unheld", cap, message, remedy);
+        add(Level::Critical, codes::CAP_ADDRESS_UNHELD, cap, message, remedy);
     }
     if let Some(who) = &fact.foreign {
         let message = format!("{who} also has the CAP's address {addresses}: some clients reach it instead");
         let remedy = "find the machine with that link-layer address (`ip neigh`, the switch's table) and remove the \
             address from it";
-        add(Level::Critical, "cap_address_foreign", cap, message, remedy);
+        add(Level::Critical, codes::CAP_ADDRESS_FOREIGN, cap, message, remedy);
     }
     if let Some(why) = &fact.unannounced {
         let message = format!(
@@ -58,18 +60,18 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
              its subnet need 5 to 40 s to find it: {why}"
         );
         let remedy = "let the agents open /dev/net/tun (systemd: no PrivateDevices=), or give them CAP_NET_RAW as well";
-        add(Level::Warning, "cap_address_unannounced", cap, message, remedy);
+        add(Level::Warning, codes::CAP_ADDRESS_UNANNOUNCED, cap, message, remedy);
     }
     for (node, why) in &fact.unfit {
         let message = format!("it could not hold the CAP's address: {why}");
         let remedy = "correct this before the present owner fails";
-        add(Level::Warning, "cap_address_unfit", node, message, remedy);
+        add(Level::Warning, codes::CAP_ADDRESS_UNFIT, node, message, remedy);
     }
     for (address, why) in &fact.dialled {
         if let Some(why) = why {
             let message = format!("no agent answers at {address} from this host: {why}");
             let remedy = "check that this host has a route to it, and that no firewall blocks UDP";
-            add(Level::Critical, "cap_address_unreachable", cap, message, remedy);
+            add(Level::Critical, codes::CAP_ADDRESS_UNREACHABLE, cap, message, remedy);
         }
     }
     found

@@ -7,13 +7,7 @@ use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::model::Replica;
 use landfall_store::state::State;
 
-use crate::vms::health::{POINT_LATE, SENDER_SILENT};
-use crate::vms::view::RUNS_TWICE;
-
-/// No node of the cluster that runs a VM answers the cluster of its replica.
-pub const PRIMARY_SILENT: &str = "primary_silent";
-/// The same, about that cluster.
-pub const PEER_SILENT: &str = "peer_silent";
+use crate::codes;
 
 /// The finding about a silent peer.
 pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
@@ -25,7 +19,7 @@ pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
     }
     Finding {
         level: Level::Critical,
-        code: PEER_SILENT.to_owned(),
+        code: codes::PEER_SILENT.to_owned(),
         about: cap.to_string(),
         message: format!("none of its hosts has answered since {}", Utc(since)),
         remedy,
@@ -36,27 +30,27 @@ pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
 pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
     let about =
         |code: &str| findings.iter().filter(|one| one.code == code).map(|one| one.about.as_str()).collect::<Vec<_>>();
-    let (down, silent, orphans) = (about("node_down"), about(PEER_SILENT), about(PRIMARY_SILENT));
+    let (down, silent, orphans) = (about(codes::NODE_DOWN), about(codes::PEER_SILENT), about(codes::PRIMARY_SILENT));
     let peers = state.peers.values().filter(|peer| silent.contains(&peer.list.cap.as_str()));
     let gone: Vec<&str> =
         peers.flat_map(|peer| &peer.list.members).map(|member| member.fqdn.as_str()).chain(down.clone()).collect();
     let follows = |finding: &Finding| match finding.code.as_str() {
-        "unreachable_control" | "unreachable_data" | "no_answer" => {
+        codes::UNREACHABLE_CONTROL | codes::UNREACHABLE_DATA | codes::NO_ANSWER => {
             let ends = finding.line().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);
             ends.iter().any(|end| gone.contains(&end.as_str()))
         }
-        "quorum_at_risk" => !down.is_empty(),
-        POINT_LATE => orphans.contains(&finding.about.as_str()),
+        codes::QUORUM_AT_RISK => !down.is_empty(),
+        codes::POINT_LATE => orphans.contains(&finding.about.as_str()),
         _ => false,
     };
     let mut causes: Vec<Finding> = findings.iter().filter(|finding| !follows(finding)).cloned().collect();
     causes.sort_by_key(|finding| match finding.code.as_str() {
         // Without a majority, no other remedy for a failed-over VM works.
-        "no_quorum" if state.failovers().any(|vm| vm.is_failed_over()) => 0,
+        codes::NO_QUORUM if state.failovers().any(|vm| vm.is_failed_over()) => 0,
         // Its one command serves all those VMs.
-        PEER_SILENT if orphans.len() > 1 => 1,
-        RUNS_TWICE => 1,
-        PRIMARY_SILENT | SENDER_SILENT => 2,
+        codes::PEER_SILENT if orphans.len() > 1 => 1,
+        codes::RUNS_TWICE => 1,
+        codes::PRIMARY_SILENT | codes::SENDER_SILENT => 2,
         _ => 3,
     });
     causes

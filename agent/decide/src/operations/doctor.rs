@@ -13,6 +13,7 @@ use crate::cluster::levels;
 use crate::cluster::peer_list::LIST_LIFETIME;
 use crate::cluster::rollback;
 use crate::cluster::twins;
+use crate::codes;
 use crate::keep::leftover;
 use crate::keep::placement::RESERVE_BYTES;
 use crate::operations::cap_address_findings;
@@ -78,7 +79,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
             );
             found.add(
                 Level::Warning,
-                "clock_skew",
+                codes::CLOCK_SKEW,
                 whose,
                 message,
                 "synchronize both clocks by NTP; `timedatectl status` shows whether they are",
@@ -103,13 +104,13 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
             "landfall network set '{vm_word}' --adapter '{adapter_word}' --{family} ADDRESS/BITS; or add a rule for \
              its subnet: landfall network map add FROM TO"
         );
-        found.add(Level::Warning, "static_adapter", vm, message, remedy);
+        found.add(Level::Warning, codes::STATIC_ADAPTER, vm, message, remedy);
     }
     for what in &facts.unfinished {
         let message = "it was not checked, because there was no answer in time".to_owned();
         found.add(
             Level::Warning,
-            "no_answer",
+            codes::NO_ANSWER,
             what,
             message,
             "give the checks more time: landfall doctor --timeout 30s",
@@ -126,20 +127,20 @@ fn of_cluster(cluster: &ClusterFact, found: &mut Findings) {
         let remedy = "start the agents that are down (`landfall node list` shows them); if all hosts have new addresses, \
             run `landfall cluster connect ADDRESS` with that of another host; if hosts are lost for good, see `landfall \
             cluster recover --dry-run`";
-        found.add(Level::Critical, "no_quorum", cap, message, remedy);
+        found.add(Level::Critical, codes::NO_QUORUM, cap, message, remedy);
     } else if !owned {
         let message = "no host owns the CAP: primaries get no answer".to_owned();
         let remedy = "wait some seconds for an election, then check `landfall broker status` and the agents' logs";
-        found.add(Level::Critical, "no_owner", cap, message, remedy);
+        found.add(Level::Critical, codes::NO_OWNER, cap, message, remedy);
     } else if *live_voters < *voters && (live_voters - 1) * 2 <= *voters {
         let message = format!("{live_voters} of {voters} voters answer: if one more fails, the site has no majority");
         let remedy = "start the agents that are down; `landfall node list` shows them";
-        found.add(Level::Warning, "quorum_at_risk", cap, message, remedy);
+        found.add(Level::Warning, codes::QUORUM_AT_RISK, cap, message, remedy);
     }
     if *voters == 2 {
         let message = "the site has two voters: if either fails, it has no majority".to_owned();
         let remedy = "add a witness: landfall token create --witness";
-        found.add(Level::Warning, "no_loss_survivable", cap, message, remedy);
+        found.add(Level::Warning, codes::NO_LOSS_SURVIVABLE, cap, message, remedy);
     }
 }
 
@@ -151,15 +152,15 @@ fn of_node(node: &NodeFact, found: &mut Findings) {
             "check the machine, its agent and its network; if the host is lost for good: landfall node remove \
              {name}"
         );
-        return found.add(Level::Critical, "node_down", name, message, remedy);
+        return found.add(Level::Critical, codes::NODE_DOWN, name, message, remedy);
     }
     if let Some((level, why)) = &node.vm_service {
         let remedy = "start `landfall vm-service --config FILE` there, or check its log and disks";
-        found.add(*level, "vm_service", name, format!("its VM service {why}"), remedy);
+        found.add(*level, codes::VM_SERVICE, name, format!("its VM service {why}"), remedy);
     } else if node.settings_behind {
         let message = "its VM service has not applied the newest settings".to_owned();
         let remedy = "check the log of its VM service; `landfall node list` shows the revision that it has applied";
-        found.add(Level::Warning, "settings_behind", name, message, remedy);
+        found.add(Level::Warning, codes::SETTINGS_BEHIND, name, message, remedy);
     }
     for RoomFact { name: storage, free, promised, held, fault } in &node.rooms {
         let about = format!("{name}:{storage}");
@@ -167,7 +168,7 @@ fn of_node(node: &NodeFact, found: &mut Findings) {
             let remedy = "check that the disk works and is mounted";
             found.add(
                 Level::Critical,
-                "storage_fault",
+                codes::STORAGE_FAULT,
                 &about,
                 format!("nothing can be stored there: {fault}"),
                 remedy,
@@ -179,14 +180,14 @@ fn of_node(node: &NodeFact, found: &mut Findings) {
         if *free < promised.saturating_add(RESERVE_BYTES) {
             let message = format!("{free} bytes are free, and first copies in progress may need {promised}");
             let remedy = "free some space, or move replicas: landfall vm move VM --to HOST";
-            found.add(Level::Critical, "storage_full", &about, message, remedy);
+            found.add(Level::Critical, codes::STORAGE_FULL, &about, message, remedy);
         } else if u128::from(left) < wanted {
             let message = format!(
                 "after reservations, {left} bytes are left for the recovery points of replicas that take {held} \
                  bytes"
             );
             let remedy = "free some space, keep fewer recovery points, or move replicas: landfall vm move VM --to HOST";
-            found.add(Level::Warning, "storage_low", &about, message, remedy);
+            found.add(Level::Warning, codes::STORAGE_LOW, &about, message, remedy);
         }
     }
 }
@@ -208,7 +209,7 @@ fn of_lines(lines: &[LineFact], found: &mut Findings) {
                     format!("packets to the {port} port of {to} are limited to {mtu} bytes, which slows transfers");
                 let remedy =
                     "let the path carry packets of 1500 bytes, or let ICMP \"packet too big\" pass its firewalls";
-                found.add(Level::Warning, "small_mtu", &about, message, remedy);
+                found.add(Level::Warning, codes::SMALL_MTU, &about, message, remedy);
             }
             Ok(_) => {}
         }
@@ -228,7 +229,7 @@ fn of_certificate(whose: &str, until: UnixMillis, now: UnixMillis, found: &mut F
     );
     let remedy = "`landfall event tail` on that host shows the reason; if the certificate has expired, run `landfall \
         token create` on another host (--witness for a witness) and `landfall cluster join TOKEN` on that one";
-    found.add(level, "certificate_expires", whose, message, remedy);
+    found.add(level, codes::CERTIFICATE_EXPIRES, whose, message, remedy);
 }
 
 fn of_peer(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, found: &mut Findings) {
@@ -242,7 +243,7 @@ fn of_peer(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, found: &mut Findi
         format!("its member list was last confirmed {} h ago: after 24 h, its hosts are refused", age.as_secs() / 3600);
     let remedy = "check that the agents of both sites reach each other's control addresses; `landfall peer list` \
         shows the peers";
-    found.add(level, "peer_list_old", cap.as_str(), message, remedy);
+    found.add(level, codes::PEER_LIST_OLD, cap.as_str(), message, remedy);
 }
 
 #[cfg(test)]

@@ -5,13 +5,15 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::id::UnixMillis;
 use landfall_store::State;
 
+use crate::codes;
+
 /// A finding for each test that has run for a day, which has `day_ms`.
 pub fn findings(state: &State, now: UnixMillis, day_ms: u64) -> Vec<Finding> {
     let tests = state.failovers().filter_map(|record| Some((record.id, record.test?)));
     let old = tests.filter(|(_, test)| now.0.saturating_sub(test.started_at.0) >= day_ms);
     old.map(|(vm, test)| Finding {
         level: Level::Warning,
-        code: "test_forgotten".to_owned(),
+        code: codes::TEST_FORGOTTEN.to_owned(),
         about: state.replicas.get(&vm).map_or_else(|| vm.to_string(), |replica| replica.vm.name.to_string()),
         message: format!(
             "its test has run since {}, and keeps point {}: the replica takes more room each day",

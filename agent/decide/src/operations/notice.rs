@@ -7,35 +7,35 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::notified::Notified;
 
-use super::causes::PRIMARY_SILENT;
+use crate::codes;
 
 /// The warnings that are worth a notice; everything critical is.
 const WARNINGS: [&str; 22] = [
-    "trail_short",
-    "trail_damaged",
-    "points_stopped",
-    "single_copy",
-    "start_overdue",
-    "points_overwritten",
-    "image_half_written",
-    "vm_unprotected",
-    "site_too_small",
-    "drill_failed",
-    "drill_overdue",
-    "run_given_up",
-    "replication_ended",
-    "point_late",
-    "disk_left_out",
-    "no_application_point",
-    "guest_frozen",
-    "paused_for_room",
-    "storage_low",
-    "copy_fault",
-    "certificate_expires",
-    "vm_service",
+    codes::TRAIL_SHORT,
+    codes::TRAIL_DAMAGED,
+    codes::POINTS_STOPPED,
+    codes::SINGLE_COPY,
+    codes::START_OVERDUE,
+    codes::POINTS_OVERWRITTEN,
+    codes::IMAGE_HALF_WRITTEN,
+    codes::VM_UNPROTECTED,
+    codes::SITE_TOO_SMALL,
+    codes::DRILL_FAILED,
+    codes::DRILL_OVERDUE,
+    codes::RUN_GIVEN_UP,
+    codes::REPLICATION_ENDED,
+    codes::POINT_LATE,
+    codes::DISK_LEFT_OUT,
+    codes::NO_APPLICATION_POINT,
+    codes::GUEST_FROZEN,
+    codes::PAUSED_FOR_ROOM,
+    codes::STORAGE_LOW,
+    codes::COPY_FAULT,
+    codes::CERTIFICATE_EXPIRES,
+    codes::VM_SERVICE,
 ];
 /// Conditions that never clear automatically, and so are reported without delay.
-const IMMEDIATE: [&str; 3] = ["point_damaged", "copy_damaged", "branched"];
+const IMMEDIATE: [&str; 3] = [codes::POINT_DAMAGED, codes::COPY_DAMAGED, codes::BRANCHED];
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// What a notice is to say.
@@ -122,7 +122,8 @@ impl Watcher {
             conditions.extend((conditions.len() < room).then(|| since(&self.present, name(finding))));
         }
         let has_changed = conditions != *known;
-        let hurries = conditions.is_empty() || new.iter().any(|one| is_immediate(one) || one.code == PRIMARY_SILENT);
+        let hurries =
+            conditions.is_empty() || new.iter().any(|one| is_immediate(one) || one.code == codes::PRIMARY_SILENT);
         let pause = match (has_changed, hurries) {
             (true, true) => after,
             (true, false) => 3 * after,

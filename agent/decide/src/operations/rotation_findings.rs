@@ -6,6 +6,8 @@ use landfall_proto::id::UnixMillis;
 
 use landfall_api::shapes::doctor::{Finding, Level};
 
+use crate::codes;
+
 /// A rotation takes seconds if all nodes are up. After this time it is waiting for one.
 const SOON: Duration = Duration::from_secs(60);
 
@@ -42,7 +44,7 @@ pub fn findings(fact: &RotationFact, now: UnixMillis) -> Vec<Finding> {
             false => format!("start its agent; if the host is lost for good: landfall node remove {node}"),
         };
         let message = format!("it has no certificate of the new CA yet: {end}");
-        finding("ca_rotation_node", node, message, format!("{remedy}; {finish}"))
+        finding(codes::CA_ROTATION_NODE, node, message, format!("{remedy}; {finish}"))
     });
     let peers = fact.peers.iter().map(|cap| {
         let message = format!("it has not committed the new CA yet: {end}");
@@ -50,7 +52,7 @@ pub fn findings(fact: &RotationFact, now: UnixMillis) -> Vec<Finding> {
             "check that its agents run and reach this site's agents, and check its events for `peer_ca_refused`; \
              if it is lost for good: landfall peer remove {cap}; {finish}"
         );
-        finding("ca_rotation_peer", cap, message, remedy)
+        finding(codes::CA_ROTATION_PEER, cap, message, remedy)
     });
     nodes.chain(peers).collect()
 }

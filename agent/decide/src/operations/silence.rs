@@ -6,6 +6,8 @@ use landfall_api::shapes::doctor::{Finding, Level, Line};
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::model::LossIfDied;
 
+use crate::codes;
+
 /// How often each agent asks its peers whether they are there, and so how often a living peer is heard.
 pub const ASK_EVERY: Duration = Duration::from_secs(5);
 
@@ -58,7 +60,7 @@ pub fn loss_if_died(taken_at: UnixMillis, silent_since: UnixMillis) -> Option<Lo
 pub fn one_way(sender: &Fqdn, keeper: &Fqdn) -> Finding {
     Finding {
         level: Level::Warning,
-        code: "one_way".to_owned(),
+        code: codes::ONE_WAY.to_owned(),
         about: Line::about(keeper, sender),
         message: format!(
             "{sender} reaches {keeper}, but cannot be reached from there: its VMs are replicated, but could not come \
@@ -75,7 +77,7 @@ pub fn one_way(sender: &Fqdn, keeper: &Fqdn) -> Finding {
 pub fn slow_line(line: String, round_trip: Duration) -> Option<Finding> {
     (round_trip >= SLOW_FROM).then(|| Finding {
         level: Level::Warning,
-        code: "slow_line".to_owned(),
+        code: codes::SLOW_LINE.to_owned(),
         about: line,
         message: format!("the line is slow: a round trip takes {:.1} s", round_trip.as_secs_f32()),
         remedy: "find what fills the line, or turn on its router's queue management (SQM); replication goes on"

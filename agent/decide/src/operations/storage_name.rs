@@ -9,6 +9,8 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::Refusal;
 use landfall_proto::id::{NodeName, StorageName};
 
+use crate::codes;
+
 /// A node that may store replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
@@ -59,7 +61,7 @@ pub fn findings(named: &[Named]) -> Vec<Finding> {
         };
         Finding {
             level: Level::Warning,
-            code: "unknown_storage".to_owned(),
+            code: codes::UNKNOWN_STORAGE.to_owned(),
             about: by.clone(),
             message: format!("its new replicas go to storage '{name}', which no host has: they are refused"),
             remedy,

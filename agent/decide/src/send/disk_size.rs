@@ -8,12 +8,11 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::SHRUNK_REMEDY;
 
-/// The code of a disk that shrank.
-pub const DISK_RESIZED: &str = "disk_resized";
+use crate::codes;
 
 /// Whether a sender's `fault` lasts until a person mends it.
 pub fn needs_a_person(fault: &Refusal) -> bool {
-    [DISK_RESIZED, "shrunk", "disk_size", "format_unclear"].contains(&fault.code.as_str())
+    [codes::DISK_RESIZED, codes::SHRUNK, codes::DISK_SIZE, codes::FORMAT_UNCLEAR].contains(&fault.code.as_str())
 }
 
 /// Whether the disk `target` has as many bytes as its replica.
@@ -29,7 +28,7 @@ pub fn check(target: &DiskTarget, replica: u64, disk: u64) -> Result<(), Refusal
         }
         std::cmp::Ordering::Less => {
             let message = format!("disk '{target}' has shrunk: it has {disk} bytes, and its replica has {replica}");
-            Refusal::new(Class::Refused, DISK_RESIZED, message).remedy(SHRUNK_REMEDY)
+            Refusal::new(Class::Refused, codes::DISK_RESIZED, message).remedy(SHRUNK_REMEDY)
         }
     };
     Err(refusal.field("disk"))
@@ -51,7 +50,7 @@ mod tests {
             grown.message.contains("from 4096 to 4097 bytes") && grown.message.contains("automatically"),
             "{grown}"
         );
-        assert_eq!((shrunk.code.as_str(), shrunk.class), (DISK_RESIZED, Class::Refused));
+        assert_eq!((shrunk.code.as_str(), shrunk.class), (codes::DISK_RESIZED, Class::Refused));
         assert!(shrunk.message.contains("4095") && shrunk.message.contains("4096"), "{shrunk}");
         assert!(shrunk.remedy.unwrap().contains("old size"));
     }

@@ -6,6 +6,7 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::standstill::hold_for;
 
+use crate::codes;
 use crate::operations::causes::span;
 
 /// The longest hold. Other jobs of the VM wait for it, and a dead agent's instant lasts so long.
@@ -28,7 +29,7 @@ impl Patience {
         }
         self.0 = (hold * 2).min(HOLD_MOST);
         let message = format!("its disks were not read within {}", span(hold.as_secs()));
-        Refusal::new(Class::Failed, "not_one_instant", message).remedy(match hold < HOLD_MOST {
+        Refusal::new(Class::Failed, codes::NOT_ONE_INSTANT, message).remedy(match hold < HOLD_MOST {
             true => format!("no action is needed: the next try may take {}", span(self.0.as_secs())),
             false => "move the VM to faster storage, or exclude its slowest disk".to_owned(),
         })

@@ -6,6 +6,8 @@ use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
+
 /// One VM takes this share of the available room, so that the others still get theirs.
 const SHARE: u64 = 4;
 /// The most that an ordinary cycle reads and spools: a minute of a hard disk. Less would cut gaps into the trails of busy VMs.
@@ -119,7 +121,7 @@ impl Rounds {
             rate(self.before_last?.took),
             rate(last.took),
         );
-        Some(Refusal::new(Class::Failed, "line_too_slow", message).remedy(format!(
+        Some(Refusal::new(Class::Failed, codes::LINE_TOO_SLOW, message).remedy(format!(
             "give it a faster line or a higher limit (`landfall vm show {vm}` shows it), exclude its busiest disk, or give \
              this host's work_dir {} MiB of free room; sending goes on meanwhile",
             (last.bytes + last.bytes / 8).div_ceil(1 << 20),

@@ -6,6 +6,7 @@ use landfall_proto::id::Fqdn;
 use landfall_proto::message::room::{DiskLoad, RoomNeed};
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::failover::own_disks::File;
 use crate::keep::share::size;
 
@@ -47,7 +48,7 @@ pub fn shortages(site: &Fqdn, needs: Vec<RoomNeed>) -> Vec<String> {
 /// Why a run with these `shortages` does not begin.
 pub fn refusal(shortages: &[String]) -> Option<Refusal> {
     let named = shortages.chunks(NAMED_MAX).next()?.join("; ");
-    Some(Refusal::new(Class::Refused, "no_room", format!("the VMs do not fit: {named}")).remedy(
+    Some(Refusal::new(Class::Refused, codes::NO_ROOM, format!("the VMs do not fit: {named}")).remedy(
         "free or add room there, or move fewer VMs with --except. --overcommit begins anyway: replication then waits \
          for room, and a VM whose images cannot grow runs from its replica's files",
     ))

@@ -15,13 +15,13 @@ use landfall_api::shapes::next::Need;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus};
 use landfall_api::shapes::site::{SiteAction, SitePeer, SiteStatus, SiteStep, UnprotectedVm};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::model::{Goal, Replica, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::codes;
 use crate::failover::network::{cannot_readdress, passed_over};
-use crate::site::run_view::{NOTHING_PROVEN, noun, state_of, vms};
+use crate::site::run_view::{noun, state_of, vms};
 
 /// For so long after its time a drill still begins. Later it would take memory during the working day.
 const DRILL_WINDOW_MS: u64 = 6 * 3600 * 1000;
@@ -98,7 +98,7 @@ pub fn deleted(state: &State, replica: &Replica, time: UnixMillis, day_ms: u64) 
     };
     let start = format!("`landfall failover unplanned {vm}` starts it");
     Some(
-        Refusal::new(Class::Refused, "vm_gone", format!("{why}; {start}"))
+        Refusal::new(Class::Refused, codes::VM_GONE, format!("{why}; {start}"))
             .remedy(format!("if it was deleted on purpose: `landfall vm disable {vm}`")),
     )
 }
@@ -203,23 +203,23 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
         let first = vm.fault.as_ref().and_then(|fault| fault.remedy.as_deref());
         let first = first.unwrap_or("a new VM gets a replica after ten minutes, or now with `landfall site protect`");
         let remedy = format!("{first}; `landfall vm disable {}` exempts it", vm.uuid);
-        found.push(warning("vm_unprotected", &vm.name, format!("it has no replica{why}"), remedy));
+        found.push(warning(codes::VM_UNPROTECTED, &vm.name, format!("it has no replica{why}"), remedy));
     }
     for (vm, at) in state.site.ended.iter() {
         let Some(Replica { vm: spec, primary, .. }) = state.replicas.get(vm) else { continue };
         let message =
             format!("{primary} has ended its replication at {}; the replica stays for its kept points", Utc(*at));
         let remedy = format!("if that was intended, end it here too: `landfall vm disable {vm}`");
-        found.push(warning("replication_ended", &spec.name, message, remedy));
+        found.push(warning(codes::REPLICATION_ENDED, &spec.name, message, remedy));
     }
     for replica in state.replicas.values() {
         found.extend(cannot_readdress(state, replica).map(|(why, remedy)| {
             let message = format!("it has failover addresses, but {why}: only cloud-init could set them");
-            warning("addresses_out_of_reach", &replica.vm.name, message, remedy.to_owned())
+            warning(codes::ADDRESSES_OUT_OF_REACH, &replica.vm.name, message, remedy.to_owned())
         }));
         found.extend(passed_over(state, replica).into_iter().map(|message| {
             let remedy = "change the adapter's model to virtio at the VM's site; Windows needs the virtio driver first";
-            warning("addresses_out_of_reach", &replica.vm.name, message, remedy.to_owned())
+            warning(codes::ADDRESSES_OUT_OF_REACH, &replica.vm.name, message, remedy.to_owned())
         }));
     }
     site.peers.iter().for_each(|peer| found.extend(of_peer(state, peer, now)));
@@ -238,7 +238,7 @@ fn of_peer(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
     if !peer.without_memory.is_empty() {
         let message = format!("this site lacks the memory to start {}", named(&peer.without_memory));
         found.push(warning(
-            "site_too_small",
+            codes::SITE_TOO_SMALL,
             cap,
             message,
             "add memory or a host; `landfall site status` shows the figures",
@@ -247,18 +247,23 @@ fn of_peer(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
     let (count, most) = (peer.sent.max(peer.received) as usize, run_limit(state, cap));
     if count > most {
         let message = format!("{count} VMs replicate with that site, but one run can handle only {most}");
-        found.push(warning("run_too_large", cap, message, past_limit(most)));
+        found.push(warning(codes::RUN_TOO_LARGE, cap, message, past_limit(most)));
     }
     let failed =
         peer.drill.as_ref().map(|drill| failed_in(drill, |vm| state.replicas.contains(&vm))).unwrap_or_default();
     if let Some(id) = peer.drill.as_ref().and_then(|drill| drill.id).filter(|_| !failed.is_empty()) {
         let remedy =
             format!("`landfall site report {id} > drill.html` shows why; fix that, then run `landfall site drill`");
-        found.push(warning("drill_failed", cap, format!("its last drill has failed for {}", named(&failed)), remedy));
+        found.push(warning(
+            codes::DRILL_FAILED,
+            cap,
+            format!("its last drill has failed for {}", named(&failed)),
+            remedy,
+        ));
     }
     if let Some(time) = peer.drill_overdue_since {
         let remedy = "run it now, which also shows any obstacle: `landfall site drill`";
-        found.push(warning("drill_overdue", cap, format!("the drill of {time} has not run"), remedy));
+        found.push(warning(codes::DRILL_OVERDUE, cap, format!("the drill of {time} has not run"), remedy));
     }
     let is_recent = |ended: Utc| now.0.saturating_sub(ended.0.0) < GIVEN_UP_MS;
     let lately = peer.run.as_ref().filter(|run| run.ended_at.is_some_and(is_recent));
@@ -266,11 +271,11 @@ fn of_peer(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
         Some((
             run,
             run.fault.as_ref().filter(|fault| {
-                fault.code != NOTHING_PROVEN && (run.goal != Goal::Drill || fault.code != StepOutcome::FAILED)
+                fault.code != codes::NOTHING_PROVEN && (run.goal != Goal::Drill || fault.code != StepOutcome::FAILED)
             })?,
         ))
     }) {
-        found.push(warning("run_given_up", cap, run.summary.clone(), fault.remedy.clone().unwrap_or_default()));
+        found.push(warning(codes::RUN_GIVEN_UP, cap, run.summary.clone(), fault.remedy.clone().unwrap_or_default()));
     }
     found
 }
@@ -284,7 +289,7 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
             format!("its VMs run here; a failback would leave these VMs behind without a replica: {}", named(&staying));
         let remedy =
             "`landfall site failback --with VM` takes a VM along; `landfall vm disable VM` marks it as staying here";
-        found.push(warning("vm_stays_behind", home, message, remedy));
+        found.push(warning(codes::VM_STAYS_BEHIND, home, message, remedy));
     }
     for peer in site.peers.iter().filter(|peer| peer.received > 0) {
         let cap = &peer.cap;
@@ -295,7 +300,7 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
             };
             let message =
                 "by a planned failover, that site can run programs here, and so erase its kept points".to_owned();
-            found.push(warning("kept_points_exposed", cap, message, remedy));
+            found.push(warning(codes::KEPT_POINTS_EXPOSED, cap, message, remedy));
         }
         let drilled = peer.drill.iter().flat_map(|drill| &drill.vms);
         let unproven: Vec<String> =
@@ -303,7 +308,7 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
         if !unproven.is_empty() {
             let remedy = "install QEMU's guest agent, or name a port: `landfall vm set VM --port PORT`";
             found.push(warning(
-                "vm_unproven",
+                codes::VM_UNPROVEN,
                 cap,
                 format!("these VMs have never been seen to boot: {}", named(&unproven)),
                 remedy,

@@ -11,9 +11,8 @@ use landfall_store::State;
 
 use super::named;
 use super::run_view::vms;
-use crate::operations::causes::{PRIMARY_SILENT, span};
-use crate::vms::failed_over::{POINTS_STOPPED, SINGLE_COPY};
-use crate::vms::health::{HOLDER_SILENT, POINT_LATE};
+use crate::codes;
+use crate::operations::causes::span;
 
 /// All that the verdicts depend on.
 #[derive(Clone, Copy, Debug)]
@@ -83,9 +82,9 @@ impl Seen<'_> {
             })
         };
         let reasons = [
-            reason(HOLDER_SILENT, "on a host that does not answer"),
-            reason(SINGLE_COPY, "on one host alone"),
-            reason(POINTS_STOPPED, "without new recovery points of all disks"),
+            reason(codes::HOLDER_SILENT, "on a host that does not answer"),
+            reason(codes::SINGLE_COPY, "on one host alone"),
+            reason(codes::POINTS_STOPPED, "without new recovery points of all disks"),
         ];
         let reasons: Vec<Finding> = reasons.into_iter().flatten().collect();
         let (verdict, cost) = if !reasons.is_empty() {
@@ -147,7 +146,7 @@ impl Seen<'_> {
             let remedy = format!("`landfall site protect` at {site}; with --except for those that need none");
             against.add(
                 Level::Critical,
-                "vm_unprotected",
+                codes::VM_UNPROTECTED,
                 format!("{} of {site} without a replica", vms(count)),
                 &remedy,
             );
@@ -155,26 +154,26 @@ impl Seen<'_> {
         let names = |are: fn(&VmStatus) -> bool| all.iter().filter(move |vm| are(vm)).map(|vm| &vm.name);
         let doctor = "`landfall doctor` says why";
         let has_none = |vm: &VmStatus| vm.recoverable_rpo_seconds.is_none() || vm.phase == Some(Phase::Returning);
-        against.of_vms((Level::Critical, "no_point"), "no recovery point to start from", names(has_none), doctor);
-        let is_late = |vm: &VmStatus| vm.health_details.iter().any(|detail| detail.code == POINT_LATE);
-        against.of_vms((Level::Critical, POINT_LATE), "the newest point is late", names(is_late), doctor);
+        against.of_vms((Level::Critical, codes::NO_POINT), "no recovery point to start from", names(has_none), doctor);
+        let is_late = |vm: &VmStatus| vm.health_details.iter().any(|detail| detail.code == codes::POINT_LATE);
+        against.of_vms((Level::Critical, codes::POINT_LATE), "the newest point is late", names(is_late), doctor);
         // That its site is silent is what a takeover is for.
         let is_broken = |vm: &VmStatus| {
-            vm.health_details.iter().any(|one| one.severity == Health::Critical && one.code != PRIMARY_SILENT)
+            vm.health_details.iter().any(|one| one.severity == Health::Critical && one.code != codes::PRIMARY_SILENT)
         };
-        against.of_vms((Level::Critical, "vm_critical"), "a critical fault", names(is_broken), doctor);
+        against.of_vms((Level::Critical, codes::VM_CRITICAL), "a critical fault", names(is_broken), doctor);
     }
 
     fn of_this_site(&self, against: &mut Against<'_>, all: &[&VmStatus]) {
         let short = against.peer.without_memory.iter();
-        against.of_vms((Level::Critical, "site_too_small"), "not enough memory", short, "add memory or a host");
+        against.of_vms((Level::Critical, codes::SITE_TOO_SMALL), "not enough memory", short, "add memory or a host");
         if let Some(short) = self.short_room.first() {
-            against.add(Level::Critical, "room_short", short.message.clone(), &short.remedy);
+            against.add(Level::Critical, codes::ROOM_SHORT, short.message.clone(), &short.remedy);
         }
         let lacking = all.iter().filter(|vm| self.notes.iter().any(|note| note.vm == vm.uuid && is_lack(note)));
         let what = "a network or a device is missing here";
         against.of_vms(
-            (Level::Critical, "missing_here"),
+            (Level::Critical, codes::MISSING_HERE),
             what,
             lacking.map(|vm| &vm.name),
             "`landfall doctor` says which",
@@ -188,7 +187,7 @@ impl Seen<'_> {
         let failed = drill.iter().flat_map(|drill| super::failed_in(drill, |id| all.iter().any(|vm| vm.uuid == id)));
         let failed: Vec<String> = failed.collect();
         against.of_vms(
-            (Level::Critical, "drill_failed"),
+            (Level::Critical, codes::DRILL_FAILED),
             "failed in the last drill",
             failed.iter(),
             "`landfall site report` shows why",
@@ -197,13 +196,13 @@ impl Seen<'_> {
         let runs =
             |vm: &VmStatus| self.state.site.plans.get(&vm.uuid).is_none_or(|plan| plan.profile.off_since.is_none());
         let unproven = all.iter().filter(|vm| vm.proven_at.is_none() && runs(vm)).map(|vm| &vm.name);
-        against.of_vms((Level::Warning, "vm_unproven"), "not yet seen to boot in a drill", unproven, &remedy);
+        against.of_vms((Level::Warning, codes::VM_UNPROVEN), "not yet seen to boot in a drill", unproven, &remedy);
         if peer.drill_overdue_since.is_some() && receives {
-            against.add(Level::Warning, "drill_overdue", "a scheduled drill has not run".to_owned(), &remedy);
+            against.add(Level::Warning, codes::DRILL_OVERDUE, "a scheduled drill has not run".to_owned(), &remedy);
         }
     }
 }
 
 fn is_lack(note: &Note) -> bool {
-    matches!(note.code.as_str(), "adapter_unconnected" | "untrusted_definition")
+    matches!(note.code.as_str(), codes::ADAPTER_UNCONNECTED | codes::UNTRUSTED_DEFINITION)
 }

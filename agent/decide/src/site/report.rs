@@ -10,6 +10,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{Goal, Moment, StepOutcome};
 
 use super::run_view::{exact, noun};
+use crate::codes;
 
 const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;max-width:52em;margin:2em auto;padding:0 1em;color:#1a1a1a}\
 table{border-collapse:collapse;width:100%}th,td{text-align:left;vertical-align:top;padding:.3em .8em .3em 0;\
@@ -96,7 +97,7 @@ impl Report<'_> {
     }
 
     fn proves_nothing(&self) -> bool {
-        self.run.fault.as_ref().is_some_and(|fault| fault.code == super::run_view::NOTHING_PROVEN)
+        self.run.fault.as_ref().is_some_and(|fault| fault.code == codes::NOTHING_PROVEN)
     }
 
     fn verdict(&self) -> String {

@@ -7,10 +7,8 @@ use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun, StepOutcome
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::codes;
 use crate::operations::silence::loss_if_died;
-
-/// The code of the fault of a drill in which no VM has failed, and none has booted.
-pub const NOTHING_PROVEN: &str = "nothing_proven";
 
 /// Seconds for people, in their two largest units.
 pub fn exact(seconds: u64) -> String {
@@ -86,7 +84,7 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
         fault: run.fault.clone().map(Into::into),
     };
     if status.state == RunState::Failed && !run.has_failed() {
-        let nothing = Refusal::new(Class::Failed, NOTHING_PROVEN, "no VM was seen to boot");
+        let nothing = Refusal::new(Class::Failed, codes::NOTHING_PROVEN, "no VM was seen to boot");
         status.fault =
             Some(nothing.remedy("install QEMU's guest agent, or name a port: `landfall vm set VM --port PORT`").into());
     }

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::run::Order;
 use super::run_view::result;
 use super::warning;
+use crate::codes;
 use crate::failover::network::chosen_here;
 
 /// `orders` of a run that has steps: with those that are due, and without what must wait for them.
@@ -69,20 +70,20 @@ pub fn findings(state: &State, nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Findi
     let content = |steps: &[StepFile]| BTreeSet::from_iter(steps.iter().map(|step| (step.name.clone(), step.hash)));
     for (node, steps) in nodes {
         for fault in steps.iter().filter_map(|step| step.fault.clone()) {
-            found.push(warning("step_unusable", node, fault.message, fault.remedy.unwrap_or_default()));
+            found.push(warning(codes::STEP_UNUSABLE, node, fault.message, fault.remedy.unwrap_or_default()));
         }
         let differing = &content(steps) ^ &content(its);
         let names: BTreeSet<String> = differing.iter().map(|(name, _)| quoted(name)).collect();
         if !names.is_empty() {
             let message = format!("its steps differ from those of {model}: {}", Vec::from_iter(names).join(", "));
             let remedy = "give each host the same folder of steps: a run uses the steps of the host that owns the CAP";
-            found.push(warning("steps_differ", node, message, remedy.to_owned()));
+            found.push(warning(codes::STEPS_DIFFER, node, message, remedy.to_owned()));
         }
     }
     if state.level < feature::HISTORY && !its.is_empty() {
         let message = "its steps do not run while a host of this site has an older version".to_owned();
         found.push(warning(
-            "step_unusable",
+            codes::STEP_UNUSABLE,
             model,
             message,
             "upgrade the hosts that `landfall node list` shows".to_owned(),

@@ -5,6 +5,8 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::codes;
+
 /// How a VM has come to this site, which has its points from before that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arrival {
@@ -42,7 +44,7 @@ impl Arrival {
             Utc(self.at)
         );
         let remedy = format!("`landfall vm restore {vm} --point {from}` goes back to the start of its failover");
-        Err(Refusal::new(Class::Refused, "no_point", message).field("before").remedy(remedy))
+        Err(Refusal::new(Class::Refused, codes::NO_POINT, message).field("before").remedy(remedy))
     }
 }
 
@@ -68,11 +70,11 @@ pub fn under_way(
     let remedy = format!(
         "`landfall vm restore {vm} --point {its_point}` shows its progress; repeat this command once it has ended"
     );
-    Err(Refusal::new(Class::Refused, "other_options", message).remedy(remedy))
+    Err(Refusal::new(Class::Refused, codes::OTHER_OPTIONS, message).remedy(remedy))
 }
 
 /// The refusal for a point that is not the one of the plan (R16).
 pub fn other_content(number: u64) -> Refusal {
     let message = format!("point {number} has a different content from the point that was chosen");
-    Refusal::new(Class::Refused, "other_content", message).field("point")
+    Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point")
 }

@@ -8,15 +8,10 @@ use landfall_proto::model::{PromotionState, Replica};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use super::health::HOLDER_SILENT;
-use super::reason::{CHECK_LOG, REPLICA_FAULT, Reasons, Verdict};
+use super::reason::{CHECK_LOG, Reasons, Verdict};
 use super::view::Reports;
+use crate::codes;
 use crate::operations::causes::span;
-
-/// The code of a failed-over VM whose writes are on one host alone.
-pub const SINGLE_COPY: &str = "single_copy";
-/// The code of one whose recovery points have stopped.
-pub const POINTS_STOPPED: &str = "points_stopped";
 
 /// After so many intervals without a point, the VM counts as unprotected.
 const LATE_INTERVALS: u64 = 3;
@@ -52,24 +47,24 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
     let mut is_silent = false;
     for detail in replication.details {
         match detail.code.as_str() {
-            REPLICA_FAULT => reasons.critical(REPLICA_FAULT, detail.message, status.clone()),
-            HOLDER_SILENT => {
-                reasons.critical(HOLDER_SILENT, "the host that runs it does not answer", status.clone());
+            codes::REPLICA_FAULT => reasons.critical(codes::REPLICA_FAULT, detail.message, status.clone()),
+            codes::HOLDER_SILENT => {
+                reasons.critical(codes::HOLDER_SILENT, "the host that runs it does not answer", status.clone());
                 reasons.mended_by(host.map(|host| back_or_lost(state, host, vm.id)));
                 is_silent = true;
             }
-            "copy_damaged" | "copy_fault" if state.has_forked(vm.id) => reasons.extend(vec![detail]),
+            codes::COPY_DAMAGED | codes::COPY_FAULT if state.has_forked(vm.id) => reasons.extend(vec![detail]),
             _ => {}
         }
     }
     if promotion.state.is_over() {
-        reasons.warning("failed_over", "its failover to this site is being taken back", status);
+        reasons.warning(codes::FAILED_OVER, "its failover to this site is being taken back", status);
     } else {
         add_faults_of_run(&mut reasons, vm.id, reports);
         let host = host.filter(|_| !is_silent);
         let cost = host.and_then(|host| usual_cost(state, replica, host, reports)).unwrap_or_default();
         let message = format!("it is failed over to this site, and its replication is not reversed yet{cost}");
-        reasons.warning("failed_over", message, status);
+        reasons.warning(codes::FAILED_OVER, message, status);
         host.into_iter().for_each(|host| add_exposure(&mut reasons, state, replica, host, reports));
     }
     reasons.verdict(match promotion.state {
@@ -81,7 +76,7 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
 fn add_faults_of_run(reasons: &mut Reasons, vm: VmId, reports: &Reports) {
     if reports.runs_damaged {
         let message = "the point that it runs from is damaged, and the guest may have read the damaged data";
-        reasons.critical("point_damaged", message, format!("landfall point list {vm}"));
+        reasons.critical(codes::POINT_DAMAGED, message, format!("landfall point list {vm}"));
         let remedy = "check the guest's file systems; `landfall event tail` names the damaged bytes, and `landfall \
                       point export` writes the disks of an older point";
         reasons.mended_by(Some(remedy.to_owned()));
@@ -93,7 +88,7 @@ fn add_faults_of_run(reasons: &mut Reasons, vm: VmId, reports: &Reports) {
     if let Some(run) = reports.run.as_ref().filter(is_down) {
         let why = run.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
         let message = format!("it is failed over to this site and does not run{why}");
-        reasons.critical("failed_over_stopped", message, format!("landfall failover status {vm}"));
+        reasons.critical(codes::FAILED_OVER_STOPPED, message, format!("landfall failover status {vm}"));
         let start = || Some(format!("`{}` starts it; {CHECK_LOG}", reasons.vm("start")));
         reasons.mended_by(run.fault.as_ref().map_or_else(start, |fault| fault.remedy.clone()));
     }
@@ -139,11 +134,11 @@ fn add_exposure(reasons: &mut Reasons, state: &State, replica: &Replica, host: &
         let lost = span(reports.lost.map_or(age, |(lost, _)| lost));
         let message =
             format!("it has had no recovery point for {lost}: the loss of {host} would cost the writes of that time");
-        reasons.warning(POINTS_STOPPED, message, reasons.vm("show"));
+        reasons.warning(codes::POINTS_STOPPED, message, reasons.vm("show"));
     }
     if replica.in_sync.len() == 1 && wants_second_copy(state) {
         let doing = if replica.joiner.is_some() { "another host is copying it" } else { "no other host copies it yet" };
         let message = format!("only {host} has its data, and {doing}: {}", cost_of_all(host));
-        reasons.warning(SINGLE_COPY, message, "landfall node list");
+        reasons.warning(codes::SINGLE_COPY, message, "landfall node list");
     }
 }

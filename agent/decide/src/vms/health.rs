@@ -16,36 +16,19 @@ use landfall_proto::model::{Primary, Replica};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::health_rules as rules;
+use super::reason::Reasons;
 pub use super::reason::Verdict;
-use super::reason::{REPLICA_FAULT, Reasons};
+use crate::codes;
 use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_api::shapes::words::{Activity, Step};
 
-/// The code of a sender's fault if the other node does not answer, or the connection broke.
-const CONNECTION_LOST: &str = "connection_lost";
-
-/// The code of a sender's fault while the other site makes a replica of the VM's old disks, as in every reversal.
-pub const RETURNING: &str = "returning";
-
-/// The same while that fails.
-const REVERSAL_FAILING: &str = "reversal_failing";
-
 /// The codes of faults of a VM that lie in its folder, and not in who uses it now.
-const BROKEN: [&str; 3] = ["invalid_file", "duplicate_vm", "image_unusable"];
-
-/// The code of a replica whose node does not answer.
-pub const HOLDER_SILENT: &str = "holder_silent";
-/// The same of a primary.
-pub const SENDER_SILENT: &str = "sender_silent";
-/// The code of a primary that no node has.
-pub const NO_SENDER: &str = "no_sender";
-/// The code of a VM whose newest point is too old.
-pub const POINT_LATE: &str = "point_late";
+const BROKEN: [&str; 3] = [codes::INVALID_FILE, codes::DUPLICATE_VM, codes::IMAGE_UNUSABLE];
 
 fn newest(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMillis) {
     if let Some(age) = rules::late(point.taken_at, interval, now) {
         let command = reasons.vm("show");
-        reasons.warning(POINT_LATE, format!("the newest recovery point is {} s old", age.as_secs()), command);
+        reasons.warning(codes::POINT_LATE, format!("the newest recovery point is {} s old", age.as_secs()), command);
         reasons.mended_by(Some("`landfall doctor` at the VM's own site finds the cause of the delay".to_owned()));
     }
 }
@@ -55,14 +38,14 @@ fn window(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
     if let Some((missed, due)) = rules::missed(&sender.statistics) {
         let command = reasons.vm("reset-statistics");
         reasons.warning(
-            "cycles_missed",
+            codes::CYCLES_MISSED,
             format!("{missed} of {due} cycles were missed in this monitoring interval"),
             command,
         );
     }
     if let Some(average) = rules::slow(&sender.statistics, interval) {
         let message = format!("a change set takes {} s on average in this monitoring interval", average.as_secs());
-        reasons.warning("latency_high", message, "landfall settings show");
+        reasons.warning(codes::LATENCY_HIGH, message, "landfall settings show");
     }
     if let Some(ahead) = sender.clock_skew_ms.and_then(rules::skewed) {
         reasons.skewed("the other site's", ahead);
@@ -72,7 +55,7 @@ fn window(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
         let seconds = still.as_millis() / 100;
         let message =
             format!("the VM stood still for {}.{} s while its last changes were captured", seconds / 10, seconds % 10);
-        reasons.warning("stood_still", message, command);
+        reasons.warning(codes::STOOD_STILL, message, command);
         let remedy = "put its images on a file system with reflinks (XFS, btrfs): they are then cloned in a moment";
         reasons.mended_by((sender.freeze.as_deref() == Some("stopped")).then(|| remedy.to_owned()));
     }
@@ -82,7 +65,7 @@ fn window(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
 fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
     if let Some(fault) = sender.reading.0.left_out.as_ref().filter(|_| sender.fault.is_none()) {
         let message = format!("a new disk is not in the recovery points: {}", fault.message);
-        reasons.warning("disk_left_out", message, reasons.vm("show"));
+        reasons.warning(codes::DISK_LEFT_OUT, message, reasons.vm("show"));
         let first = format!("; a new `vm enable` needs `{}` first", reasons.vm("disable"));
         reasons.mended_by(Some(
             fault.remedy.clone().unwrap_or_else(|| "repair the disk, or exclude it".to_owned()) + &first,
@@ -90,7 +73,7 @@ fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
     }
     if let Some(why) = &sender.reading.0.application_overdue {
         let message = format!("the last two application-consistent points are missing: {why}");
-        reasons.warning("no_application_point", message, reasons.vm("show"));
+        reasons.warning(codes::NO_APPLICATION_POINT, message, reasons.vm("show"));
         let remedy = "run qemu-guest-agent in the guest, with a channel org.qemu.guest_agent.0; `virsh domtime VM` tests the \
              agent";
         reasons.mended_by(Some(remedy.to_owned()));
@@ -101,7 +84,7 @@ fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
 /// receiving node with its data address, if both are known.
 fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Option<ReplicationState> {
     let state = match Code::of(fault) {
-        code if code == Some(Code::DiskGrowing) || fault.code == RETURNING => {
+        code if code == Some(Code::DiskGrowing) || fault.code == codes::RETURNING => {
             reasons.warning(&fault.code, fault.message.clone(), "landfall event tail --no-follow");
             reasons.mended_by(fault.remedy.clone());
             return None;
@@ -118,13 +101,13 @@ fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Opti
             reasons.critical(&fault.code, fault.message.clone(), command);
             ReplicationState::WaitingToResynchronize
         }
-        _ if fault.code == REVERSAL_FAILING => {
-            reasons.critical(REVERSAL_FAILING, fault.message.clone(), reasons.vm("show"));
+        _ if fault.code == codes::REVERSAL_FAILING => {
+            reasons.critical(codes::REVERSAL_FAILING, fault.message.clone(), reasons.vm("show"));
             reasons.mended_by(fault.remedy.clone());
             ReplicationState::Error
         }
-        _ if fault.code == CONNECTION_LOST => {
-            reasons.critical("cannot_send", fault.message.clone(), "landfall doctor");
+        _ if fault.code == codes::CONNECTION_LOST => {
+            reasons.critical(codes::CANNOT_SEND, fault.message.clone(), "landfall doctor");
             reasons.mended_by(receiver.map(way_to).or_else(|| fault.remedy.clone()));
             ReplicationState::Error
         }
@@ -134,7 +117,7 @@ fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Opti
                 (_, Some(_)) => reasons.vm("show"),
                 (_, None) => "landfall event tail --no-follow".to_owned(),
             };
-            reasons.critical("cannot_send", fault.message.clone(), command);
+            reasons.critical(codes::CANNOT_SEND, fault.message.clone(), command);
             reasons.mended_by(fault.remedy.clone());
             ReplicationState::Error
         }
@@ -171,12 +154,12 @@ pub fn failed_return(run: Option<&RunFigures>) -> Option<Refusal> {
         .filter(|run| Step::of(&run.step) == Some(Step::Returning))?
         .fault
         .as_ref()
-        .filter(|fault| fault.code != "still_running")?;
+        .filter(|fault| fault.code != codes::STILL_RUNNING)?;
     let message =
         format!("the VM has no replica, because the site that it has left cannot make one: {}", fault.message);
     let remedy = fault.remedy.as_deref().unwrap_or("remove the cause there; the step is repeated automatically");
     // Of this class, so that the sender keeps trying.
-    Some(Refusal::new(Class::Unreachable, REVERSAL_FAILING, message).remedy(remedy))
+    Some(Refusal::new(Class::Unreachable, codes::REVERSAL_FAILING, message).remedy(remedy))
 }
 
 /// The verdict at the primary's side. `sender` is `None` if the sending node does not answer; `name` knows the members,
@@ -199,20 +182,20 @@ pub fn of_primary<N: Display>(
         let on: Vec<String> = on.into_iter().map(|member| name(member).to_string()).collect();
         let on = on.join(" and ");
         let message = format!("the VM is on more than one host, {on}: nothing is sent until only one of them has it");
-        reasons.critical("on_several_nodes", message, command);
+        reasons.critical(codes::ON_SEVERAL_NODES, message, command);
         reasons.mended_by(Some("remove the VM from all but one of these hosts".to_owned()));
         return reasons.verdict(ReplicationState::Error);
     }
     if primary.sender.is_none() {
-        reasons.critical(NO_SENDER, "no host of this site has the VM", "landfall node list");
+        reasons.critical(codes::NO_SENDER, "no host of this site has the VM", "landfall node list");
         return reasons.verdict(ReplicationState::Error);
     }
     if primary.paused.is_some() {
         let command = reasons.vm("resume");
-        reasons.warning("paused", "it is paused at the primary: nothing is sent", command);
+        reasons.warning(codes::PAUSED, "it is paused at the primary: nothing is sent", command);
     }
     let Some(sender) = sender else {
-        reasons.critical(SENDER_SILENT, "the host that sends it does not answer", "landfall node list");
+        reasons.critical(codes::SENDER_SILENT, "the host that sends it does not answer", "landfall node list");
         return reasons.verdict(ReplicationState::Error);
     };
     let interval = sender
@@ -225,7 +208,7 @@ pub fn of_primary<N: Display>(
     }
     if sender.unconfirmed.is_some() {
         let message = "the newest recovery point is not confirmed: the host that received it has no quorum";
-        reasons.warning("point_unconfirmed", message, "landfall cluster status");
+        reasons.warning(codes::POINT_UNCONFIRMED, message, "landfall cluster status");
     }
     window(&mut reasons, sender, interval);
     reading(&mut reasons, sender);
@@ -254,7 +237,7 @@ fn copies(reasons: &mut Reasons, replica: &Replica, possible: usize) {
     }
     let doing = if replica.joiner.is_some() { "another host is copying it" } else { "no other host copies it yet" };
     let message = format!("{present} of {possible} copies are complete: {doing}");
-    reasons.warning("copies_missing", message, "landfall node list");
+    reasons.warning(codes::COPIES_MISSING, message, "landfall node list");
 }
 
 /// What the nodes of a replica say of it.
@@ -273,11 +256,11 @@ fn add_copy_faults(reasons: &mut Reasons, vm: VmId, copies: &[(NodeName, HolderF
     for (node, figures) in copies {
         if let Some(damage) = &figures.damage {
             let command = format!("landfall point verify {vm}");
-            reasons.critical("copy_damaged", format!("the copy on {node}: {damage}"), command);
+            reasons.critical(codes::COPY_DAMAGED, format!("the copy on {node}: {damage}"), command);
         }
         if let Some(fault) = &figures.fault {
             let message = format!("the copy on {node}: {fault}");
-            reasons.warning("copy_fault", message, "landfall event tail --no-follow");
+            reasons.warning(codes::COPY_FAULT, message, "landfall event tail --no-follow");
         }
     }
 }
@@ -300,16 +283,16 @@ pub fn of_replica(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) 
     match holder {
         None => {
             let message = "the host that receives it does not answer";
-            reasons.critical(HOLDER_SILENT, message, "landfall node list");
+            reasons.critical(codes::HOLDER_SILENT, message, "landfall node list");
         }
         Some(holder) => {
             if let Some(fault) = &holder.fault {
-                reasons.critical(REPLICA_FAULT, fault.clone(), "landfall event tail --no-follow");
+                reasons.critical(codes::REPLICA_FAULT, fault.clone(), "landfall event tail --no-follow");
             }
             if let Some(damage) = &holder.damage {
                 let there = format!("to compare both sides, run `{}` at {}", reasons.vm("resync"), replica.primary);
                 reasons.critical(
-                    "point_damaged",
+                    codes::POINT_DAMAGED,
                     format!("{damage}; {there}"),
                     format!("landfall point list {}", replica.vm.id),
                 );
@@ -331,7 +314,7 @@ pub fn of_replica(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) 
     let state = if replica.seeding.is_some() {
         let message =
             "no host with the acknowledged recovery points answers: the primary sends a new copy to another host";
-        reasons.warning("seeding", message, "landfall node list");
+        reasons.warning(codes::SEEDING, message, "landfall node list");
         ReplicationState::Seeding
     } else if replica.handover.is_some() {
         ReplicationState::Moving

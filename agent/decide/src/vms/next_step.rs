@@ -9,6 +9,8 @@ use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
 
+use crate::codes;
+
 /// What nodes report about one VM.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
@@ -45,7 +47,7 @@ pub enum WayBack {
 impl WayBack {
     /// By the blockers that this site has named.
     pub fn of(blockers: Vec<Refusal>) -> Self {
-        let runs = |one: &Refusal| matches!(one.code.as_str(), "primary_runs" | "primary_unknown");
+        let runs = |one: &Refusal| matches!(one.code.as_str(), codes::PRIMARY_RUNS | codes::PRIMARY_UNKNOWN);
         // A VM that runs twice is more urgent than a missing permission.
         let can_wait = |one| matches!(Code::of(one), Some(Code::ReplicationDisabled | Code::UnauthorizedPrimary));
         if blockers.iter().any(runs) && blockers.iter().all(|one| runs(one) || can_wait(one)) {

@@ -6,11 +6,10 @@ use landfall_proto::model::Stop;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState};
 
+use crate::codes;
+
 /// What helps if a failed-over VM has ended.
 pub(crate) const CHECK_LOG: &str = "the VM's own log says why, on the host that `landfall failover status VM` names";
-
-/// The code of what a replica's node says is wrong with it.
-pub(crate) const REPLICA_FAULT: &str = "replica_fault";
 
 /// A VM's state and health, with the reasons, the worst first.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,10 +82,10 @@ impl Reasons {
         match stop {
             Stop::AuthorizationRemoved => {
                 let message = "the authorization entry that allowed its replication was removed";
-                self.critical("authorization_removed", message, authorize);
+                self.critical(codes::AUTHORIZATION_REMOVED, message, authorize);
             }
             Stop::PeerRemoved => {
-                self.critical("peer_removed", "the other site is no longer paired", "landfall peer invite");
+                self.critical(codes::PEER_REMOVED, "the other site is no longer paired", "landfall peer invite");
             }
         }
     }
@@ -97,17 +96,19 @@ impl Reasons {
         let message = format!(
             "{whose} clock is {seconds} s {word} this site's: times and ages of recovery points are misleading"
         );
-        self.warning("clock_skew", message, "timedatectl status");
+        self.warning(codes::CLOCK_SKEW, message, "timedatectl status");
     }
 
     /// No point is complete; `starts_at` is when the first copy begins, if that is still to come.
     pub(crate) fn incomplete(&mut self, starts_at: Option<UnixMillis>) {
         let (code, message, remedy) = match starts_at {
-            Some(at) => {
-                ("initial_copy_scheduled", format!("the first copy starts at {}", Utc::from(at)), "wait until then")
-            }
+            Some(at) => (
+                codes::INITIAL_COPY_SCHEDULED,
+                format!("the first copy starts at {}", Utc::from(at)),
+                "wait until then",
+            ),
             None => (
-                "initial_copy_incomplete",
+                codes::INITIAL_COPY_INCOMPLETE,
                 "the first copy is not complete".to_owned(),
                 "wait for it; `landfall vm list` at the VM's own site shows how far it is",
             ),

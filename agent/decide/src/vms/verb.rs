@@ -2,7 +2,7 @@
 
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Epoch, VmId};
-use landfall_proto::level::{Form, Level, Since};
+use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
     Command, FailoverStep, HistoryStep, Loss, LossIfDied, PointName, PromotionId, PromotionState, Right, Side,
     SiteChange, StayStep,
@@ -10,6 +10,8 @@ use landfall_proto::model::{
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
+
+use crate::codes;
 
 /// The command that commits `step`.
 pub fn command_of(vm: VmId, step: HistoryStep) -> Command {
@@ -49,14 +51,14 @@ impl Choice {
 
 /// The refusal of a verb that needs a failover.
 pub fn no_failover(vm: VmId) -> Refusal {
-    Refusal::new(Class::NotFound, "no_failover", format!("there is no failover of VM {vm}"))
+    Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no failover of VM {vm}"))
         .field("vm")
         .remedy("`landfall failover status VM` shows its failover; run the command at the site that started it")
 }
 
 /// The refusal of a verb that needs a replica.
 pub fn no_replica(vm: VmId) -> Refusal {
-    Refusal::new(Class::NotFound, "no_replica", format!("this site has no replica of VM {vm}"))
+    Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of VM {vm}"))
         .field("vm")
         .remedy("run the command at the replica's site")
 }
@@ -72,7 +74,7 @@ pub fn runs_from_later(state: &State, vm: VmId, wanted: u64) -> Refusal {
     };
     Refusal::new(
         Class::Refused,
-        "runs_from_later",
+        codes::RUNS_FROM_LATER,
         "it already runs at this site, and has the writes from after that time",
     )
     .remedy(remedy)
@@ -126,10 +128,13 @@ pub fn no_choice() -> Refusal {
 /// Whether `refusal` means that the verb was given at the wrong site, or is of the wrong kind for a VM that is down.
 pub fn is_misplaced(vm: &VmRecord<'_>, action: FailoverAction, refusal: &Refusal) -> bool {
     match (action, refusal.code.as_str()) {
-        (FailoverAction::Planned, "no_primary" | "no_quorum" | "owner_unreachable" | "not_owner") => true,
+        (
+            FailoverAction::Planned,
+            codes::NO_PRIMARY | codes::NO_QUORUM | codes::OWNER_UNREACHABLE | codes::NOT_OWNER,
+        ) => true,
         // An unplanned failover loses data: it is no remedy while a node has the VM.
-        (FailoverAction::Planned, "not_replicating") => vm.primary.is_some_and(|primary| primary.sender.is_none()),
-        (FailoverAction::Unplanned, "no_replica") => true,
+        (FailoverAction::Planned, codes::NOT_REPLICATING) => vm.primary.is_some_and(|primary| primary.sender.is_none()),
+        (FailoverAction::Unplanned, codes::NO_REPLICA) => true,
         _ => false,
     }
 }

@@ -13,20 +13,20 @@ use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
 
 use super::failed_over;
-use super::health::{NO_SENDER, POINT_LATE, SENDER_SILENT};
 use super::next_step::{Observed, command, next_step};
 use super::reason::{Reasons, Verdict};
-use crate::operations::causes::{PRIMARY_SILENT, span};
+use crate::codes;
+use crate::operations::causes::span;
 
-/// The code of a replica that has only the disks with which its VM left.
-const OLD_DISKS: &str = "old_disks";
-
-/// The code of a replica whose VM no node of its site has any more.
-const GONE: &str = "vm_gone";
-/// The code of a VM that runs at two sites.
-pub const RUNS_TWICE: &str = "runs_twice";
 /// The reasons that only say where a VM is. Their remedy is its next step.
-const OF_PHASE: [&str; 6] = [RUNS_TWICE, "failed_over", "branched", "right_unknown", "right_given_up", OLD_DISKS];
+const OF_PHASE: [&str; 6] = [
+    codes::RUNS_TWICE,
+    codes::FAILED_OVER,
+    codes::BRANCHED,
+    codes::RIGHT_UNKNOWN,
+    codes::RIGHT_GIVEN_UP,
+    codes::OLD_DISKS,
+];
 
 /// What nodes report about one VM, beside how its replication stands.
 #[derive(Clone, Debug, Default)]
@@ -62,8 +62,8 @@ pub struct View {
 pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> View {
     let is_late = vm.replica.is_some() && reports.lost.is_some();
     let says_down = |detail: &HealthDetail| match detail.code.as_str() {
-        SENDER_SILENT | NO_SENDER | PRIMARY_SILENT | GONE => true,
-        POINT_LATE => is_late,
+        codes::SENDER_SILENT | codes::NO_SENDER | codes::PRIMARY_SILENT | codes::VM_GONE => true,
+        codes::POINT_LATE => is_late,
         _ => false,
     };
     let replication = without_node(state, vm, replication);
@@ -73,7 +73,7 @@ pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
         let mut reasons = Reasons::of(vm.id);
         let name = vm.spec().map_or("it", |spec| spec.name.as_str());
         reasons.critical(
-            RUNS_TWICE,
+            codes::RUNS_TWICE,
             format!("{name} runs at both sites"),
             format!("landfall failover status {}", vm.id),
         );
@@ -109,13 +109,13 @@ fn remedy(state: &State, vm: &VmRecord<'_>, next: &NextStep) -> String {
 
 /// `replication` with what is known of a primary that no node has.
 fn without_node(state: &State, vm: &VmRecord<'_>, mut replication: Verdict) -> Verdict {
-    let Some(detail) = replication.details.iter_mut().find(|detail| detail.code == NO_SENDER) else {
+    let Some(detail) = replication.details.iter_mut().find(|detail| detail.code == codes::NO_SENDER) else {
         return replication;
     };
     if state.site.transient.contains(&vm.id) {
         let mut reasons = Reasons::of(vm.id);
         reasons.warning(
-            "transient_off",
+            codes::TRANSIENT_OFF,
             "it is transient and off: its last writes are sent at its next start",
             reasons.vm("show"),
         );
@@ -177,12 +177,12 @@ fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
     let stands = match vm.phase() {
         Phase::RightUnknown if vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There)) => {
             let message = "it was decided that the other site runs it, but that site does not confirm it";
-            reasons.critical("right_given_up", message, status);
+            reasons.critical(codes::RIGHT_GIVEN_UP, message, status);
             ReplicationState::Error
         }
         Phase::RightUnknown => {
             let message = "since `cluster recover`, this site does not know whether it may run it";
-            reasons.critical("right_unknown", message, status);
+            reasons.critical(codes::RIGHT_UNKNOWN, message, status);
             ReplicationState::Error
         }
         Phase::Branched { keep, .. } => {
@@ -192,7 +192,7 @@ fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
                 Some(Side::There) => "which is kept",
             };
             reasons.critical(
-                "branched",
+                codes::BRANCHED,
                 format!("{peer} has run its own version of the VM since a failover, {choice}"),
                 status,
             );
@@ -201,7 +201,7 @@ fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
         Phase::Leaving(departure) => {
             let fault = reports.run.as_ref().and_then(|run| run.fault.as_ref());
             if let (DepartureState::Departed(_), Some(fault)) = (departure, fault) {
-                reasons.critical("not_running", fault.message.clone(), status.clone());
+                reasons.critical(codes::NOT_RUNNING, fault.message.clone(), status.clone());
             }
             let message = match departure {
                 DepartureState::Preparing => "a planned failover is under way",
@@ -210,7 +210,7 @@ fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
                 }
                 _ => "this site has handed the VM over to the other site",
             };
-            reasons.warning("failed_over", message, status);
+            reasons.warning(codes::FAILED_OVER, message, status);
             ReplicationState::PreparedForFailover
         }
         Phase::FailedOver { .. } => return failed_over::verdict(state, vm, reports, replication),
@@ -226,16 +226,16 @@ fn receiving(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: V
     let (mut reasons, mut stands) = (Reasons::of(vm.id), replication.state);
     if let Some(left) = reports.seen.old_disks {
         let message = format!("this site has only the disks with which the VM left at {}", Utc(left));
-        reasons.warning(OLD_DISKS, message, format!("landfall failover status {}", vm.id));
+        reasons.warning(codes::OLD_DISKS, message, format!("landfall failover status {}", vm.id));
         stands = unprotected(stands);
     }
     if let Some(since) = state.gone_since(vm.id) {
         let message = format!("no host of {} has had the VM since {}; its points stay", replica.primary, Utc(since));
-        reasons.critical(GONE, message, reasons.vm("show"));
+        reasons.critical(codes::VM_GONE, message, reasons.vm("show"));
     }
     if state.site.stuck.contains(&vm.id) {
         let message = format!("{} cannot send it until you repair a fault there", replica.primary);
-        reasons.critical("primary_stuck", message, reasons.vm("show"));
+        reasons.critical(codes::PRIMARY_STUCK, message, reasons.vm("show"));
         reasons.mended_by(Some(format!("`{}` at {} says how", reasons.vm("show"), replica.primary)));
     }
     reasons.extend(replication.details);
@@ -243,7 +243,7 @@ fn receiving(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: V
         let (site, since, loss) = (&replica.primary, Utc(since), loss::text(age, if_died, span));
         let action = if reports.seen.old_disks.is_some() { Action::Other } else { Action::Unplanned };
         let message = format!("its site {site} has been silent since {since}; a failover loses {loss}");
-        reasons.critical(PRIMARY_SILENT, message, command(state, vm, action));
+        reasons.critical(codes::PRIMARY_SILENT, message, command(state, vm, action));
     }
     reasons.verdict(stands)
 }

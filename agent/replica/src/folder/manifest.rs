@@ -14,6 +14,7 @@ use landfall_proto::refusal::{Class, quoted};
 use serde::{Deserialize, Serialize};
 
 use super::layout::is_plain;
+use crate::codes;
 use crate::image::durable::{self, fault};
 use crate::image::tree::{self, MAX_DISKS, content_root};
 
@@ -204,7 +205,7 @@ impl Manifest {
 
     /// The bytes of its file.
     pub fn encode(&self) -> Result<Vec<u8>, Refusal> {
-        let failed = |error: serde_json::Error| Refusal::new(Class::Failed, "bad_manifest", error.to_string());
+        let failed = |error: serde_json::Error| Refusal::new(Class::Failed, codes::BAD_MANIFEST, error.to_string());
         let body = serde_json::to_string_pretty(self).map_err(failed)?;
         Ok(format!("{TITLE}{}\n{body}", blake3::hash(body.as_bytes()).to_hex()).into_bytes())
     }
@@ -250,7 +251,7 @@ impl Manifest {
 /// The refusal for a manifest that cannot be used.
 pub fn bad(path: &Path, why: &str) -> Refusal {
     let shown = quoted(&path.to_string_lossy());
-    Refusal::new(Class::Failed, "bad_manifest", format!("the manifest {shown} {why}")).field("path").remedy(
+    Refusal::new(Class::Failed, codes::BAD_MANIFEST, format!("the manifest {shown} {why}")).field("path").remedy(
         "restore the replica's folder from another copy. Otherwise move it away and replicate the VM anew: `landfall \
          vm disable`, then `landfall vm enable`, at the primary's site",
     )

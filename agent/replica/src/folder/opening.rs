@@ -10,6 +10,7 @@ use landfall_proto::refusal::{Class, quoted};
 
 use super::layout::{FILES_MAX, LOGS, Layout, MANIFEST, is_point_name};
 use super::manifest::{self, Manifest};
+use crate::codes;
 use crate::image::durable::fault;
 
 /// Makes the folder of a replica where it is missing; until its store is opened a power cut may take it away again. The
@@ -34,7 +35,7 @@ pub fn check_acknowledged(folder: &Path) -> Result<(), Refusal> {
         return Ok(());
     }
     let message = format!("the replica's folder {} holds no recovery point", quoted(&folder.to_string_lossy()));
-    Err(Refusal::new(Class::Failed, "replica_missing", message).field("storage").remedy(
+    Err(Refusal::new(Class::Failed, codes::REPLICA_MISSING, message).field("storage").remedy(
         "mount the file system of the storage location. If the files are lost, another host is filled from the primary \
          after `rehome_without_copy_after`; or replicate the VM anew: `landfall vm disable`, then `landfall vm \
          enable`, at the primary's site",

@@ -16,6 +16,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rustix::fs::{FlockOperation, flock};
 
 use super::layout::{LOCK, Layout, Pulse};
+use crate::codes;
 use crate::image::durable::fault;
 
 /// The lock of the one process that has a replica open; the kernel ends it with the process.
@@ -347,7 +348,7 @@ impl Replaying {
         if std::mem::replace(&mut shared.held().is_replaying, true) {
             return Err(Refusal::new(
                 Class::Refused,
-                "point_in_use",
+                codes::POINT_IN_USE,
                 "another rewind point of the replica is being prepared",
             )
             .remedy("repeat the command"));

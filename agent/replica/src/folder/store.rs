@@ -28,6 +28,7 @@ use super::pins::{FolderLock, Nothing, Pin, Shared, Wants};
 use super::reading::export::PinnedPoint;
 use super::receiving::parts::Parts;
 use super::receiving::stage::Staging;
+use crate::codes;
 use crate::image::change_set::ChangeSetReader;
 use crate::image::digest::Digest;
 use crate::image::durable::{self, fault};
@@ -318,7 +319,7 @@ impl ReplicaStore {
         let seen = self.manifest.seen_of(&epochs.cluster);
         if epochs.sender < seen && !planted::is(Bug::OldSenderTaken) {
             let (found, seen) = (epochs.sender.to_string(), seen.to_string());
-            return Err(stale("stale_sender", "sender_epoch", "sender epoch", found, seen)
+            return Err(stale(codes::STALE_SENDER, "sender_epoch", "sender epoch", found, seen)
                 .remedy("check with `landfall vm show` at the primary's site which host sends the VM"));
         }
         Ok(())
@@ -332,7 +333,7 @@ impl ReplicaStore {
         {
             return Ok(());
         }
-        Err(Refusal::new(Class::Refused, "not_admitted", "the session was not admitted with these epochs"))
+        Err(Refusal::new(Class::Refused, codes::NOT_ADMITTED, "the session was not admitted with these epochs"))
     }
 
     fn record_elsewhere(&mut self, known: &[Point]) {
@@ -395,8 +396,12 @@ impl ReplicaStore {
     pub fn destroy(self) -> Result<(), Refusal> {
         self.refuse_overwritten()?;
         if self.shared.has_pins() || self.branches.values().any(Option::is_some) {
-            return Err(Refusal::new(Class::Refused, "point_in_use", "a recovery point of the replica is being read")
-                .remedy("wait for the export, copy or test that reads it, or stop it"));
+            return Err(Refusal::new(
+                Class::Refused,
+                codes::POINT_IN_USE,
+                "a recovery point of the replica is being read",
+            )
+            .remedy("wait for the export, copy or test that reads it, or stop it"));
         }
         let folder = self.layout().folder().to_owned();
         // The manifest goes first: from then on nothing here is listed.
@@ -409,8 +414,12 @@ impl ReplicaStore {
     /// Refuses what a reader that froze the replica would not have, a change set that began before it as well.
     pub(super) fn check_frozen(&self) -> Result<(), Refusal> {
         if self.shared.is_frozen() {
-            return Err(Refusal::new(Class::Unreachable, "frozen", "the replica is being handed over to another host")
-                .remedy("wait until the move is complete, then ask again which host receives it"));
+            return Err(Refusal::new(
+                Class::Unreachable,
+                codes::FROZEN,
+                "the replica is being handed over to another host",
+            )
+            .remedy("wait until the move is complete, then ask again which host receives it"));
         }
         Ok(())
     }
@@ -424,7 +433,7 @@ impl ReplicaStore {
         }
         self.check_frozen()?;
         if self.manifest.points.len() >= POINTS_MAX {
-            return Err(Refusal::new(Class::Failed, "too_many_points", format!("{POINTS_MAX} points are pinned"))
+            return Err(Refusal::new(Class::Failed, codes::TOO_MANY_POINTS, format!("{POINTS_MAX} points are pinned"))
                 .remedy("end exports, copies and test failovers that read old points"));
         }
         // A chain that cannot be followed takes no overlay: better said before anything is sent.

@@ -22,6 +22,7 @@ use landfall_proto::{Code, Refusal};
 
 use super::durable::{self, WriteBack, fault};
 use super::extent::Order;
+use crate::codes;
 use spare::Spare;
 
 mod spare;
@@ -312,7 +313,7 @@ impl ChangeSetReader {
         let Some(change_set) = decode_header(&head) else {
             let message =
                 format!("{} is not a change set, or its header is incomplete", quoted(&path.to_string_lossy()));
-            return Err(Refusal::new(Class::Failed, "bad_change_set", message).field("path"));
+            return Err(Refusal::new(Class::Failed, codes::BAD_CHANGE_SET, message).field("path"));
         };
         file.seek(SeekFrom::Start(HEADER_BYTES)).map_err(failed)?;
         let file = BufReader::with_capacity(BUFFER_BYTES, file);

@@ -13,6 +13,7 @@ use landfall_proto::message::data::COMPARE_MAX;
 use landfall_proto::refusal::Class;
 
 use super::tree::{self, BLOCK_BYTES, Hash};
+use crate::codes;
 
 /// The sizes of nodes that are compared, largest first: 256 and 16 of the next fit one.
 pub(super) const LEVELS: [u64; 3] = [16 << 20, 64 << 10, 4 << 10];
@@ -147,7 +148,7 @@ impl Ranges {
 }
 
 fn wrong(message: String) -> Refusal {
-    Refusal::new(Class::Failed, "bad_hashes", message).remedy("compare again")
+    Refusal::new(Class::Failed, codes::BAD_HASHES, message).remedy("compare again")
 }
 
 /// Rounds ranges outwards to `unit`, and joins those that touch.

@@ -28,6 +28,7 @@ use super::index::{BUFFER_BYTES, HASH_BYTES, HashIndex, UNKNOWN};
 use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use super::zeroes;
+use crate::codes;
 
 const MAGIC: [u8; 8] = *b"LFREDO01";
 const END: u64 = u64::MAX;
@@ -169,7 +170,7 @@ impl<'a> IndexUpdate<'a> {
     fn merge_blocks(&mut self, number: u64, hashes: &[Hash], holes: u64) -> Result<(), Refusal> {
         if hashes.contains(&UNKNOWN) {
             let message = format!("the index does not describe the disk at {}", number * REGION_BYTES);
-            return Err(Refusal::new(Class::Failed, "index_lost", message)
+            return Err(Refusal::new(Class::Failed, codes::INDEX_LOST, message)
                 .remedy("no action is needed: the index is rebuilt automatically, by a comparison of both sides"));
         }
         if number >= regions::count(self.index.disk_bytes()) {

@@ -13,6 +13,7 @@ use super::durable::{self, fault};
 use super::index::{BUFFER_BYTES, HASH_BYTES, PLAIN, SUMMED, TABLE_AT, THIN, hashes_at, header};
 use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region, Table};
 use super::tree::{self, BLOCK_BYTES, Hash, Merger};
+use crate::codes;
 
 /// Writes an index in order; it exists under its name only once it is finished.
 pub struct IndexWriter {
@@ -135,7 +136,7 @@ impl IndexWriter {
     /// A refusal for a writer that was given the wrong disk.
     pub(crate) fn wrong_size(&self, found: u64) -> Refusal {
         let message = format!("an index of a disk of {} bytes was begun for one of {found}", self.disk_bytes);
-        Refusal::new(Class::Failed, "image_size", message)
+        Refusal::new(Class::Failed, codes::IMAGE_SIZE, message)
     }
 }
 

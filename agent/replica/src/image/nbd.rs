@@ -24,6 +24,7 @@ use super::compare::Ranges;
 use super::nbd_handshake::{Agreed, shake_hands};
 use super::nbd_reply::{Extents, Found, Request, receive};
 use super::source::Stretch;
+use crate::codes;
 
 /// How long the server may take to answer a request: a worn disk under load, with time to spare.
 pub const DEADLINE: Duration = Duration::from_secs(30);
@@ -310,7 +311,11 @@ impl Drop for Nbd {
 
 fn fault(export: &Export, why: &str) -> Refusal {
     let (name, socket) = (quoted(&export.name), quoted(&export.socket.to_string_lossy()));
-    Refusal::new(Class::Failed, "disk_view", format!("cannot read the disk {name} from the server at {socket}: {why}"))
-        .field("export")
-        .remedy("this is retried automatically; if it lasts, check the VM service's log")
+    Refusal::new(
+        Class::Failed,
+        codes::DISK_VIEW,
+        format!("cannot read the disk {name} from the server at {socket}: {why}"),
+    )
+    .field("export")
+    .remedy("this is retried automatically; if it lasts, check the VM service's log")
 }

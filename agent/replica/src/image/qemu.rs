@@ -17,6 +17,7 @@ use super::durable::{self, fault};
 use super::nbd::{self, Export, Nbd};
 use super::unchanged::Volumes;
 use super::{Image, ImageFormat, Readable, Stretch, links, qcow2};
+use crate::codes;
 use crate::evidence::Evidence;
 
 /// The program that serves an image.
@@ -53,15 +54,19 @@ fn described(path: &Path, format: ImageFormat, is_shared: bool) -> Value {
 
 /// One of QEMU's programs cannot be run.
 pub fn missing(program: &str, error: &io::Error) -> Refusal {
-    Refusal::new(Class::Failed, "qemu_nbd_missing", format!("{program} cannot be run: {error}"))
+    Refusal::new(Class::Failed, codes::QEMU_NBD_MISSING, format!("{program} cannot be run: {error}"))
         .remedy("install it: `apt install qemu-utils` on Debian and Ubuntu, `dnf install qemu-img` on RHEL")
 }
 
 fn unusable(path: &Path, format: ImageFormat, why: &str) -> Refusal {
     let (word, why) = (format.word(), why.trim().replace('\n', ": "));
-    Refusal::new(Class::Failed, "image_unusable", format!("image {} cannot be read as {word}: {why}", path.display()))
-        .field("disk.path")
-        .remedy("compare the format in the VM's description with what `qemu-img info` says of the image")
+    Refusal::new(
+        Class::Failed,
+        codes::IMAGE_UNUSABLE,
+        format!("image {} cannot be read as {word}: {why}", path.display()),
+    )
+    .field("disk.path")
+    .remedy("compare the format in the VM's description with what `qemu-img info` says of the image")
 }
 
 /// The size of the disk in an image. Refused if it consists of several files: only one is locked and frozen.
@@ -94,7 +99,7 @@ pub fn change(words: &[&str], path: &Path, last: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&done.stderr).trim().replace('\n', ": ");
-    Err(Refusal::new(Class::Failed, "image_unusable", said))
+    Err(Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, said))
 }
 
 /// Makes an empty image that only its owner can read. Refused if there is a file of that name.

@@ -21,6 +21,7 @@ use super::regions::REGION_BYTES;
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use super::unchanged::{Volumes, uncache};
 use super::{HashIndex, Image, Readable, extent, links};
+use crate::codes;
 use crate::evidence::{self, Data, ONLY_COPY, Uses};
 
 const REGION_BLOCKS: u64 = REGION_BYTES / BLOCK_BYTES;
@@ -93,7 +94,7 @@ impl RestoredDisk {
             extent::check_place(&extent, &sizes)?;
             order.check(&extent)?;
             if extent::length(&extent) > LEAF_BYTES {
-                return Err(self.refused("root_mismatch", "would get an extent that is too long"));
+                return Err(self.refused(codes::ROOT_MISMATCH, "would get an extent that is too long"));
             }
             each(&extent)?;
             next = log.next_extent()?;
@@ -124,10 +125,8 @@ impl RestoredDisk {
         })?;
         match result.finish()? == Some(self.to.0) {
             true => Ok(()),
-            false => {
-                Err(self
-                    .refused("root_mismatch", "would not match the point after the received differences are written"))
-            }
+            false => Err(self
+                .refused(codes::ROOT_MISMATCH, "would not match the point after the received differences are written")),
         }
     }
 
@@ -182,7 +181,7 @@ impl RestoredDisk {
             match &extent.content {
                 Content::Data(data, _) if *data == found => Ok(()),
                 Content::Zero(_) if tree::is_zero(&found) => Ok(()),
-                _ => Err(self.refused("old_image_unusable", "does not read back as it was written")),
+                _ => Err(self.refused(codes::OLD_IMAGE_UNUSABLE, "does not read back as it was written")),
             }
         })
     }

@@ -23,6 +23,7 @@ use super::nbd::{self, Export, Nbd};
 use super::qemu::{self, Server};
 use super::skip::FileStamp;
 use super::tree;
+use crate::codes;
 
 /// How the bytes from an offset on are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,12 +134,16 @@ impl Source {
 fn resized(path: &Path, found: u64, wanted: u64) -> Refusal {
     let shown = quoted(&path.to_string_lossy());
     let why = if found < wanted { "is truncated: it" } else { "was resized: it" };
-    Refusal::new(Class::Failed, "image_size", format!("{shown} {why} has {found} bytes of disk instead of {wanted}"))
-        .field("path")
-        .remedy(
-            "restore the image if it is damaged. If it was resized on purpose, no action is needed: the new size is \
+    Refusal::new(
+        Class::Failed,
+        codes::IMAGE_SIZE,
+        format!("{shown} {why} has {found} bytes of disk instead of {wanted}"),
+    )
+    .field("path")
+    .remedy(
+        "restore the image if it is damaged. If it was resized on purpose, no action is needed: the new size is \
              detected automatically",
-        )
+    )
 }
 
 fn open_raw(path: &Path, bytes: u64) -> Result<Form, Refusal> {

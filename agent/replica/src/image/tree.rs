@@ -11,6 +11,8 @@ use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::Class;
 
+use crate::codes;
+
 /// The hash of a node of the tree.
 pub type Hash = [u8; 32];
 
@@ -153,7 +155,7 @@ pub fn check_size(target: &DiskTarget, bytes: u64) -> Result<(), Refusal> {
     if (MIN_DISK_BYTES..=MAX_DISK_BYTES).contains(&bytes) {
         return Ok(());
     }
-    Err(Refusal::new(Class::Refused, "disk_size", format!("disk {target} has {bytes} bytes"))
+    Err(Refusal::new(Class::Refused, codes::DISK_SIZE, format!("disk {target} has {bytes} bytes"))
         .field("disk.bytes")
         .remedy(format!("a replicated disk has {MIN_DISK_BYTES} to {MAX_DISK_BYTES} bytes")))
 }

@@ -19,6 +19,7 @@ use landfall_store::kv::Kv;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
+use crate::codes;
 use crate::node::storage::Storage;
 
 /// The node's private key, PKCS #8.
@@ -97,7 +98,7 @@ impl IdentityFiles {
         let enrolment: Enrolment = codec::decode(&bytes).map_err(|error| unreadable(ENROLMENT_FILE, &error))?;
         if enrolment.node != *node {
             let message = format!("the data folder belongs to host '{}', not to '{node}'", enrolment.node);
-            return Err(Refusal::new(Class::Refused, "foreign_data_folder", message)
+            return Err(Refusal::new(Class::Refused, codes::FOREIGN_DATA_FOLDER, message)
                 .field("data_dir")
                 .remedy("give each host its own data_dir, or change `node` back to its old name"));
         }
@@ -179,7 +180,7 @@ impl IdentityFiles {
 
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Refusal> {
         self.files.write(name, bytes, SECRET).map_err(|error| {
-            Refusal::new(Class::Failed, "data_folder", format!("{name} could not be written: {error}"))
+            Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("{name} could not be written: {error}"))
                 .field("data_dir")
                 .remedy("free some space on that file system, or repair it, then try again")
         })
@@ -217,13 +218,13 @@ pub fn or_start_over(refusal: Refusal, folder: &Path, node: &NodeName) -> Refusa
 pub fn store_missing(folder: &Path, enrolment: &Enrolment) -> Refusal {
     let Enrolment { node, found, .. } = enrolment;
     let message = format!("{node} is a member of {}, but its store {} is missing", found.cluster, folder.display());
-    let refusal = Refusal::new(Class::Failed, "store_missing", message).field("data_dir");
+    let refusal = Refusal::new(Class::Failed, codes::STORE_MISSING, message).field("data_dir");
     or_start_over(refusal.remedy("mount its file system"), folder, node)
 }
 
 /// The system denies this agent access to a file.
 fn out_of_reach(name: &str, error: &dyn std::fmt::Display) -> Refusal {
-    Refusal::new(Class::Failed, "data_folder", format!("{name} in the data folder cannot be read: {error}"))
+    Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("{name} in the data folder cannot be read: {error}"))
         .field("data_dir")
         .remedy("give the data folder's files to the agent's user (`chown`), or repair their file system")
 }
@@ -239,7 +240,7 @@ fn unreadable(name: &str, error: &dyn std::fmt::Display) -> Refusal {
         }
         _ => start_over("DATA_DIR", "HOST"),
     };
-    Refusal::new(Class::Failed, "data_folder", format!("{name} in the data folder is damaged: {error}"))
+    Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("{name} in the data folder is damaged: {error}"))
         .field("data_dir")
         .remedy(format!("nothing was changed; {remedy}"))
 }
@@ -248,8 +249,8 @@ fn unreadable(name: &str, error: &dyn std::fmt::Display) -> Refusal {
 pub fn is_empty(kv: &dyn Kv) -> Result<bool, Refusal> {
     // Keys that begin with `!` are the store's own.
     let found = kv.scan(b"\"", b"\xff", 1);
-    let found =
-        found.map_err(|error| Refusal::new(Class::Failed, "store_damaged", error.to_string()).field("data_dir"))?;
+    let found = found
+        .map_err(|error| Refusal::new(Class::Failed, codes::STORE_DAMAGED, error.to_string()).field("data_dir"))?;
     Ok(found.is_empty())
 }
 
@@ -257,7 +258,7 @@ pub fn is_empty(kv: &dyn Kv) -> Result<bool, Refusal> {
 pub fn emptied(folder: &Path, enrolment: &Enrolment) -> Refusal {
     let Enrolment { node, found, .. } = enrolment;
     let message = format!("{node} is a member of {}, but its store {} is empty", found.cluster, folder.display());
-    let refusal = Refusal::new(Class::Failed, "store_damaged", message).field("data_dir");
+    let refusal = Refusal::new(Class::Failed, codes::STORE_DAMAGED, message).field("data_dir");
     or_start_over(refusal.remedy("if the site has no other host, restore the whole folder from a backup"), folder, node)
 }
 

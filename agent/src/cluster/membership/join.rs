@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::{renewal, returning};
+use crate::codes;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::no_quorum::no_quorum;
@@ -34,9 +35,6 @@ const JOIN_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Agents followed from one answer to the next before giving up: an invitation names three, each may name others.
 const HOPS_MAX: usize = 8;
-
-/// The code for an unknown ticket. Older versions also answer it for the number [`BY_KEY`].
-const UNKNOWN_TOKEN: &str = "unknown_token";
 
 /// Answers one join request that came over `link`.
 pub async fn answer(node: &Node, identity_files: &IdentityFiles, link: &Link, request: JoinRequest) -> JoinAnswer {
@@ -112,7 +110,7 @@ async fn admit(
         }
         _ => Err(Refusal::new(
             Class::Usage,
-            "wrong_ticket",
+            codes::WRONG_TICKET,
             "a join token admits a host, and a pairing code pairs a site",
         )
         .remedy("use `landfall cluster join` with a token, `landfall peer accept` with a code")),
@@ -187,9 +185,12 @@ pub async fn ask_which(
 ) -> Result<(JoinAnswer, Fingerprint), Refusal> {
     let mut agents: Vec<SocketAddr> = invitation.agents.clone();
     let mut asked: Vec<SocketAddr> = Vec::new();
-    let mut last =
-        Refusal::new(Class::Unreachable, "nobody_answers", "none of the agents that the token or code names answers")
-            .remedy("check that this host reaches the addresses that the other site's agents advertise (UDP)");
+    let mut last = Refusal::new(
+        Class::Unreachable,
+        codes::NOBODY_ANSWERS,
+        "none of the agents that the token or code names answers",
+    )
+    .remedy("check that this host reaches the addresses that the other site's agents advertise (UDP)");
     while let Some(agent) = agents.iter().find(|agent| !asked.contains(agent)).copied() {
         if asked.len() >= HOPS_MAX {
             break;
@@ -228,9 +229,10 @@ async fn ask_one(
     let answer = frame::exchange(&mut send, &mut receive, &request, most, JOIN_DEADLINE).await;
     link.close(Close::Done, "done");
     match answer.map_err(|error| lost(&error))? {
-        JoinAnswer::Refused(refusal) if invitation.ticket == BY_KEY && refusal.code == UNKNOWN_TOKEN => {
+        // Older versions take that number for an unknown ticket.
+        JoinAnswer::Refused(refusal) if invitation.ticket == BY_KEY && refusal.code == codes::UNKNOWN_TOKEN => {
             let message = format!("{agent} runs an older version of Landfall, which cannot admit a member by its key");
-            Err(Refusal::new(Class::Refused, "older_version", message).remedy("upgrade it first"))
+            Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy("upgrade it first"))
         }
         answer => Ok((answer, link.caller().key())),
     }
@@ -269,9 +271,11 @@ fn same_subnet(agent: SocketAddr, node: &NodeName, invitation: &Invitation) -> R
 fn not_reached(agent: &HostPort, error: &DialError, invitation: &Invitation, ask: &Ask) -> Refusal {
     let DialError::Untrusted { distrust, .. } = error else {
         return match invitation.ticket {
-            BY_KEY => Refusal::new(Class::Unreachable, "nobody_answers", error.to_string()).field("address").remedy(
-                "check the address (`advertise` in that host's file), that its agent runs, and that UDP passes",
-            ),
+            BY_KEY => {
+                Refusal::new(Class::Unreachable, codes::NOBODY_ANSWERS, error.to_string()).field("address").remedy(
+                    "check the address (`advertise` in that host's file), that its agent runs, and that UDP passes",
+                )
+            }
             _ => silent(agent, error),
         };
     };
@@ -295,7 +299,7 @@ fn not_reached(agent: &HostPort, error: &DialError, invitation: &Invitation, ask
 }
 
 fn silent(agent: &HostPort, error: &dyn Display) -> Refusal {
-    Refusal::new(Class::Unreachable, "nobody_answers", format!("{agent}: {error}")).remedy(
+    Refusal::new(Class::Unreachable, codes::NOBODY_ANSWERS, format!("{agent}: {error}")).remedy(
         "check that this host reaches the addresses that the other site's agents advertise (UDP), and that the \
          clocks agree. A site behind a router needs `outside` in its hosts' files, and one that only TCP reaches \
          `tcp_listen`",
@@ -304,9 +308,13 @@ fn silent(agent: &HostPort, error: &dyn Display) -> Refusal {
 
 /// A wrong ticket and a wrong proof give the same answer: nobody learns anything by guessing.
 fn unknown_ticket() -> Refusal {
-    Refusal::new(Class::Refused, UNKNOWN_TOKEN, "this token or code is unknown: it was revoked, or it has expired")
-        .field("token")
-        .remedy("make a new one with `landfall token create` or `landfall peer invite`")
+    Refusal::new(
+        Class::Refused,
+        codes::UNKNOWN_TOKEN,
+        "this token or code is unknown: it was revoked, or it has expired",
+    )
+    .field("token")
+    .remedy("make a new one with `landfall token create` or `landfall peer invite`")
 }
 
 /// The cluster has committed what the program on `node` cannot read.
@@ -323,7 +331,7 @@ fn witness_mismatch(invited: bool) -> Refusal {
         true => "the token admits a witness, but this host's file has witness = false",
         false => "the token admits a host for VMs, but this host's file has witness = true",
     };
-    Refusal::new(Class::Refused, "witness_mismatch", message)
+    Refusal::new(Class::Refused, codes::WITNESS_MISMATCH, message)
         .field("witness")
         .remedy("change the host's file, or make another token: `landfall token create`, for a witness with --witness")
 }

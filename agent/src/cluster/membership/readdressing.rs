@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use landfall_proto::Refusal;
 use landfall_proto::endpoint::Target;
 use landfall_proto::feature;
-use landfall_proto::level::{Level, Since};
+use landfall_proto::level::Since;
 use landfall_proto::model::{Command, External, Member, MemberList};
 use landfall_proto::redirects::NodeAddresses;
 use landfall_store::State;

@@ -23,6 +23,7 @@ use tokio::time::sleep;
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use crate::cluster::membership::{returning, rotation};
 use crate::cluster::owner;
+use crate::codes;
 use crate::decide::cluster::renewal;
 use crate::node::Node;
 use crate::node::answers::mismatched;
@@ -215,7 +216,7 @@ fn adopt(
     line: &CaLine,
     certificate: Vec<u8>,
 ) -> Result<UnixMillis, Refusal> {
-    let wrong = |why: &str| Refusal::new(Class::Failed, "bad_certificate", format!("the new certificate {why}"));
+    let wrong = |why: &str| Refusal::new(Class::Failed, codes::BAD_CERTIFICATE, format!("the new certificate {why}"));
     let before = node.calls.endpoint(Alpn::Control).identity();
     let identity = Identity::member(Arc::clone(before.key()), &certificate, &line.first)?.following(line);
     if identity.leaf() != before.leaf() {
@@ -254,10 +255,11 @@ pub fn issue(
 /// Asks the members that may have the CA's key, one after the other.
 async fn ask(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
     let state = node.state();
-    let mut last = Refusal::new(Class::Unreachable, "nobody_issues", "no member with the CA's key answers").remedy(
-        "start a host that can run VMs (`landfall node list` shows them); the certificate is then requested \
+    let mut last = Refusal::new(Class::Unreachable, codes::NOBODY_ISSUES, "no member with the CA's key answers")
+        .remedy(
+            "start a host that can run VMs (`landfall node list` shows them); the certificate is then requested \
          again automatically",
-    );
+        );
     for member in issuers(&state, node.me) {
         let Some(target) = control_target(&state, member.id) else { continue };
         match question::renew(public_key.to_vec()).ask(&node.calls, &target, ISSUE_DEADLINE).await {
@@ -279,12 +281,16 @@ async fn ask(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
 pub fn answer(node: &Node, identity_files: &IdentityFiles, member: &Member, public_key: &[u8]) -> ControlAnswer {
     let issued = || {
         if certificate::fingerprint(public_key) != member.key {
-            return Err(Refusal::new(Class::Refused, "other_key", "this is not the key with which the member joined")
-                .field("public_key"));
+            return Err(Refusal::new(
+                Class::Refused,
+                codes::OTHER_KEY,
+                "this is not the key with which the member joined",
+            )
+            .field("public_key"));
         }
         let authority = identity_files.authority(node.state().ca.line.newest())?;
         let authority = authority
-            .ok_or_else(|| Refusal::new(Class::Refused, "no_authority", "this host does not have the CA's key"))?;
+            .ok_or_else(|| Refusal::new(Class::Refused, codes::NO_AUTHORITY, "this host does not have the CA's key"))?;
         issue(node, &authority, &member.fqdn, member.id, public_key)
     };
     issued().map_or_else(ControlAnswer::Refused, ControlAnswer::Renewed)

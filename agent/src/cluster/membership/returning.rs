@@ -21,6 +21,7 @@ use landfall_proto::{Class, Refusal};
 use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::trust_view::own_trust;
 use crate::cluster::membership::{join, readdressing, renewal};
+use crate::codes;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::no_quorum::no_quorum;
@@ -88,7 +89,7 @@ async fn follow_peer(node: &Node, key: &Fingerprint, peer: Peer) -> Result<JoinA
 
 fn unlisted() -> Refusal {
     let message = "this host's key is not on the member list: the host was removed, or it belongs to another site";
-    Refusal::new(Class::Refused, "not_a_member", message).field("key").remedy(
+    Refusal::new(Class::Refused, codes::NOT_A_MEMBER, message).field("key").remedy(
         "to admit it again, run `landfall cluster leave --force` there, then `landfall cluster join TOKEN` with a new \
          token",
     )
@@ -109,7 +110,7 @@ pub async fn ask(node: &Node) -> Result<Welcome, Refusal> {
         witness: node.config.witness,
     };
     let ca = ca_fingerprint(node.cas().newest());
-    let mut last = Refusal::new(Class::Unreachable, "nobody_issues", "no host that can run VMs answers")
+    let mut last = Refusal::new(Class::Unreachable, codes::NOBODY_ISSUES, "no host that can run VMs answers")
         .remedy("start one (`landfall node list` shows them); the certificate is then requested again automatically");
     for member in own.list.members.iter().filter(|member| !member.witness && member.id != node.me) {
         let at = readdressing::present(node, member).control;
@@ -130,7 +131,7 @@ pub fn take_in(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) ->
     if welcome.member != enrolment.member || welcome.found != enrolment.found {
         let message =
             format!("the token belongs to another site: this host is a member of {}", enrolment.found.cluster);
-        return Err(Refusal::new(Class::Refused, "other_cluster", message).field("token").remedy(
+        return Err(Refusal::new(Class::Refused, codes::OTHER_CLUSTER, message).field("token").remedy(
             "make the token in this host's site; if that has removed this host, run `landfall cluster leave \
              --force` here first",
         ));

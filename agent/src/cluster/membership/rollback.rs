@@ -16,7 +16,8 @@ use landfall_proto::model::{LogMark, MemberList};
 use landfall_proto::{Class, Refusal};
 use tokio::time::sleep;
 
-use crate::decide::cluster::rollback::{self, Asking, Loss, ROLLED_BACK, Remembered, Verdict};
+use crate::codes;
+use crate::decide::cluster::rollback::{self, Asking, Loss, Remembered, Verdict};
 use crate::node::Node;
 use crate::node::question;
 use crate::node::targets::control_target;
@@ -30,7 +31,7 @@ fn shut(node: &Node, loss: Loss) {
     if node.gate.shut(loss) {
         let message = rollback::told(&node.name, &loss);
         tracing::error!("{message}");
-        node.events.record(Happening::critical(ROLLED_BACK, message).node(&node.name));
+        node.events.record(Happening::critical(codes::ROLLED_BACK, message).node(&node.name));
     }
 }
 
@@ -131,7 +132,7 @@ pub fn answer(node: &Node, member: MemberId) -> ControlAnswer {
 
 /// The answer of a node that takes no part yet, or never again, when another one asks what it knows.
 pub fn takes_no_part() -> Refusal {
-    Refusal::new(Class::Failed, "takes_no_part", "this host takes no part in consensus")
+    Refusal::new(Class::Failed, codes::TAKES_NO_PART, "this host takes no part in consensus")
 }
 
 /// Whether a consensus call is to be answered. If a node has had no followers since its start and is called anyway, its

@@ -18,6 +18,7 @@ use landfall_proto::{Class, Refusal, succession};
 use landfall_store::State;
 
 use crate::cluster::membership::enrolment::IdentityFiles;
+use crate::codes;
 use crate::decide::cluster::rotation::{self as decided, Step};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
@@ -47,7 +48,7 @@ pub async fn begin(
         return Err(refusal);
     }
     let present = identity_files.authority(state.ca.line.newest())?.ok_or_else(|| {
-        Refusal::new(Class::Refused, "no_authority", "the owner does not have the CA's key")
+        Refusal::new(Class::Refused, codes::NO_AUTHORITY, "the owner does not have the CA's key")
             .field("node")
             .remedy("move the CAP to another host that can run VMs: `landfall broker move HOST`")
     })?;
@@ -73,7 +74,7 @@ pub async fn begin(
 
 /// The refusal if there is no rotation to end.
 pub fn nothing_to_finish() -> Refusal {
-    Refusal::new(Class::Refused, "no_rotation", "no rotation of the CA is under way")
+    Refusal::new(Class::Refused, codes::NO_ROTATION, "no rotation of the CA is under way")
         .field("finish")
         .remedy("`landfall cluster rotate-ca` without --finish starts one")
 }
@@ -105,12 +106,12 @@ pub fn retain_key(
         let owner = state.claim.is_none_or(|claim| claim.term < term || claim.member == from);
         if node.config.witness || !owner || state.ca.rotation.is_some() {
             let message = "this host does not accept a CA's key from that host now";
-            return Err(Refusal::new(Class::Refused, "not_owner", message).field("term"));
+            return Err(Refusal::new(Class::Refused, codes::NOT_OWNER, message).field("term"));
         }
         let cap = state.cap().ok_or_else(no_quorum)?;
         let now = node.trust.time(node.outside.clock.wall());
         succession::verify(state.ca.line.newest(), step, cap, now)
-            .map_err(|unfit| Refusal::new(Class::Refused, "ca_not_followed", unfit.to_string()).field("ca"))?;
+            .map_err(|unfit| Refusal::new(Class::Refused, codes::CA_NOT_FOLLOWED, unfit.to_string()).field("ca"))?;
         Authority::from_parts(&key.0, &step.ca)?;
         identity_files.promote_next(state.ca.line.present())?;
         identity_files.retain_next(key)
@@ -128,7 +129,7 @@ pub fn give_key(node: &Node, identity_files: &IdentityFiles, ca: &Fingerprint) -
         Ok(Some(authority)) => ControlAnswer::CaKey(CaKey(authority.pkcs8().to_vec())),
         Ok(None) => {
             let message = "this host does not have the key of that CA";
-            ControlAnswer::Refused(Refusal::new(Class::Refused, "no_authority", message).field("ca"))
+            ControlAnswer::Refused(Refusal::new(Class::Refused, codes::NO_AUTHORITY, message).field("ca"))
         }
         Err(refusal) => ControlAnswer::Refused(refusal),
     }

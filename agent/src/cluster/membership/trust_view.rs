@@ -13,6 +13,7 @@ use landfall_store::kv::Kv;
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use crate::cluster::membership::raft_wire::RaftWire;
 use crate::cluster::membership::readdressing;
+use crate::codes;
 use crate::node::Node;
 
 /// This node's own cluster, as certificates are judged.
@@ -33,7 +34,7 @@ pub async fn restore_trust(
     let own = own_trust(&enrolment.found, &enrolment.line, list.clone());
     let foreseen = consensus::foresee(Arc::clone(kv), enrolment.member).await;
     let state =
-        foreseen.map_err(|error| Refusal::new(Class::Failed, "consensus", error.to_string()).field("data_dir"))?;
+        foreseen.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))?;
     trust.set(TrustView { own: Some(own), peers: peer_trust(&state) });
     Ok(list)
 }

@@ -9,7 +9,8 @@ use landfall_proto::endpoint::{Direction, Link};
 use landfall_proto::trust::Caller;
 use tokio::sync::watch;
 
-use crate::decide::cluster::twins::{ActiveLink, TWICE, Twin, Twins, remedy};
+use crate::codes;
+use crate::decide::cluster::twins::{ActiveLink, Twin, Twins, remedy};
 use crate::node::Node;
 use crate::node::admission::who;
 use crate::node::workers::Wake;
@@ -51,7 +52,9 @@ async fn check(node: &Node, standing: watch::Sender<Vec<Twin>>, memory: &mut Mem
     for twin in twins.check(&heard, node.outside.clock.now()) {
         let Twin { who, addresses } = &twin;
         let message = format!("{who} connects from {} at the same time: {}", addresses.join(" and "), remedy(who));
-        node.events.record(Happening::critical(TWICE, message).with("peer", who).with("at", &addresses.join(",")));
+        node.events.record(
+            Happening::critical(codes::IDENTITY_TWICE, message).with("peer", who).with("at", &addresses.join(",")),
+        );
     }
     let fresh: Vec<Twin> = twins.standing().cloned().collect();
     standing.send_if_modified(|standing| {

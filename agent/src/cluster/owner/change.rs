@@ -17,6 +17,7 @@ use landfall_proto::{Class, Refusal};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use crate::codes;
 use crate::decide::cluster::succession::{self, Heir};
 use crate::decide::cluster::voters;
 use crate::node::Node;
@@ -81,7 +82,7 @@ pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<OwnerChang
     let name = |member| node.state().members.get(&member).map(|member| member.node.to_string()).unwrap_or_default();
     if owner != to {
         let message = format!("{} did not take over the CAP: {} owns it now, in term {term}", name(to), name(owner));
-        return Err(Refusal::new(Class::Failed, "not_taken_over", message)
+        return Err(Refusal::new(Class::Failed, codes::NOT_TAKEN_OVER, message)
             .field("node")
             .remedy("try again, or name another host; `landfall node list` shows their states"));
     }
@@ -113,7 +114,7 @@ async fn acts(node: &Node, owner: MemberId, term: Term) -> Time {
 }
 
 fn nobody() -> Refusal {
-    Refusal::new(Class::Refused, "no_heir", "no other host can own the CAP now")
+    Refusal::new(Class::Refused, codes::NO_HEIR, "no other host can own the CAP now")
         .remedy("another host that can run VMs must be up, vote, and not be drained; `landfall node list` shows them")
 }
 

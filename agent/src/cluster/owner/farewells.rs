@@ -8,7 +8,8 @@ use landfall_proto::client::BrokerClient;
 use landfall_proto::id::{Fqdn, Position, VmId};
 use landfall_proto::model::Command;
 
-use crate::decide::cluster::farewell::{self, PeerNotice, REPLICA_LEFT};
+use crate::codes;
+use crate::decide::cluster::farewell::{self, PeerNotice};
 use crate::node::Node;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
@@ -58,7 +59,7 @@ async fn notify(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
         (PeerNotice::Kept, Err(refusal)) => {
             let message =
                 format!("{} is no longer replicated, but {cap} keeps what it has of it: {refusal}", farewell.name);
-            Happening::warning(REPLICA_LEFT, message)
+            Happening::warning(codes::REPLICA_LEFT, message)
         }
         _ => {
             tracing::debug!(%vm, %cap, ?answer, "the other site is not notified yet of an ended replication");

@@ -8,7 +8,8 @@ use landfall_proto::id::{MemberId, NodeName, UnixMillis};
 use landfall_proto::seam::Time;
 use landfall_store::state::Table;
 
-use crate::decide::cluster::flapping::{Change, Flapping, QUARANTINED, Quarantine, Quarantined};
+use crate::codes;
+use crate::decide::cluster::flapping::{Change, Flapping, Quarantine, Quarantined};
 use crate::node::Node;
 use crate::node::sight;
 use crate::node::workers::Wake;
@@ -68,7 +69,7 @@ fn tell(node: &Node, change: Change) {
             return;
         }
         (Change::Began(_), Some(held)) => {
-            Happening::warning(QUARANTINED, format!("{name} is quarantined: it {}", held.reason()))
+            Happening::warning(codes::NODE_QUARANTINED, format!("{name} is quarantined: it {}", held.reason()))
         }
         _ => Happening::info("quarantine_ended", format!("{name} is no longer quarantined")),
     };

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use crate::cap_address::AddressState;
 use crate::cluster::owner;
+use crate::codes;
 use crate::decide::cluster::succession::{self, Heir};
 use crate::node::Node;
 use crate::node::question;
@@ -31,7 +32,7 @@ pub fn could_hold(node: &Node) -> ControlAnswer {
         None => Some("a witness never holds the CAP's address".to_owned()),
     };
     fault.map_or(ControlAnswer::Done, |why| {
-        ControlAnswer::Refused(Refusal::new(Class::Failed, "cap_address_unfit", why))
+        ControlAnswer::Refused(Refusal::new(Class::Failed, codes::CAP_ADDRESS_UNFIT, why))
     })
 }
 

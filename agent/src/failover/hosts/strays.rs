@@ -17,6 +17,7 @@ use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use crate::codes;
 use crate::decide::failover::hosts::{held_promotion, is_old_copy, must_give_way};
 use crate::decide::failover::next_task::{is_stray, is_unrecorded};
 use crate::failover::Failover;
@@ -26,7 +27,7 @@ use crate::failover::running::runs::silent;
 pub(in crate::failover) type Strays = Arc<Mutex<BTreeMap<VmId, Instant>>>;
 
 fn old_copy(vm: VmId, message: String, remedy: String) -> Note {
-    Note { vm, code: "old_copy".to_owned(), message, remedy }
+    Note { vm, code: codes::OLD_COPY.to_owned(), message, remedy }
 }
 
 impl Failover {
@@ -134,6 +135,6 @@ impl Failover {
                 ),
             ),
         };
-        Note { vm, code: "runs_unrecorded".to_owned(), message, remedy }
+        Note { vm, code: codes::RUNS_UNRECORDED.to_owned(), message, remedy }
     }
 }

@@ -11,6 +11,7 @@ use landfall_store::state::VmRecord;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::there::{There, ask_there};
+use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::{is_held, last_content, learned, obstacles, pending_start, wish_for};
 use crate::failover::own_disks::pending_starts;
@@ -40,7 +41,7 @@ const CHECK_BACK_INTERVAL: Duration = Duration::from_secs(5);
 
 fn not_acknowledged(primary: &Primary) -> Refusal {
     let message = format!("the last change set of {} is not acknowledged yet", primary.vm.name);
-    Refusal::new(Class::Failed, "not_sent", message)
+    Refusal::new(Class::Failed, codes::NOT_SENT, message)
         .field("vm")
         .remedy("`landfall vm show VM` shows the reason; `landfall failover cancel VM` cancels the failover")
 }
@@ -160,7 +161,7 @@ impl Failover {
         }
         if self.stopped(vm).await?.run != stopped.run {
             let message = format!("the disks of {} may have changed since it was stopped", primary.vm.name);
-            return Err(Refusal::new(Class::Failed, "disks_changed", message).field("vm"));
+            return Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, message).field("vm"));
         }
         self.commit(vm, FailoverStep::Release { id: departure.id, point }).await?;
         let message = format!("{} is handed over to {} at point {}", primary.vm.name, primary.to, point.sequence);
@@ -254,7 +255,7 @@ impl Failover {
         };
         let message =
             format!("disk {} of {} is new or has grown, and is not replicated yet", disk.target, primary.vm.name);
-        Err(Refusal::new(Class::Failed, "not_sent", message).field("vm").remedy(format!(
+        Err(Refusal::new(Class::Failed, codes::NOT_SENT, message).field("vm").remedy(format!(
             "the failover continues once that disk is replicated; `landfall vm show {vm}` shows what delays it, and \
              `landfall failover cancel {vm}` cancels the failover"
         )))
@@ -296,7 +297,7 @@ impl Failover {
         let report = timeout(SERVICE_DEADLINE, off).await.unwrap_or_else(|_| {
             Err(Refusal::new(
                 Class::Failed,
-                "still_running",
+                codes::STILL_RUNNING,
                 "the VM does not stop, or another program writes to its disks",
             ))
         })?;

@@ -12,7 +12,7 @@ use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::site::Signs;
 use landfall_proto::model::{Command, PointName, PromotionId, Replica, RunStep, SiteChange};
 use landfall_proto::seam::Time;

@@ -7,6 +7,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::room::{self, Reservation};
 
+use crate::codes;
 use crate::decide::failover::own_disks::{DiskAction, Plan, left_free};
 
 /// The room of all images of one plan, until it is dropped.
@@ -32,7 +33,8 @@ impl Growth {
             let file = stored_in(&image.path).to_owned();
             let mut reservation = room::reserve(&file, "writing it", 0)?;
             reservation.resize(*growth, left_free(room::balance(&file)?.total)).map_err(|why| {
-                Refusal::new(Class::Refused, "no_room", why.message).remedy("free space there, and repeat the command")
+                Refusal::new(Class::Refused, codes::NO_ROOM, why.message)
+                    .remedy("free space there, and repeat the command")
             })?;
             all.push(Growing { allocated_bytes: allocated_bytes(&file), file, reservation });
         }

@@ -9,7 +9,7 @@ use landfall_api::shapes::Utc;
 use landfall_proto::Refusal;
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::model::{Command, SiteChange};
 use landfall_store::State;
 use landfall_store::state::Debt;
@@ -18,6 +18,7 @@ use landfall_vm::service::{MIGRATED_AWAY, VmReport, VmRole, VmState};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::codes;
 use crate::decide::failover::pending_start::{self, Now, Seen, StartAction};
 use crate::failover::Failover;
 use crate::node::{Node, sightings};
@@ -97,7 +98,7 @@ impl Failover {
         Ok(self.node.vms.service()?.obstacles(vm).await?.iter().any(|note| note.code == MIGRATED_AWAY))
     }
 
-    pub(in crate::failover) async fn start_again(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn carry_out_start(&self, vm: VmId) -> Result<(), Refusal> {
         // A node that replays its log meets starts that are long done.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
@@ -133,7 +134,7 @@ impl Failover {
             let why = failure.map(|(_, why)| format!(": {}", why.message)).unwrap_or_default();
             (is_off && is_late && pending_start::starting_host(state, vm, pending) == self.node.me).then(|| Note {
                 vm,
-                code: "start_overdue".to_owned(),
+                code: codes::START_OVERDUE.to_owned(),
                 message: format!(
                     "it was shut down for a move or a restore at {}, and has not started since{why}",
                     Utc(pending.since)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::model::{Command, LaunchImage, Member, PromotionId, SiteChange};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -20,12 +20,11 @@ use landfall_vm::site::{Opening, Reservation};
 use tokio::time::timeout;
 
 use super::survey::Objections;
+use crate::codes;
 use crate::failover::Failover;
 use crate::failover::hosts::bars::is_away;
 use crate::node::blocking::blocking;
 
-/// The code of the refusal for a volume that cannot be opened, or that another node does not bar. Its field is the disk.
-pub(super) const NOT_WRITABLE: &str = "volume_not_writable";
 /// How long the other nodes may take to bar a volume.
 const BAR_DEADLINE: Duration = Duration::from_secs(30);
 
@@ -44,7 +43,7 @@ pub(in crate::failover) fn standing(state: &State, vm: VmId) -> Option<&VolumeBa
 }
 
 fn not_writable(image: &Image, class: Class, why: String) -> Refusal {
-    Refusal::new(class, NOT_WRITABLE, why).field(image.target.as_str())
+    Refusal::new(class, codes::VOLUME_NOT_WRITABLE, why).field(image.target.as_str())
 }
 
 fn shown(image: &Image) -> String {
@@ -78,7 +77,7 @@ impl Failover {
                  `landfall node remove {node}`)",
                 shown(&image)
             );
-            (image.target, Refusal::new(Class::Refused, NOT_WRITABLE, why))
+            (image.target, Refusal::new(Class::Refused, codes::VOLUME_NOT_WRITABLE, why))
         };
         volumes.into_iter().map(objection).collect()
     }

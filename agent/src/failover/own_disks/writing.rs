@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use super::failback::arriving;
 use super::growth::Growth;
 use super::survey::{Objections, Planned};
-use super::volumes::NOT_WRITABLE;
+use crate::codes;
 use crate::decide::failover::own_disks::{
     Change, DiskAction, Plan, new_image_note, none_on, refuse_new_image, unusable,
 };
@@ -80,7 +80,7 @@ impl From<Refusal> for Unwritten {
 }
 
 pub(super) fn run_ended() -> Refusal {
-    Refusal::new(Class::Refused, "ended", "the run has ended meanwhile")
+    Refusal::new(Class::Refused, codes::ENDED, "the run has ended meanwhile")
 }
 
 /// The record of a VM's images, and the points that writing them needs.
@@ -111,7 +111,7 @@ struct Written {
 
 /// The disk that should get a new image instead, if `why` concerns only its old one.
 fn disk_at_fault(why: &Refusal, is_last_try: bool) -> Option<DiskTarget> {
-    let is_about_disk = why.code == ONLY_COPY || (why.code == NOT_WRITABLE && is_last_try);
+    let is_about_disk = why.code == ONLY_COPY || (why.code == codes::VOLUME_NOT_WRITABLE && is_last_try);
     why.field.as_deref().filter(|_| is_about_disk)?.parse().ok()
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use landfall_api::shapes::words::Step;
 use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::model::{Command, DiskSpec, FailoverStep, HistoryStep, Replica, Return, TakenIn};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
@@ -19,6 +19,7 @@ use landfall_store::State;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
+use crate::codes;
 use crate::decide::vms::verb::command_of;
 use crate::failover::running::ending::{expiry, uses};
 use crate::failover::running::runs::silent;
@@ -70,7 +71,7 @@ impl Failover {
         } else if !guard.has_taken(back.id) {
             let message =
                 format!("the folder of {} with the disks that it had is missing on this host", replica.vm.name);
-            return Err(Refusal::new(Class::Failed, "disks_missing", message).field("vm").remedy(
+            return Err(Refusal::new(Class::Failed, codes::DISKS_MISSING, message).field("vm").remedy(
                 "restore the folder into this host's VM path; or end the replication here (`landfall vm disable`) and \
                  start it again at the other site (`landfall vm enable`)",
             ));

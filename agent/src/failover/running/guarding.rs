@@ -21,6 +21,7 @@ use landfall_vm::service::VmReport;
 use parking_lot::Mutex;
 
 use super::ending::uses;
+use crate::codes;
 use crate::failover::Failover;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
@@ -170,7 +171,7 @@ fn overwritten(vm: VmId, points: &[u64]) -> Note {
     let points: Vec<String> = points.iter().map(u64::to_string).collect();
     Note {
         vm,
-        code: "points_overwritten".to_owned(),
+        code: codes::POINTS_OVERWRITTEN.to_owned(),
         message: format!(
             "a block commit has written the VM's disk into its replica, so the points {} and the rewind points \
              after them are lost on this host",

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::ending::host;
 use super::runs::Wanted;
+use crate::codes;
 use crate::failover::Failover;
 use crate::keep::replicas::SharedStore;
 use crate::node::blocking::blocking;
@@ -85,7 +86,7 @@ impl Failover {
     fn refuse_ended(&self, run: &Wanted) -> Result<(), Refusal> {
         match run.stands(&self.node.state()) {
             true => Ok(()),
-            false => Err(Refusal::new(Class::Failed, "ended", "the failover was ended meanwhile")),
+            false => Err(Refusal::new(Class::Failed, codes::ENDED, "the failover was ended meanwhile")),
         }
     }
 

@@ -9,6 +9,7 @@ use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
 use tokio::time::timeout;
 
 use super::runs::{Wanted, silent};
+use crate::codes;
 use crate::decide::failover::pending_start;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::Failover;
@@ -61,7 +62,7 @@ impl Failover {
             let folder = self.prepare_images(run, &self.replicas.store(&run.replica).await?).await?;
             let listed = self.node.vms.service()?.list().await?;
             let runs = listed.iter().any(|one| one.vm.id == vm && one.state == VmState::Running);
-            let has_started = Refusal::new(Class::Refused, "still_running", "it has started here meanwhile");
+            let has_started = Refusal::new(Class::Refused, codes::STILL_RUNNING, "it has started here meanwhile");
             return Ok(if runs || !folder.is_unwritten() { Err(has_started) } else { Ok(()) });
         }
         if let Some(obstacle) = self.stop_for_restart(run).await? {
@@ -95,7 +96,7 @@ impl Failover {
     async fn stopped_run(&self, run: &Wanted) -> Result<VmReport, Refusal> {
         let listed = self.node.vms.service()?.list().await?;
         let report = listed.into_iter().find(|one| one.vm.id == run.replica.vm.id && one.state == VmState::Stopped);
-        report.ok_or_else(|| Refusal::new(Class::Failed, "still_running", "the VM has not stopped"))
+        report.ok_or_else(|| Refusal::new(Class::Failed, codes::STILL_RUNNING, "the VM has not stopped"))
     }
 
     async fn send_last_writes(&self, run: &Wanted) -> Result<(), Refusal> {
@@ -110,6 +111,6 @@ impl Failover {
                 return Ok(());
             }
         }
-        Err(Refusal::new(Class::Failed, "disks_changed", "its disks have changed since it was stopped"))
+        Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "its disks have changed since it was stopped"))
     }
 }

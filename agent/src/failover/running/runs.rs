@@ -19,6 +19,7 @@ use landfall_store::state::{Running, Start, VmRecord};
 use tokio::time::timeout;
 
 use super::network;
+use crate::codes;
 use crate::decide::failover::command;
 use crate::decide::failover::next_task::{HostFacts, RunProgress, Task};
 use crate::decide::failover::own_points::may_remove_earlier_points;
@@ -80,7 +81,7 @@ pub fn test_vm(id: PromotionId) -> VmId {
 }
 
 pub(in crate::failover) fn silent(what: &str) -> Refusal {
-    Refusal::new(Class::Unreachable, "vm_service_silent", format!("the VM service takes too long to {what}"))
+    Refusal::new(Class::Unreachable, codes::VM_SERVICE_SILENT, format!("the VM service takes too long to {what}"))
         .remedy("`landfall node list` shows the state of its VM service")
 }
 

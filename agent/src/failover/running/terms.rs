@@ -4,7 +4,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::model::{Command, HOME_DEFINITION_MAX, HomeDefinition, Replica};
 use landfall_vm::retired::retired_definition;
 use landfall_vm::service::Terms;

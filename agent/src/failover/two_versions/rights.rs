@@ -14,6 +14,7 @@ use landfall_store::State;
 use tokio::time::Instant;
 
 use super::divergence::obey;
+use crate::codes;
 use crate::failover::Failover;
 use crate::node::Node;
 use crate::node::peers;
@@ -78,7 +79,7 @@ pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contes
         Ok((Outcome::Right(right), _)) => ControlAnswer::Right(right),
         Ok(_) => ControlAnswer::Refused(Refusal::new(
             Class::Failed,
-            "protocol",
+            codes::PROTOCOL,
             "the outcome does not match the question about the right",
         )),
         Err(refusal) => ControlAnswer::Refused(refusal),

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::COPY_PATIENCE;
 use super::passing::{Gathered, Passing};
+use crate::codes;
 use crate::keep::receive::Receiver;
 use crate::keep::replicas::SharedStore;
 use crate::node::blocking::blocking;
@@ -207,7 +208,7 @@ impl Receiver {
                 // A change set that is under way notifies them.
                 Ok(())
             } else {
-                Err(Refusal::new(Class::Unreachable, "copy_unreachable", "a copy does not answer"))
+                Err(Refusal::new(Class::Unreachable, codes::COPY_UNREACHABLE, "a copy does not answer"))
             }
         })
         .await

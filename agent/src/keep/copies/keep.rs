@@ -17,7 +17,7 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::COPY_BUSY;
+use crate::codes;
 use crate::keep::replicas::meter::Meter;
 use crate::keep::replicas::{Replicas, SharedStore};
 use crate::node::Node;
@@ -104,7 +104,7 @@ impl Kept<'_> {
         let me = self.node.me;
         if !replica.in_sync.contains(&me) && replica.copying_since(me).is_none() {
             let message = format!("this host is not assigned to have a copy of {}", replica.vm.name);
-            return Err(Refusal::new(Class::Refused, "no_copy", message).field("vm"));
+            return Err(Refusal::new(Class::Refused, codes::NO_COPY, message).field("vm"));
         }
         Ok(replica)
     }
@@ -149,7 +149,7 @@ impl Kept<'_> {
         while self.replicas.beats(self.hello.vm) == before {
             sleep(BUSY_CHECK).await;
         }
-        Refusal::new(Class::Unreachable, COPY_BUSY, "the host with the copy is still writing earlier changes")
+        Refusal::new(Class::Unreachable, codes::COPY_BUSY, "the host with the copy is still writing earlier changes")
     }
 
     /// Waits until the committed state makes the stream void, and says why.
@@ -159,7 +159,7 @@ impl Kept<'_> {
                 return refusal;
             }
             if states.changed().await.is_err() {
-                return Refusal::new(Class::Unreachable, "ending", "the agent is stopping");
+                return Refusal::new(Class::Unreachable, codes::ENDING, "the agent is stopping");
             }
         }
     }

@@ -32,9 +32,6 @@ use parking_lot::Mutex;
 /// for this long, leaves the in-sync set before anything is acknowledged without it.
 pub const COPY_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The code by which a copy says that it still works on the last change set, and makes progress.
-const COPY_BUSY: &str = "copy_busy";
-
 /// Nodes whose proposal for an in-sync set is unanswered, and replicas whose copies may not know yet which points to
 /// list.
 #[derive(Clone, Debug, Default)]
@@ -94,6 +91,9 @@ impl Pending {
 
 #[cfg(test)]
 mod tests {
+    use landfall_proto::id::{Epoch, UnixMillis};
+    use landfall_proto::model::{Frequency, VmSpec};
+
     use super::*;
 
     /// The schedule "a joiner is added to the in-sync set while a change set is in flight, its answer lost". That a
@@ -102,8 +102,32 @@ mod tests {
     fn a_joiner_is_waited_for_from_before_it_is_proposed_until_its_own_answer() {
         let (pending, vm) = (Pending::default(), VmId(uuid::Uuid::from_u128(7)));
         let (me, joiner) = (MemberId::from_number(1), MemberId::from_number(2));
-        let mut replica = crate::decide::keep::copies::sample();
-        (replica.vm.id, replica.holder, replica.in_sync) = (vm, me, [me].into());
+        let mut replica = Replica {
+            vm: VmSpec {
+                id: vm,
+                name: "vm".parse().unwrap(),
+                disks: vec![],
+                adapters: vec![],
+                launch: Default::default(),
+            },
+            primary: "p.contoso.com".parse().unwrap(),
+            trust_group: "T".parse().unwrap(),
+            storage: "default".parse().unwrap(),
+            frequency: Frequency::HalfMinute,
+            recovery_points: 0,
+            holder: me,
+            in_sync: [me].into(),
+            epoch: Epoch::from_number(9),
+            seeding: None,
+            acknowledged: true,
+            handover: None,
+            joiner: None,
+            stopped: None,
+            created_at: UnixMillis(0),
+            paused: None,
+            tested_at: None,
+            allocated: Default::default(),
+        };
         assert_eq!(pending.others(Some(&replica), me), [].into());
         pending.add(vm, joiner);
         assert_eq!(pending.others(Some(&replica), me), [joiner].into(), "whatever is in flight waits for it");

@@ -18,7 +18,8 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_vm::aside::wait;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{COPY_BUSY, COPY_PATIENCE, Pending};
+use super::{COPY_PATIENCE, Pending};
+use crate::codes;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::targets::data_target;
@@ -211,7 +212,9 @@ impl Passing {
         let begun = Instant::now();
         loop {
             match self.open(member, store, Instant::now() + COPY_PATIENCE).await {
-                Err(refusal) if refusal.code == COPY_BUSY && begun.elapsed() < APPLY_DEADLINE => store.pulse().beat(),
+                Err(refusal) if refusal.code == codes::COPY_BUSY && begun.elapsed() < APPLY_DEADLINE => {
+                    store.pulse().beat()
+                }
                 opened => return opened,
             }
         }
@@ -246,7 +249,7 @@ impl Passing {
         let show = |tip: Option<Tip>| tip.map_or("nothing".to_owned(), |tip| format!("point {}", tip.sequence));
         let message =
             format!("its newest point is {}, but the newest here is {}", show(link.newest), show(Some(newest)));
-        Err(Refusal::new(Class::Failed, "copy_behind", message))
+        Err(Refusal::new(Class::Failed, codes::COPY_BEHIND, message))
     }
 
     /// Notifies the other nodes that all have staged `tip`; does not wait until they have applied it.
@@ -327,7 +330,7 @@ async fn left(node: Node, pending: Pending, vm: VmId, member: MemberId) -> Refus
     loop {
         let others = pending.others(states.borrow_and_update().replicas.get(&vm), node.me);
         if !others.contains(&member) || states.changed().await.is_err() {
-            return Refusal::new(Class::Refused, "no_copy", format!("member {member} has left the in-sync set"));
+            return Refusal::new(Class::Refused, codes::NO_COPY, format!("member {member} has left the in-sync set"));
         }
     }
 }
@@ -338,12 +341,16 @@ fn is_retryable(refusal: &Refusal) -> bool {
 }
 
 fn broken(error: &FrameError) -> Refusal {
-    Refusal::new(Class::Unreachable, "copy_unreachable", format!("the host with the copy cannot be reached: {error}"))
+    Refusal::new(
+        Class::Unreachable,
+        codes::COPY_UNREACHABLE,
+        format!("the host with the copy cannot be reached: {error}"),
+    )
 }
 
 fn late() -> Refusal {
     let message = format!("the host with the copy has not answered for {} s", COPY_PATIENCE.as_secs());
-    Refusal::new(Class::Unreachable, "copy_late", message)
+    Refusal::new(Class::Unreachable, codes::COPY_LATE, message)
 }
 
 fn unexpected() -> Refusal {

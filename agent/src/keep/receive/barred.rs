@@ -5,7 +5,8 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::KEEP_OR_CANCEL;
 
-use crate::decide::vms::health::{RETURNING, failed_return};
+use crate::codes;
+use crate::decide::vms::health::failed_return;
 use crate::node::Node;
 use landfall_api::shapes::Utc;
 
@@ -17,13 +18,13 @@ pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Opti
         }
         let message = format!("the old disks of {} at this site are being turned into a replica", replica.vm.name);
         return Some(
-            Refusal::new(Class::Unreachable, RETURNING, message)
+            Refusal::new(Class::Unreachable, codes::RETURNING, message)
                 .remedy("no action is needed: this is retried automatically"),
         );
     }
     if state.must_fork_back(replica.vm.id) {
         let message = format!("the points of the cancelled failover of {} are being set aside", replica.vm.name);
-        let refusal = Refusal::new(Class::Unreachable, RETURNING, message);
+        let refusal = Refusal::new(Class::Unreachable, codes::RETURNING, message);
         return Some(refusal.remedy("no action is needed: this is retried automatically"));
     }
     (state.vm(replica.vm.id).is_failed_over() || state.site.awaits_start(replica.vm.id)).then(|| {
@@ -42,7 +43,7 @@ pub(super) fn stopped(replica: &Replica) -> Option<Refusal> {
     let stopped = replica.stopped.as_ref().map(|stop| {
         Refusal::new(
             Class::Refused,
-            "replication_stopped",
+            codes::REPLICATION_STOPPED,
             format!("replication of {} is stopped: {stop:?}", replica.vm.name),
         )
         .remedy(format!(

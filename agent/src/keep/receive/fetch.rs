@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{FRAMES_AHEAD, Receiver};
+use crate::codes;
 use crate::keep::replicas::identity::TwoPoints;
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers};
@@ -32,7 +33,7 @@ fn paired(asked: &[DiskTarget], same: &[SameDisk]) -> Result<Vec<SameDisk>, Refu
         same.iter().find(|disk| disk.now == *target).cloned().ok_or_else(|| {
             Refusal::new(
                 Class::Refused,
-                "disks_changed",
+                codes::DISKS_CHANGED,
                 format!("its disk {target} is not the {target} of that point"),
             )
             .remedy("repeat the restore once all hosts of both sites have the same version")
@@ -97,7 +98,7 @@ impl Receiver {
             let send = |answer| {
                 let is_newest = !*replaced.borrow();
                 let sent = (is_newest && wait(found.send(answer)).is_ok()).then_some(());
-                sent.ok_or_else(|| Refusal::new(Class::Unreachable, "copy_broken", "another session has begun"))
+                sent.ok_or_else(|| Refusal::new(Class::Unreachable, codes::COPY_BROKEN, "another session has begun"))
             };
             let disks = paired(&disks, &points.same_disks(&state, vm))?;
             changes(&points.now, &points.then, &disks, &mut |extent| {

@@ -3,7 +3,6 @@
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::feature;
-use landfall_proto::level::Level;
 use landfall_proto::message::control::Traffic;
 use landfall_proto::message::data::{COMPARE_MAX, ChangeSet, DataAnswer, DataRequest};
 use landfall_replica::folder::Begun;

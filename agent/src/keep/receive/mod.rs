@@ -36,6 +36,7 @@ use tokio::time::{Instant, timeout};
 
 use self::barred::{failed_over, stopped};
 use self::working::Working;
+use crate::codes;
 use crate::keep::copies::passing::Passing;
 use crate::keep::copies::{Pending, keep};
 use crate::keep::replicas::applying::Applying;
@@ -391,7 +392,7 @@ impl Receiver {
         }
         if assignment::cluster_of(&state, &admitted.primary, &admitted.key) != Some(admitted.epochs.cluster) {
             let message = format!("the sender does not belong to the site that is paired as {}", admitted.primary);
-            return Err(Refusal::new(Class::Refused, "other_cluster", message).field("primary"));
+            return Err(Refusal::new(Class::Refused, codes::OTHER_CLUSTER, message).field("primary"));
         }
         if replica.receiver() != self.node.me || replica.epoch != admitted.epochs.assignment {
             return Err(Refusal::new(

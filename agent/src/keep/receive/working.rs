@@ -5,7 +5,6 @@ use std::time::Duration;
 use landfall_proto::endpoint::Link;
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Level;
 use tokio::time::sleep;
 
 use crate::keep::replicas::Replicas;

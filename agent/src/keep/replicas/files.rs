@@ -9,7 +9,7 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::control::{FilesUse, LocalImage, StoredFiles, VmFiles};
 use landfall_proto::model::{Command, DiskSpec};
 use landfall_store::State;

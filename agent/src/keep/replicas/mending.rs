@@ -18,6 +18,7 @@ use landfall_proto::{Class, Refusal};
 use quinn::{RecvStream, SendStream};
 use tokio::time::{Instant, timeout};
 
+use crate::codes;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -117,7 +118,7 @@ impl CopyLink {
 }
 
 fn broken(name: &NodeName, error: &FrameError) -> Refusal {
-    Refusal::new(Class::Unreachable, "copy_unreachable", format!("the copy on {name} cannot be reached: {error}"))
+    Refusal::new(Class::Unreachable, codes::COPY_UNREACHABLE, format!("the copy on {name} cannot be reached: {error}"))
 }
 
 impl Replicas {

@@ -44,6 +44,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub use self::history::Exported;
 use self::wanted::Committed;
+use crate::codes;
 use crate::keep::replicas::obstacles::Obstacles;
 use crate::keep::replicas::readings::Proving;
 use crate::keep::replicas::scrubbing::Unread;
@@ -135,7 +136,7 @@ impl Replicas {
     pub fn folder(&self, storage: &StorageName, vm: VmId) -> Result<PathBuf, Refusal> {
         let location = self.node.config.storage.iter().find(|location| location.name == *storage);
         let location = location.ok_or_else(|| {
-            Refusal::new(Class::Failed, "no_storage", format!("this host has no storage location '{storage}'"))
+            Refusal::new(Class::Failed, codes::NO_STORAGE, format!("this host has no storage location '{storage}'"))
                 .field("storage")
                 .remedy("add a [[storage]] with this name to the host's file, then restart the agent")
         })?;

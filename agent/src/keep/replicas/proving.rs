@@ -20,6 +20,7 @@ use landfall_vm::aside::wait;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::codes;
 use crate::keep::replicas::Replicas;
 use crate::keep::replicas::readings::{Proven, Reading};
 use crate::node::blocking::blocking;
@@ -208,7 +209,7 @@ impl<T: Elapsing> Paced<T> {
         loop {
             match wanted() {
                 Wanted::Never => {
-                    return Err(Refusal::new(Class::Failed, "moved", "another host receives the replica now")
+                    return Err(Refusal::new(Class::Failed, codes::MOVED, "another host receives the replica now")
                         .remedy("`landfall vm locate VM` shows the host that receives it"));
                 }
                 Wanted::Later => {

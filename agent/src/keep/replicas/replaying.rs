@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::{Replicas, SharedStore};
+use crate::codes;
 use crate::decide::keep::dating;
 use crate::node::blocking::blocking;
 
@@ -97,7 +98,7 @@ impl Replicas {
         point.map(|point| point.sequence).max(tick.map(|tick| tick.tip.sequence)).ok_or_else(|| {
             let oldest = points.first().map(|point| format!("; the oldest is of {}", Utc(point.taken_at)));
             let message = format!("the VM has no point from before {}{}", Utc(time), oldest.unwrap_or_default());
-            Refusal::new(Class::NotFound, "no_point", message)
+            Refusal::new(Class::NotFound, codes::NO_POINT, message)
                 .field("before")
                 .remedy(format!("`landfall point list {vm}` shows its points"))
         })

@@ -18,7 +18,7 @@ use landfall_store::State;
 use tokio::time::sleep;
 
 use super::Replicas;
-use crate::decide::keep::dating::SHOWN_TWICE;
+use crate::codes;
 use crate::decide::keep::holds;
 use crate::decide::keep::share::Limit;
 use crate::decide::operations::causes::span;
@@ -78,7 +78,7 @@ impl Replicas {
                 "choose by number with --point; `landfall point list {vm} --from {}` has them in order",
                 Utc(time)
             );
-            return Err(Refusal::new(Class::Refused, SHOWN_TWICE, message).field("before").remedy(remedy));
+            return Err(Refusal::new(Class::Refused, codes::TIME_SHOWN_TWICE, message).field("before").remedy(remedy));
         }
         let abandoned = holds::abandoned(&self.node.state(), vm);
         Ok(trail.before(time, sound, |sequence| !abandoned(sequence)))
@@ -183,7 +183,7 @@ fn short(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixMillis) ->
     let reach = span(trail.legs.first().map_or(0, |leg| age(leg.first.at)));
     Some(Note {
         vm,
-        code: "trail_short".to_owned(),
+        code: codes::TRAIL_SHORT.to_owned(),
         message: format!(
             "its rewind points were removed early for lack of room, last at {}; they reach back {reach} of {}",
             Utc(cut_at),
@@ -201,7 +201,7 @@ fn damaged(vm: VmId, trail: &Trail) -> Option<Note> {
     let tick = trail.legs.iter().find_map(|leg| leg.damaged().pop_first())?;
     Some(Note {
         vm,
-        code: "trail_damaged".to_owned(),
+        code: codes::TRAIL_DAMAGED.to_owned(),
         message: format!(
             "the log of its rewind point {tick} is damaged, so the rewind points from there to the next recovery \
             point are lost"

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::{RETRY_PAUSE, STALL};
+use crate::codes;
 use crate::keep::copies::Pending;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
@@ -162,7 +163,9 @@ impl Given<'_> {
             pending.resolve(vm, to);
             drop(tell.send(answer.map(drop)));
         });
-        outcome.await.unwrap_or_else(|_| Err(Refusal::new(Class::Failed, "ended", "this host is no longer a member")))
+        outcome
+            .await
+            .unwrap_or_else(|_| Err(Refusal::new(Class::Failed, codes::ENDED, "this host is no longer a member")))
     }
 
     async fn commit_until_answered(&self, command: Command) -> Result<Outcome, Refusal> {

@@ -13,7 +13,7 @@ use landfall_proto::calls::Session;
 use landfall_proto::feature;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::VmId;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::control::ProofFigures;
 use landfall_proto::message::data::{
     CopyAnswer, CopyListing, CopyRequest, DIGEST_BYTES, DIGESTS_MAX, EXTENT_MAX, Hello, RUNS_MAX,
@@ -24,6 +24,7 @@ use landfall_store::State;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Purpose, STALL};
+use crate::codes;
 use crate::keep::replicas::Replicas;
 use crate::keep::replicas::meter::Meter;
 use crate::node::Node;
@@ -189,14 +190,14 @@ impl Copying<'_> {
             }
             if figures.verified_at.is_some() {
                 let message = format!("the copy of point {point} is damaged, but the point is intact on its holder");
-                return Err(Refusal::new(Class::Failed, "damaged", message)
+                return Err(Refusal::new(Class::Failed, codes::DAMAGED, message)
                     .remedy("no action is needed: the point is copied again automatically"));
             }
             if figures.read_bytes > last {
                 (last, moved) = (figures.read_bytes, Instant::now());
             } else if moved.elapsed() > STALL {
                 let message = format!("the holder makes no progress in verifying point {point}");
-                return Err(Refusal::new(Class::Unreachable, "copy_broken", message));
+                return Err(Refusal::new(Class::Unreachable, codes::COPY_BROKEN, message));
             }
             copy.sign_of_life().await?;
             sleep(PROOF_CHECK).await;
@@ -205,7 +206,7 @@ impl Copying<'_> {
 
     async fn proof(&self, point: u64, begin: bool) -> Result<ProofFigures, Refusal> {
         let holder = self.replica.holder;
-        question::prove(self.replica.vm.id, point, begin).ask_member(self.node, holder, STALL, "copy_broken").await
+        question::prove(self.replica.vm.id, point, begin).ask_member(self.node, holder, STALL, codes::COPY_BROKEN).await
     }
 
     /// Reports the points that are damaged here because they were damaged at the source.
@@ -386,7 +387,7 @@ impl Copy {
 }
 
 fn broken(error: &FrameError) -> Refusal {
-    Refusal::new(Class::Unreachable, "copy_broken", format!("copying was interrupted: {error}"))
+    Refusal::new(Class::Unreachable, codes::COPY_BROKEN, format!("copying was interrupted: {error}"))
 }
 
 fn unexpected(answer: CopyAnswer) -> Refusal {

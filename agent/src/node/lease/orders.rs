@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Owner;
 use super::bar::Bar;
+use crate::codes;
 use crate::decide::cluster::lease;
 use crate::node::no_quorum::no_quorum;
 
@@ -52,7 +53,7 @@ impl Orders {
     pub(crate) fn place(&self, order: Order) -> Result<(), Refusal> {
         let mut waiting = self.waiting.lock();
         if waiting.is_some() {
-            return Err(Refusal::new(Class::Failed, "busy", "the CAP is already being handed over")
+            return Err(Refusal::new(Class::Failed, codes::BUSY, "the CAP is already being handed over")
                 .remedy("check `landfall broker status` in a few seconds"));
         }
         *waiting = Some(order);
@@ -82,9 +83,11 @@ impl Owner {
                     Ok(yielding) => return Some((order, yielding)),
                     Err(error) => error.refusal(),
                 },
-                false => {
-                    Refusal::new(Class::Failed, "too_young", "this host became the owner of the CAP only a moment ago")
-                }
+                false => Refusal::new(
+                    Class::Failed,
+                    codes::TOO_YOUNG,
+                    "this host became the owner of the CAP only a moment ago",
+                ),
             };
             if self.clock.now().since(order.at) >= BEGIN_DEADLINE {
                 order.end(Err(why_not.remedy("nothing was changed; try again, or name another host")));

@@ -23,6 +23,7 @@ use tokio::time::{sleep, timeout};
 
 use super::bar::ElectionBars;
 use super::orders::{self, Order, Orders};
+use crate::codes;
 use crate::decide::cluster::lease;
 
 /// How often the owner proves with a small commit that its own disk still takes writes: the lease proves the network
@@ -157,7 +158,7 @@ impl Owner {
         for held in held {
             let given = timeout(GIVE_BACK_DEADLINE, held.give_back(term)).await.unwrap_or_else(|_| {
                 let message = format!("the owner did not release its resources within {GIVE_BACK_DEADLINE:?}");
-                Err(Refusal::new(Class::Failed, "not_given_back", message))
+                Err(Refusal::new(Class::Failed, codes::NOT_GIVEN_BACK, message))
             });
             if let Err(refusal) = given {
                 tracing::error!(%term, %refusal, "the owner could not release one of its resources");

@@ -13,6 +13,8 @@ use landfall_vm::instant::Note;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use crate::codes;
+
 /// The pause before a restart, which doubles with each panic in a row.
 const BACK_OFF_FIRST: Duration = Duration::from_secs(1);
 const BACK_OFF_MOST: Duration = Duration::from_secs(60);
@@ -42,7 +44,7 @@ struct Incident {
 pub async fn contained<T>(work: BoxFuture<'_, T>) -> Result<T, Refusal> {
     AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
-        Refusal::new(Class::Failed, "internal", format!("internal error {}", quoted(text.unwrap_or_default())))
+        Refusal::new(Class::Failed, codes::INTERNAL, format!("internal error {}", quoted(text.unwrap_or_default())))
             .remedy("report this with the agent's log: `journalctl -u landfall`")
     })
 }
@@ -109,7 +111,7 @@ impl Supervisor {
         for (name, Health { last_panic, failing }) in self.0.lock().iter() {
             notes.extend(last_panic.as_ref().filter(|last| last.at.elapsed() < PANIC_SHOWN).map(|last| Note {
                 vm: Note::HOST,
-                code: "worker_panicked".to_owned(),
+                code: codes::WORKER_PANICKED.to_owned(),
                 message: format!("the agent's worker '{name}' was restarted after the {}", last.refusal.message),
                 remedy: "report this with that host's `journalctl -u landfall`; `systemctl restart landfall` there ends \
                          this finding, and leaves the VMs running"
@@ -117,7 +119,7 @@ impl Supervisor {
             }));
             notes.extend(failing.as_ref().filter(|first| first.at.elapsed() >= FAILURE_PATIENCE).map(|first| Note {
                 vm: Note::HOST,
-                code: "worker_failing".to_owned(),
+                code: codes::WORKER_FAILING.to_owned(),
                 message: format!("the agent's worker '{name}' keeps failing: {}", first.refusal.message),
                 remedy:
                     first.refusal.remedy.as_deref().unwrap_or("read that host's `journalctl -u landfall`").to_owned(),

@@ -19,6 +19,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::{NOTE, Seed, SeedDisk, image_path};
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
+use crate::codes;
 use crate::decide::send::rounds::shrinks;
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -49,7 +50,7 @@ type Changes = Vec<Vec<Range<u64>>>;
 pub(super) async fn write(node: &Node, vm: VmId, folder: PathBuf, export: Arc<Export>) -> Result<Seed, Refusal> {
     node.vms.service()?;
     let report = node.vms.vm(vm).filter(|report| report.role == VmRole::Primary).ok_or_else(|| {
-        Refusal::new(Class::NotFound, "not_found", format!("{} does not have VM {vm}", node.name))
+        Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("{} does not have VM {vm}", node.name))
             .field("vm")
             .remedy("run the command at the primary's site, while the VM service runs there")
     })?;
@@ -171,7 +172,7 @@ impl Writing {
         let files = self.disks.iter().map(|disk| image_path(&self.folder, &disk.target));
         if let Some(there) = files.chain([self.folder.join(NOTE)]).find(|file| file.exists()) {
             let message = format!("{} already exists", quoted(&there.to_string_lossy()));
-            return Err(Refusal::new(Class::Refused, "file_exists", message)
+            return Err(Refusal::new(Class::Refused, codes::FILE_EXISTS, message)
                 .field("dir")
                 .remedy("write the seed into another folder, or move the file away"));
         }

@@ -4,6 +4,7 @@ use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal};
 
 use super::pausing::{record_event, sent_from_here};
+use crate::codes;
 use crate::node::levels::check_frequency;
 use crate::vms::context::AgentContext;
 use crate::vms::status::show;
@@ -15,7 +16,7 @@ use landfall_api::shapes::vm_set::VmSet;
 pub async fn set(context: &AgentContext, vm: &VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
     let VmSet { frequency_seconds, recovery_points, limit } = request;
     if frequency_seconds.is_none() && recovery_points.is_none() && limit.is_none() {
-        return Err(Refusal::new(Class::Usage, "nothing_to_set", "no option to change is given")
+        return Err(Refusal::new(Class::Usage, codes::NOTHING_TO_SET, "no option to change is given")
             .field("limit")
             .remedy("give --limit, --frequency, --recovery-points, --order or --port"));
     }

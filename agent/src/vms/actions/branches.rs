@@ -14,6 +14,7 @@ use landfall_proto::{Class, Refusal};
 use super::discarding::{named, unknown};
 use super::exports::{self, ENDLESS};
 use super::points::{self, resolve_any};
+use crate::codes;
 use crate::node::answers::mismatched;
 use crate::node::question;
 use crate::vms::context::AgentContext;
@@ -47,7 +48,7 @@ pub async fn export(context: &AgentContext, vm: &VmSelector, request: BranchExpo
             return context.replicas.export_branch(vm, id, dir).await;
         }
         let asked = question::member(MemberRequest::ExportBranch(Form, vm, id, dir.to_string_lossy().into_owned()));
-        match asked.ask_member(&context.node, member, ENDLESS, "node_unreachable").await? {
+        match asked.ask_member(&context.node, member, ENDLESS, codes::NODE_UNREACHABLE).await? {
             MemberAnswer::Notes(_, files) => Ok(files),
             _ => Err(mismatched("the host with the branch")),
         }
@@ -97,7 +98,7 @@ impl Kept {
             "move the replica there: `landfall vm move {vm} --to {}`; or `landfall point export {vm} DIR --branch {id}`",
             status.node
         );
-        Err(Refusal::new(Class::Refused, "other_node", message).field("branch").remedy(remedy))
+        Err(Refusal::new(Class::Refused, codes::OTHER_NODE, message).field("branch").remedy(remedy))
     }
 
     /// Has its node begin the test or failover `run` with it.
@@ -106,6 +107,6 @@ impl Kept {
             return context.replicas.begin_from(vm, self.id, run).await;
         }
         let asked = question::member(MemberRequest::BeginFrom(Form, vm, self.id, run));
-        asked.ask_member(&context.node, self.member, BEGIN_DEADLINE, "node_unreachable").await.map(drop)
+        asked.ask_member(&context.node, self.member, BEGIN_DEADLINE, codes::NODE_UNREACHABLE).await.map(drop)
     }
 }

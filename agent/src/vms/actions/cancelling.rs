@@ -4,6 +4,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::codes;
 use crate::decide::vms::failed_over::back_or_lost;
 use crate::decide::vms::verb::no_failover;
 use crate::vms::context::AgentContext;
@@ -22,7 +23,9 @@ pub(crate) async fn prepare(
     if state.vm(vm).departure.is_some() {
         if force {
             let message = format!("{} is failed over from this site and runs on none of its hosts", plan.name);
-            return Err(refused("not_here", message).remedy("run the command without --force, or at the other site"));
+            return Err(
+                refused(codes::NOT_HERE, message).remedy("run the command without --force, or at the other site")
+            );
         }
         plan.steps.push("take the VM back, unless the other site has already taken it over".to_owned());
         return Ok(());
@@ -44,7 +47,7 @@ pub(crate) async fn prepare(
     if answers {
         let message = format!("{node}, which runs {}, answers", plan.name);
         return Err(
-            refused("node_answers", message).remedy("run the command without --force: the host then stops the VM")
+            refused(codes::NODE_ANSWERS, message).remedy("run the command without --force: the host then stops the VM")
         );
     }
     plan.steps.push(format!("give up what the VM wrote on {node} since the failover"));

@@ -6,6 +6,7 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
@@ -49,7 +50,7 @@ pub(super) fn named(branch: Option<&str>) -> Result<PromotionId, Refusal> {
 }
 
 pub(super) fn unknown(id: PromotionId) -> Refusal {
-    Refusal::new(Class::NotFound, "no_branch", format!("no host of this site that answers has branch {id}"))
+    Refusal::new(Class::NotFound, codes::NO_BRANCH, format!("no host of this site that answers has branch {id}"))
         .field("branch")
         .remedy("`landfall failover status VM` shows the branches; run the command at the site that has the branch")
 }
@@ -71,7 +72,8 @@ async fn ask(context: &AgentContext, member: MemberId, vm: VmId, id: PromotionId
         return context.replicas.drop_branch(vm, id, look).await;
     }
     let deadline = if look { CHECK_DEADLINE } else { REMOVE_DEADLINE };
-    match question::drop_branch(vm, id, look).ask_member(&context.node, member, deadline, "node_unreachable").await {
+    match question::drop_branch(vm, id, look).ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await
+    {
         Err(refusal) if refusal.class == Class::NotFound => Ok(false),
         answer => answer.map(|()| true),
     }

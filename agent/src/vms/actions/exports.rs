@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::points::resolve_any;
+use crate::codes;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 
@@ -46,7 +47,7 @@ pub(super) async fn outcome<T: Send + 'static, F: Future<Output = Result<T, Refu
             Err(lost.remedy(format!("that host may still be copying: {remedy}")))
         }
         Ok(outcome) => outcome,
-        Err(_) => Err(Refusal::new(Class::Unreachable, "ending", "the agent is stopping")),
+        Err(_) => Err(Refusal::new(Class::Unreachable, codes::ENDING, "the agent is stopping")),
     }
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use landfall_proto::feature;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Command, FailoverStep, HistoryStep, PromotionId, Replica};
@@ -21,6 +20,7 @@ use super::branches;
 use super::network;
 use super::planned;
 use super::proofs::START_FIRST_SECONDS;
+use crate::codes;
 use crate::decide::vms::verb::{self, Choice, no_replica};
 use crate::failover::running::rehearsal;
 use crate::node::question;
@@ -186,12 +186,12 @@ pub(crate) fn confirm_name(vm: &str, typed: Option<&str>, is_sure: bool) -> Resu
     match typed {
         Some(typed) if typed != vm => {
             let message = format!("the VM is called {}, not {}", quoted(vm), quoted(typed));
-            Err(Refusal::new(Class::Refused, "other_name", message)
+            Err(Refusal::new(Class::Refused, codes::OTHER_NAME, message)
                 .field("name")
                 .remedy("check the VM's name with `landfall vm list`"))
         }
         None if !is_sure => {
-            let (vm, code) = (quoted(vm), "not_confirmed");
+            let (vm, code) = (quoted(vm), codes::NOT_CONFIRMED);
             let remedy = format!("confirm with --name {vm} or --yes; --dry-run shows what would be done");
             Err(Refusal::new(Class::Refused, code, format!("the command for {vm} is not confirmed"))
                 .field("name")
@@ -426,7 +426,7 @@ fn at_rest(state: &State, replica: &Replica, action: FailoverAction) -> Option<R
         |code, why: String, remedy: &str| Some(Refusal::new(Class::Refused, code, why).field("vm").remedy(remedy));
     if state.vm(vm).is_failed_over() {
         return refuse(
-            "failed_over",
+            codes::FAILED_OVER,
             format!("{name} is already failed over"),
             "`landfall failover status VM` shows its failover; to start it from another point, run `landfall \
              failover cancel VM` first",
@@ -434,15 +434,15 @@ fn at_rest(state: &State, replica: &Replica, action: FailoverAction) -> Option<R
     }
     if action == FailoverAction::Test && state.vm(vm).test.is_some() {
         let remedy = "end it first: `landfall failover test VM --stop`";
-        return refuse("test_running", format!("a test failover of {name} is already running"), remedy);
+        return refuse(codes::TEST_RUNNING, format!("a test failover of {name} is already running"), remedy);
     }
     if !replica.acknowledged {
         let why = format!("the replica of {name} has no complete point yet");
-        return refuse("no_point", why, "wait for the first copy: `landfall vm show VM` shows how far it is");
+        return refuse(codes::NO_POINT, why, "wait for the first copy: `landfall vm show VM` shows how far it is");
     }
     if replica.seeding.is_some() || replica.handover.is_some() {
         let why = format!("the replica of {name} is being moved or copied again");
-        return refuse("moving", why, FILLED_BY);
+        return refuse(codes::MOVING, why, FILLED_BY);
     }
     None
 }

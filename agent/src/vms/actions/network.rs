@@ -8,6 +8,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::codes;
 use crate::decide::failover::network::{Origin, Planned, cannot_readdress, passed_over, plan, planned};
 use crate::node::Node;
 use crate::node::levels::known_everywhere;
@@ -88,7 +89,7 @@ fn status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
         (None, Some(primary)) => (&primary.vm, VmRole::Primary, primary.to.clone()),
         (None, None) => {
             let message = format!("VM {vm} is not replicated, so it has no failover addresses");
-            return Err(Refusal::new(Class::Refused, "not_replicated", message)
+            return Err(Refusal::new(Class::Refused, codes::NOT_REPLICATED, message)
                 .field("vm")
                 .remedy("enable its replication first: `landfall vm enable`, at the primary's site"));
         }
@@ -227,7 +228,7 @@ pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMa
         (None, [only]) => (*only).clone(),
         (None, peers) => {
             let message = format!("this site has {} peers, and the command names none", peers.len());
-            return Err(Refusal::new(Class::Usage, "no_peer", message)
+            return Err(Refusal::new(Class::Usage, codes::NO_PEER, message)
                 .field("peer")
                 .remedy("name one with --peer CAP; `landfall peer list` shows them"));
         }
@@ -257,7 +258,9 @@ pub async fn map_remove(node: &Node, request: NetworkMapRemove) -> Result<Networ
         named.next().ok_or_else(|| Refusal::not_found("rule", &from.to_string()).field("from").remedy(remedy))?;
     if named.next().is_some() {
         let message = format!("several peers have a rule for {from}");
-        return Err(Refusal::new(Class::Usage, "no_peer", message).field("peer").remedy("name one with --peer CAP"));
+        return Err(Refusal::new(Class::Usage, codes::NO_PEER, message)
+            .field("peer")
+            .remedy("name one with --peer CAP"));
     }
     let change = NetworkChange::RemoveRule { peer: rule.peer.clone(), from };
     node.proposer.commit(Command::Network(Box::new(change))).await?;

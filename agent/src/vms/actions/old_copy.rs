@@ -9,6 +9,7 @@ use landfall_proto::{Code, Refusal};
 use landfall_store::state::NO_PRIMARY;
 use tokio::time::{Instant, sleep};
 
+use crate::codes;
 use crate::node::{Node, peers, question};
 use crate::vms::context::AgentContext;
 
@@ -71,7 +72,7 @@ async fn ask_to_keep(node: &Node, vm: VmId, old: &OldCopy) -> Result<Prospect, R
 
 /// The other site advises a choice at this one, but an adopted VM has no failover to choose here.
 fn with_remedy(blocker: Refusal, vm: VmId, to: &Fqdn) -> Refusal {
-    let must_be_chosen = blocker.code == "primary_runs" || Code::of(&blocker) == Some(Code::NotYielded);
+    let must_be_chosen = blocker.code == codes::PRIMARY_RUNS || Code::of(&blocker) == Some(Code::NotYielded);
     let blocker = Refusal { message: format!("at {to}: {}", blocker.message), ..blocker };
     if !must_be_chosen {
         return blocker;

@@ -6,6 +6,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::node::peers;
 use crate::node::question;
 use crate::node::targets::control_target;
@@ -54,15 +55,16 @@ pub async fn reset_statistics(context: &AgentContext, vm: &VmSelector) -> Result
     let id = sent_from_here(context, vm).await?;
     let (node, state) = (&context.node, context.node.state());
     let sender = state.primaries.get(&id).and_then(|primary| primary.sender);
-    let sender = sender
-        .ok_or_else(|| Refusal::new(Class::Failed, "no_sender", "no host of this site sends the VM now").field("vm"))?;
+    let sender = sender.ok_or_else(|| {
+        Refusal::new(Class::Failed, codes::NO_SENDER, "no host of this site sends the VM now").field("vm")
+    })?;
     if sender == node.me {
         context.senders.reset_statistics(id)?;
     } else {
         let target = control_target(&state, sender).ok_or_else(|| Refusal::not_found("node", &sender.to_string()))?;
         question::reset_statistics(id).ask(&node.calls, &target, SENDER_DEADLINE).await.map_err(|error| {
             let message = format!("{}, which sends it, does not answer: {error}", name(&state, sender));
-            Refusal::new(Class::Unreachable, "sender_unreachable", message)
+            Refusal::new(Class::Unreachable, codes::SENDER_UNREACHABLE, message)
                 .remedy("`landfall node list` shows its state")
         })??;
     }
@@ -83,7 +85,7 @@ async fn replicated(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Ref
     if state.primaries.contains(&id) || state.replicas.contains(&id) {
         return Ok(id);
     }
-    Err(Refusal::new(Class::NotFound, "not_replicated", format!("{vm} is not replicated"))
+    Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
         .field("vm")
         .remedy("enable its replication first: `landfall vm enable VM --to CAP`"))
 }
@@ -93,7 +95,7 @@ pub(crate) async fn sent_from_here(context: &AgentContext, vm: &VmSelector) -> R
     let id = replicated(context, vm).await?;
     match context.node.state().replicas.get(&id) {
         None => Ok(id),
-        Some(replica) => Err(Refusal::new(Class::Refused, "is_replica_here", format!("{vm} is a replica here"))
+        Some(replica) => Err(Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, format!("{vm} is a replica here"))
             .field("vm")
             .remedy(format!("run the command at the primary's site, {}", replica.primary))),
     }

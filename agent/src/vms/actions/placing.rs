@@ -13,6 +13,7 @@ use landfall_proto::message::control::LocalImage;
 use landfall_proto::model::VmSpec;
 use tokio::time::Instant;
 
+use crate::codes;
 use crate::vms::context::AgentContext;
 use landfall_api::shapes::vm::{PassedOver, VmEnable};
 use landfall_api::shapes::wait::WaitSeconds;
@@ -53,7 +54,7 @@ pub(crate) async fn place(
     let gives_up_at = Instant::now() + patience;
     loop {
         let silent = match ask(context, request, vm, images).await {
-            Err(silent) if silent.code == "broker_unreachable" => silent,
+            Err(silent) if silent.code == codes::BROKER_UNREACHABLE => silent,
             answer => return answer,
         };
         // The broker answers only once the VM service has registered the replica, which takes long on an overloaded host.

@@ -8,12 +8,12 @@ use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::codes;
 use crate::decide::failover::{obstacles, paused};
 use crate::failover::leaving::there::{There, ask_there};
 use crate::node::Node;
 use crate::node::{notes, question, sightings};
 use crate::send::left_out;
-use crate::send::outdated::OLDER_DISKS;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use crate::vms::status::reports::if_down;
@@ -29,7 +29,8 @@ const NOTES_DEADLINE: Duration = Duration::from_secs(10);
 /// What it would do, and everything that stands in its way here.
 pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers: &mut Vec<Refusal>) {
     let Some(primary) = state.primaries.get(&vm) else {
-        let refusal = Refusal::new(Class::NotFound, "no_primary", format!("VM {vm} is not a primary of this site"));
+        let refusal =
+            Refusal::new(Class::NotFound, codes::NO_PRIMARY, format!("VM {vm} is not a primary of this site"));
         let remedy = "run the command at the primary's site";
         return blockers.push(refusal.field("vm").remedy(remedy));
     };
@@ -45,18 +46,18 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
     ];
     if state.vm(vm).departure.is_some() {
         let message = format!("{} already has a planned failover", primary.vm.name);
-        let refusal = Refusal::new(Class::Refused, "failing_over", message).field("vm");
+        let refusal = Refusal::new(Class::Refused, codes::FAILING_OVER, message).field("vm");
         blockers.push(refusal.remedy("`landfall failover status VM` shows how far it is"));
     }
     if !state.vm(vm).is_sent() {
         let message = format!("{} is not being replicated now", primary.vm.name);
-        let refusal = Refusal::new(Class::Refused, "not_replicating", message).field("vm");
+        let refusal = Refusal::new(Class::Refused, codes::NOT_REPLICATING, message).field("vm");
         blockers.push(refusal.remedy("`landfall vm show VM` shows the reasons"));
     }
     blockers.extend(paused(primary));
     if let Some(rival) = state.vm(vm).rival {
         let message = format!("{} runs its own version of {}", rival.from, primary.vm.name);
-        let refusal = Refusal::new(Class::Refused, "branched", message).field("vm");
+        let refusal = Refusal::new(Class::Refused, codes::BRANCHED, message).field("vm");
         blockers.push(
             refusal.remedy("decide which one is kept: `landfall failover resolve VM --keep here` or `--keep there`"),
         );
@@ -89,7 +90,9 @@ pub(crate) async fn prepare_there(
     let left_out = figures.as_ref().and_then(|figures| figures.reading.0.left_out.as_ref());
     blockers.extend(left_out.map(|reason| left_out::obstacle(primary, reason)));
     match figures.and_then(|figures| figures.fault) {
-        Some(fault) if [sightings::TWO_DEFINITIONS, OLDER_DISKS].contains(&fault.code.as_str()) => blockers.push(fault),
+        Some(fault) if [codes::TWO_DEFINITIONS, codes::OLDER_DISKS].contains(&fault.code.as_str()) => {
+            blockers.push(fault)
+        }
         Some(fault) => {
             plan.warnings.push(format!("the VM is stopped only once its replication works again: {}", fault.message))
         }

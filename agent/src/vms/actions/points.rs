@@ -8,6 +8,7 @@ use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, HolderFigure
 use landfall_proto::{Class, Refusal};
 
 use super::exports::{self, ENDLESS};
+use crate::codes;
 use crate::decide::keep::dating::name_of;
 use crate::decide::vms::verb::no_replica;
 use crate::node::question;
@@ -32,10 +33,11 @@ pub async fn list(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointSt
     let (id, member, holder) = points_of(context, &id.into(), None).await?;
     match &holder.fault {
         // With a fault, an empty list would mislead: the points exist, or existed.
-        Some(fault) if holder.points.is_empty() => Err(Refusal::new(Class::Failed, "replica_unusable", fault.clone())
-            .remedy(
+        Some(fault) if holder.points.is_empty() => {
+            Err(Refusal::new(Class::Failed, codes::REPLICA_UNUSABLE, fault.clone()).remedy(
                 "correct the fault on the host that receives the replica; `landfall vm locate VM` shows this host",
-            )),
+            ))
+        }
         _ => Ok(who_has(context, member, id, holder.points).await),
     }
 }
@@ -175,7 +177,9 @@ async fn export_at(
         if member == context.node.me {
             return Ok(context.replicas.export(id, Some(sequence), folder.into()).await?.files);
         }
-        question::export(id, sequence, folder).ask_member(&context.node, member, ENDLESS, "holder_unreachable").await
+        question::export(id, sequence, folder)
+            .ask_member(&context.node, member, ENDLESS, codes::HOLDER_UNREACHABLE)
+            .await
     };
     let files = exports::outcome(context, id, request.wait_seconds, write).await?;
     let files = files
@@ -211,7 +215,7 @@ pub async fn diff(context: &AgentContext, vm: &VmSelector, request: PointDiff) -
         context.replicas.difference(id, from, to, limit).await?
     } else {
         let question = question::difference(id, from, to, limit);
-        question.ask_member(node, member, POINT_DEADLINE, "holder_unreachable").await?
+        question.ask_member(node, member, POINT_DEADLINE, codes::HOLDER_UNREACHABLE).await?
     };
     let shown = |disk: control::DiskDifference| {
         let ranges = disk.ranges.into_iter().map(|(offset, bytes)| ByteRange { offset, bytes }).collect();

@@ -10,6 +10,7 @@ use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::service::STOP_DEADLINE;
 
+use crate::codes;
 use crate::failover::end_pending_start;
 use crate::node::Node;
 use crate::node::question;
@@ -46,13 +47,15 @@ pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Re
             Ok(vec![set_at(node, member, local, on).await?])
         }
         [] if state.replicas.contains(&id) && !state.vm(id).is_failed_over() => {
-            refused("vm_is_replica", "is a replica at this site", if_down(context, id).await.unwrap_or_default())
+            refused(codes::VM_IS_REPLICA, "is a replica at this site", if_down(context, id).await.unwrap_or_default())
         }
-        [] => refused("no_node", "is on no host that answers", "`landfall node list` shows which is down".to_owned()),
+        [] => {
+            refused(codes::NO_NODE, "is on no host that answers", "`landfall node list` shows which is down".to_owned())
+        }
         several => {
             let nodes: Vec<&str> = several.iter().map(|(member, _)| member.node.as_str()).collect();
             refused(
-                "on_several_nodes",
+                codes::ON_SEVERAL_NODES,
                 &format!("is on {}", nodes.join(" and ")),
                 "remove it from all but one of them".to_owned(),
             )

@@ -10,6 +10,7 @@ use landfall_store::state::VmRecord;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::points::with_point;
+use crate::codes;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
@@ -41,7 +42,7 @@ async fn verify_copies(
     if point.state == PointState::Unreachable {
         return Err(Refusal::new(
             Class::Unreachable,
-            "point_unreachable",
+            codes::POINT_UNREACHABLE,
             "the point is on a host that does not answer",
         )
         .field("point")
@@ -96,7 +97,7 @@ fn refuse_damage(node: &NodeName, figures: &ProofFigures) -> Result<(), Refusal>
     let message = format!("point {} is damaged at {node}: {damage}", figures.point);
     let remedy = "damage is repaired automatically from another copy; a damaged newest point is also compared with its \
         primary automatically, or immediately with `landfall vm resync VM` at the primary's site";
-    Err(Refusal::new(Class::Failed, "damaged", message).field("point").remedy(remedy))
+    Err(Refusal::new(Class::Failed, codes::DAMAGED, message).field("point").remedy(remedy))
 }
 
 fn proof(node: NodeName, found: Result<ProofFigures, Refusal>) -> CopyProof {
@@ -145,7 +146,7 @@ async fn ask(
     if member == node.me {
         return Box::pin(context.replicas.prove(vm, Some(point), begin)).await;
     }
-    question::prove(vm, point, begin).ask_member(node, member, FIGURES_DEADLINE, "holder_unreachable").await
+    question::prove(vm, point, begin).ask_member(node, member, FIGURES_DEADLINE, codes::HOLDER_UNREACHABLE).await
 }
 
 /// How long a failover waits for its point to be read by default.
@@ -192,7 +193,7 @@ pub(crate) async fn before_failover(
 /// The refusal to fail over to a damaged point.
 pub(crate) fn damaged(point: &Point, damage: &str) -> Refusal {
     let message = format!("point {} is damaged: {damage}", point.sequence);
-    Refusal::new(Class::Refused, "damaged", message).field("point").remedy(
+    Refusal::new(Class::Refused, codes::DAMAGED, message).field("point").remedy(
         "choose another point (`landfall point list VM`), or start the VM with this damage: `landfall \
          failover unplanned VM --force`",
     )

@@ -12,6 +12,7 @@ use landfall_proto::model::Member;
 use landfall_proto::routes::Route;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::node::Node;
 use crate::node::reach::Way;
 use crate::vms::context::AgentContext;
@@ -21,9 +22,6 @@ use landfall_api::shapes::vm::VmSelector;
 
 /// Nodes that are tried at one time.
 const AT_ONCE: usize = 16;
-
-/// The code of a wait that has ended first.
-const TIMED_OUT: &str = "timed_out";
 
 /// Refuses to replicate a VM of this node to `to` if that cluster answers but none of its data ports does. A VM of
 /// another node is not checked, because that node has its own routes.
@@ -70,7 +68,7 @@ fn closed(from: &str, to: &Fqdn, hosts: &[Member]) -> Refusal {
     let ports: Vec<String> = hosts.iter().map(|member| format!("{} ({})", member.data, member.node)).collect();
     let ports = ports.join(", ");
     let message = format!("{to} answers, but {from} does not reach its data port at {ports}: nothing could be sent");
-    Refusal::new(Class::Unreachable, "data_port_closed", message).field("to").remedy(format!(
+    Refusal::new(Class::Unreachable, codes::DATA_PORT_CLOSED, message).field("to").remedy(format!(
         "allow UDP from {from} to {ports} through the firewalls of both sites, then repeat the command; `landfall \
          doctor` tests every connection between the hosts"
     ))
@@ -78,7 +76,7 @@ fn closed(from: &str, to: &Fqdn, hosts: &[Member]) -> Refusal {
 
 /// Adds to the `refusal` of a wait for the first point a remedy for the cause.
 pub(crate) async fn with_remedy(context: &AgentContext, vm: &VmSelector, refusal: Refusal) -> Refusal {
-    if refusal.code != TIMED_OUT {
+    if refusal.code != codes::TIMED_OUT {
         return refusal;
     }
     let shown = show(context, vm).await.ok();

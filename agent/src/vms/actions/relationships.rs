@@ -14,7 +14,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{old_copy, placing};
 use crate::cluster::owner::farewells;
-use crate::decide::cluster::farewell::{PeerNotice, REPLICA_LEFT};
+use crate::codes;
+use crate::decide::cluster::farewell::PeerNotice;
 use crate::decide::send::disk_size::needs_a_person;
 use crate::node::Node;
 use crate::node::assignment;
@@ -49,7 +50,7 @@ pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocatio
         (Some(replica), _) => assignment::location(&state, replica)?,
         (None, Some(primary)) => context.senders.locate(primary).await?,
         (None, None) => {
-            return Err(Refusal::new(Class::NotFound, "not_replicated", format!("{vm} is not replicated"))
+            return Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
                 .field("vm")
                 .remedy("enable its replication first: `landfall vm enable VM --to CAP`"));
         }
@@ -65,7 +66,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, request: VmEnable) 
     if let Some(primary) = state.primaries.get(&id) {
         return Err(Refusal::new(
             Class::Refused,
-            "already_enabled",
+            codes::ALREADY_ENABLED,
             format!("{vm} already replicates to {}", primary.to),
         )
         .field("vm")
@@ -79,7 +80,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, request: VmEnable) 
         let known: Vec<&str> = state.peers.keys().map(|cap| cap.as_str()).collect();
         return Err(Refusal::new(
             Class::NotFound,
-            "unknown_peer",
+            codes::UNKNOWN_PEER,
             format!("this site is not paired with {}", request.to),
         )
         .field("to")
@@ -118,7 +119,7 @@ pub(crate) async fn begin(
     let replicated = without(&local.vm, &request.exclude)?;
     let images = places::images(context, host, id).await;
     let placed = match placing::place(context, request, &replicated, &images).await {
-        Err(refusal) if refusal.code == "is_primary_here" => {
+        Err(refusal) if refusal.code == codes::IS_PRIMARY_HERE => {
             old_copy::take_as_replica(context, id, &request.to).await?.ok_or(refusal)?
         }
         placed => placed?,
@@ -169,7 +170,8 @@ pub(crate) async fn measured(
     loop {
         let mut census = census(node).await;
         let (host, report) = census.local.remove(&id).ok_or_else(|| {
-            Refusal::new(Class::NotFound, "not_found", format!("no live host of this site has the VM {vm}")).field("vm")
+            Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("no live host of this site has the VM {vm}"))
+                .field("vm")
         })?;
         let fault =
             fault_beside_encrypted(report.fault.clone(), &request.exclude, request.decrypted.then_some(&report.vm));
@@ -248,7 +250,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
                 "the replication of {named} is disabled here, but {} keeps its replica: {refusal}{then}",
                 primary.to
             );
-            node.events.record(Happening::warning(REPLICA_LEFT, message).vm(id));
+            node.events.record(Happening::warning(codes::REPLICA_LEFT, message).vm(id));
             replica_left = Some(refusal.message);
         }
     } else if let Some(detach) = super::resolving::detaching(context, &state, id).await? {
@@ -259,7 +261,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
         node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Exempt(id)))).await?;
         named = vm.to_string();
     } else {
-        return Err(Refusal::new(Class::NotFound, "not_replicated", format!("{vm} is not replicated")).field("vm"));
+        return Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated")).field("vm"));
     }
     node.events.record(Happening::info("replication_disabled", format!("{named} is no longer replicated")).vm(id));
     Ok(VmDisabled { uuid: id, name: named, replica_left, ends_by_itself })
@@ -271,7 +273,7 @@ pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) 
     let id = resolve(node, vm).await?;
     let state = node.state();
     let replica = state.replicas.get(&id).ok_or_else(|| {
-        Refusal::new(Class::NotFound, "no_replica", format!("this site has no replica of {vm}"))
+        Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm}"))
             .field("vm")
             .remedy("run the command at the replica's site")
     })?;
@@ -284,14 +286,14 @@ pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) 
     if replica.receiver() != target.id && state.makes_own_points(id) {
         let message = format!("{} is failed over, and runs from its replica", replica.vm.name);
         let remedy = "add --restart: the VM then shuts down, and starts on that host without loss";
-        return Err(Refusal::new(Class::Refused, "failed_over", message).field("vm").remedy(remedy));
+        return Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("vm").remedy(remedy));
     }
     if replica.receiver() != target.id {
         copied_once(node, replica, request.wait_seconds).await?;
         let has_it = replica.in_sync.contains(&target.id);
         if has_it && sight::live(node).get(&target.id) != Some(&true) {
             let message = format!("{} has the replica and does not answer", target.node);
-            return Err(Refusal::new(Class::Unreachable, "node_unreachable", message)
+            return Err(Refusal::new(Class::Unreachable, codes::NODE_UNREACHABLE, message)
                 .field("to")
                 .remedy("choose a host that is up; `landfall node list` shows them"));
         }
@@ -322,7 +324,7 @@ async fn copied_once(node: &Node, replica: &Replica, wait: Option<WaitSeconds>) 
     }
     let Some(wait) = wait else {
         let message = format!("{} has no recovery point yet: its first copy is running", replica.vm.name);
-        return Err(Refusal::new(Class::Refused, "no_point_yet", message)
+        return Err(Refusal::new(Class::Refused, codes::NO_POINT_YET, message)
             .field("vm")
             .remedy("give --wait: the replica is then moved once its first point is complete"));
     };
@@ -343,10 +345,12 @@ async fn handed_over(node: &Node, vm: VmId, to: MemberId, wait: WaitSeconds) -> 
     });
     match timeout(wait.duration(), ended).await {
         Ok(Ok(state)) if state.replicas.get(&vm).is_some_and(|replica| replica.receiver() == to) => Ok(()),
-        Ok(_) => {
-            Err(Refusal::new(Class::Failed, "handover_ended", "the move was given up: the replica stays on its host")
-                .remedy("`landfall event tail` shows the reason; then try again"))
-        }
+        Ok(_) => Err(Refusal::new(
+            Class::Failed,
+            codes::HANDOVER_ENDED,
+            "the move was given up: the replica stays on its host",
+        )
+        .remedy("`landfall event tail` shows the reason; then try again")),
         Err(_) => Err(timed_out("the move has started", "the host is not yet the holder of the replica", wait)),
     }
 }

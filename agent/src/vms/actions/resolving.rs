@@ -8,6 +8,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::ONLY_FROM_AWAY;
 
+use crate::codes;
 use crate::decide::vms::verb::no_choice;
 use crate::failover::ask_to_keep;
 use crate::node::peers;
@@ -17,10 +18,12 @@ use crate::vms::status::census::name;
 use landfall_api::shapes::failover::{FailoverPlan, FailoverRequest};
 
 fn nothing(vm: VmId) -> Refusal {
-    Refusal::new(Class::NotFound, "no_failover", format!("VM {vm} is not failed over to this site")).field("vm").remedy(
-        "`landfall failover status VM` shows its failover; run the command at the site where the VM runs \
+    Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("VM {vm} is not failed over to this site"))
+        .field("vm")
+        .remedy(
+            "`landfall failover status VM` shows its failover; run the command at the site where the VM runs \
              now",
-    )
+        )
 }
 
 /// Everything that stands in the way of replicating the other way, here and at the other cluster.
@@ -61,7 +64,7 @@ pub(crate) async fn prepare_reverse(
                 .into_iter()
                 .map(|blocker| Refusal { message: format!("at {}: {}", replica.primary, blocker.message), ..blocker }),
         ),
-        Err(refusal) if refusal.code == "peer_unreachable" => {
+        Err(refusal) if refusal.code == codes::PEER_UNREACHABLE => {
             let message = format!("{} does not answer", replica.primary);
             blockers.push(Refusal { message, ..refusal }.remedy(format!(
                 "repeat this once that site is back; the VM keeps running meanwhile. If it is gone for good: \
@@ -102,7 +105,10 @@ pub(crate) async fn prepare(
                 // The other site must answer, and must not have chosen its own branch.
                 let blockers = ask_to_keep(&context.node, state, vm, promotion, true).await?;
                 let stops = |one: &Refusal| {
-                    matches!(one.code.as_str(), "kept_here" | "other_promotion" | "no_primary" | ONLY_FROM_AWAY)
+                    matches!(
+                        one.code.as_str(),
+                        codes::KEPT_HERE | codes::OTHER_PROMOTION | codes::NO_PRIMARY | ONLY_FROM_AWAY
+                    )
                 };
                 blockers.into_iter().find(stops).map_or(Ok(()), Err)?;
             }
@@ -116,7 +122,7 @@ pub(crate) async fn prepare(
         }
         (None, None) => {
             let message = format!("VM {vm} has only one version, as far as this site knows");
-            let refusal = Refusal::new(Class::NotFound, "no_branch", message).field("vm");
+            let refusal = Refusal::new(Class::NotFound, codes::NO_BRANCH, message).field("vm");
             return Err(refusal.remedy("run `landfall failover status VM` at each site to see its branches"));
         }
     };
@@ -151,7 +157,7 @@ pub(crate) async fn detaching(
         && let Ok(Ok(_)) = peers::first_answer(&context.node, peer, &question::runs(vm)).await
     {
         let message = format!("{} answers, and {} is a primary there", replica.primary, replica.vm.name);
-        return Err(Refusal::new(Class::Refused, "other_site_answers", message)
+        return Err(Refusal::new(Class::Refused, codes::OTHER_SITE_ANSWERS, message)
             .field("vm")
             .remedy("reverse the replication first: `landfall failover reverse VM`, then `landfall vm disable VM`"));
     }

@@ -8,12 +8,13 @@ use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_api::shapes::words::Step;
 use landfall_proto::feature;
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::model::{HistoryStep, PromotionId, Replica, StayStep};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{sleep, timeout};
 
+use crate::codes;
 use crate::decide::failover::own_points::other_hosts;
 use crate::decide::vms::verb::stay_command;
 use crate::node::levels::known_everywhere;
@@ -44,7 +45,7 @@ async fn meant<'a>(context: &AgentContext, state: &'a State, request: &Restart) 
         (Some(vm), None) => {
             let id = resolve(&context.node, &vm.parse()?).await?;
             let replica = failed_over().find(|replica| replica.vm.id == id).ok_or_else(|| {
-                Refusal::new(Class::Refused, "not_failed_over", format!("VM {id} is not failed over to this site"))
+                Refusal::new(Class::Refused, codes::NOT_FAILED_OVER, format!("VM {id} is not failed over to this site"))
                     .field("vm")
                     .remedy("leave out --restart: a replica moves without it, and libvirt migrates any other VM")
             })?;
@@ -66,7 +67,7 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
         let host = name(state, replica.holder);
         return Err(Refusal::new(
             Class::Refused,
-            "node_silent",
+            codes::NODE_SILENT,
             format!("{host}, which runs {vm_name}, does not answer"),
         )
         .remedy(crate::decide::vms::failed_over::back_or_lost(state, &host, vm)));
@@ -85,13 +86,13 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
             ),
             None => format!("wait for its second copy; `landfall vm show {vm}` shows how far that is"),
         };
-        return Err(Refusal::new(Class::Refused, "no_copy", message).field("to").remedy(remedy));
+        return Err(Refusal::new(Class::Refused, codes::NO_COPY, message).field("to").remedy(remedy));
     };
     let host = name(state, to);
     if state.drained.contains(&to) {
         return Err(Refusal::new(
             Class::Refused,
-            "drained",
+            codes::DRAINED,
             format!("{host}, which has the copy of {vm_name}, is drained"),
         )
         .field("to")
@@ -151,7 +152,7 @@ async fn what_is_missing(context: &AgentContext, &Move { vm, to, .. }: &Move) ->
         return Ok(Some(format!("{vm_name} is still shutting down, or its last writes are being sent")));
     }
     if state.vm(vm).promotion.is_none_or(|promotion| promotion.holder != to) {
-        return Err(Refusal::new(Class::Failed, "handover_ended", format!("the move of {vm_name} was given up"))
+        return Err(Refusal::new(Class::Failed, codes::HANDOVER_ENDED, format!("the move of {vm_name} was given up"))
             .remedy("it runs where it was; `landfall event tail --no-follow` on that host shows the reason"));
     }
     let run = run_figures(context, &state, to, vm).await.ok().flatten().unwrap_or_default();

@@ -7,7 +7,7 @@ use landfall_api::shapes::rewind::{PointChoice, PointCreate, PointHolds, TrailQu
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, UnixMillis, VmId};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, TrailListing, Which, Window};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
@@ -17,6 +17,7 @@ use landfall_store::State;
 use landfall_store::state::check_room_for_label;
 
 use super::points::{POINT_DEADLINE, resolve_any};
+use crate::codes;
 use crate::decide::keep::dating::{self, name_of};
 use crate::decide::vms::verb::no_replica;
 use crate::node::answers::mismatched;
@@ -87,7 +88,7 @@ pub(crate) async fn for_primary(
         | RewindRequest::Label(_)
         | RewindRequest::SameDisks(..)
         | RewindRequest::Holds(_) => ask(context, holder, vm, asked).await,
-        _ => Err(Refusal::new(Class::Refused, "not_allowed", "only members of the site may send this request")),
+        _ => Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only members of the site may send this request")),
     }
 }
 
@@ -107,7 +108,7 @@ pub(crate) async fn ask(
         _ => rewind::DEADLINE / 2,
     };
     let question = question::member(MemberRequest::Rewind(Form, vm, asked));
-    match question.ask_member(&context.node, member, deadline, "node_unreachable").await? {
+    match question.ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await? {
         MemberAnswer::Rewind(_, answer) => Ok(answer),
         _ => Err(mismatched("its host")),
     }
@@ -118,7 +119,7 @@ async fn label_newest(context: &AgentContext, vm: VmId, label: Label) -> Result<
     let store = context.replicas.store(&context.replicas.history(vm).await?).await?.lock_owned().await;
     if store.points().last().map(name_of) != Some(label.point) {
         let message = format!("point {} is no longer the newest", label.point.sequence);
-        return Err(Refusal::new(Class::Failed, "not_sent", message).remedy("repeat the command"));
+        return Err(Refusal::new(Class::Failed, codes::NOT_SENT, message).remedy("repeat the command"));
     }
     let until = UnixMillis(context.node.outside.clock.wall().0.saturating_add(label.until.0));
     let change = SiteChange::Label(Form, vm, Label { until, ..label });
@@ -132,13 +133,14 @@ pub(crate) fn sent<'a>(state: &'a State, vm: VmId, command: &str) -> Result<&'a 
         Some(replica) if record.is_failed_over() => {
             let message =
                 format!("{} is failed over to this site, and its recovery points have not begun yet", replica.vm.name);
-            Refusal::new(Class::Refused, "failed_over", message).remedy(format!("`landfall vm show {vm}` shows why"))
+            Refusal::new(Class::Refused, codes::FAILED_OVER, message)
+                .remedy(format!("`landfall vm show {vm}` shows why"))
         }
         Some(replica) => {
-            Refusal::new(Class::Refused, "vm_is_replica", format!("{} is a replica at this site", replica.vm.name))
+            Refusal::new(Class::Refused, codes::VM_IS_REPLICA, format!("{} is a replica at this site", replica.vm.name))
                 .remedy(format!("type `landfall {command}` at {}, which runs it", replica.primary))
         }
-        None => Refusal::new(Class::NotFound, "not_replicated", format!("VM {vm} is not replicated"))
+        None => Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("VM {vm} is not replicated"))
             .remedy("protect it first: `landfall site protect`"),
     })
 }

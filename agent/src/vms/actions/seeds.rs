@@ -4,6 +4,7 @@ use landfall_proto::id::{MemberId, Root, VmId};
 use landfall_proto::{Class, Refusal};
 
 use super::exports::{self, ENDLESS};
+use crate::codes;
 use crate::node::question;
 use crate::send::seed;
 use crate::vms::context::AgentContext;
@@ -26,7 +27,7 @@ pub async fn seed(context: &AgentContext, vm: &VmSelector, request: SeedRequest)
             let seed = seed::here(&context.node, &context.replicas, id, folder.into(), import).await?;
             return Ok((seed.taken_at, seed.files()));
         }
-        question::seed(id, folder, import).ask_member(&context.node, member, ENDLESS, "node_unreachable").await
+        question::seed(id, folder, import).ask_member(&context.node, member, ENDLESS, codes::NODE_UNREACHABLE).await
     };
     let (taken_at, files) = exports::outcome(context, id, request.wait_seconds, copy).await?;
     let file = |(target, bytes, root): (String, u64, Root)| {
@@ -42,10 +43,12 @@ pub async fn seed(context: &AgentContext, vm: &VmSelector, request: SeedRequest)
 fn receiver(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
     let state = context.node.state();
     state.replicas.get(&id).map(|replica| replica.receiver()).ok_or_else(|| {
-        Refusal::new(Class::NotFound, "no_replica", format!("this site has no replica of {vm}")).field("vm").remedy(
-            "enable its replication first (`landfall vm enable VM --to CAP --start +7d`), then import the \
+        Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm}"))
+            .field("vm")
+            .remedy(
+                "enable its replication first (`landfall vm enable VM --to CAP --start +7d`), then import the \
              seed at the replica's site",
-        )
+            )
     })
 }
 
@@ -55,7 +58,7 @@ async fn host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<Membe
     let census = census(&context.node).await;
     let found = census.local.get(&id).and_then(|(node, _)| state.member_named(node));
     found.map(|member| member.id).ok_or_else(|| {
-        Refusal::new(Class::NotFound, "not_found", format!("no live host of this site has the VM {vm}"))
+        Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("no live host of this site has the VM {vm}"))
             .field("vm")
             .remedy("run the command at the primary's site")
     })

@@ -4,10 +4,11 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::rewind::{VmUnbar, VmUnbarred};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::feature;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::node::half_written::is_half_written;
 use crate::node::levels::known_everywhere;
 use crate::vms::context::AgentContext;
@@ -30,13 +31,13 @@ pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnb
          written volume"
     } else {
         let message = format!("no image of VM {vm} is barred as half written");
-        return Err(Refusal::new(Class::NotFound, "not_found", message)
+        return Err(Refusal::new(Class::NotFound, codes::NOT_FOUND, message)
             .field("vm")
             .remedy("run it on the host that `landfall doctor` names"));
     };
     if !request.yes {
         let message = format!("the command is not confirmed. Afterwards VM {vm} {outcome}");
-        return Err(Refusal::new(Class::Refused, "not_confirmed", message).remedy("confirm with --yes"));
+        return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).remedy("confirm with --yes"));
     }
     node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm)))).await?;
     context.failover.give_restore_up(vm).await?;

@@ -9,6 +9,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::codes;
 use crate::decide::failover::not_running;
 use crate::keep::receive::barred;
 use crate::node::question;
@@ -53,7 +54,8 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> 
     let node = &context.node;
     let state = node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from).ok_or_else(|| {
-        Refusal::new(Class::NotFound, "no_replica", format!("this site has no replica of {vm} for {from}")).field("vm")
+        Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm} for {from}"))
+            .field("vm")
     })?;
     // The outcome is not reported either: its record may be lost.
     state.refuse_unknown(vm)?;
@@ -82,7 +84,7 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> 
             node.events.record(Happening::info("failover_hand_off", message).vm(vm).node(&node.name));
             Ok(ControlAnswer::HandOff(answer))
         }
-        _ => Err(Refusal::new(Class::Failed, "protocol", "the answer does not match the handover")),
+        _ => Err(Refusal::new(Class::Failed, codes::PROTOCOL, "the answer does not match the handover")),
     }
 }
 
@@ -98,7 +100,7 @@ fn present(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusa
     }
     let found = newest.map_or_else(|| "none".to_owned(), |newest| newest.sequence.to_string());
     let message = format!("the newest point here is {found}, but the VM was handed over at point {}", point.sequence);
-    Err(Refusal::new(Class::Refused, "other_content", message).field("point"))
+    Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point"))
 }
 
 /// What the holder of a replica knows of it.
@@ -115,7 +117,7 @@ pub async fn points_at(
 ) -> Result<HolderFigures, Refusal> {
     replica_at(context, member, vm).await.ok_or_else(|| {
         let message = format!("{}, which holds it, does not answer", name(state, member));
-        Refusal::new(Class::Unreachable, "holder_unreachable", message)
+        Refusal::new(Class::Unreachable, codes::HOLDER_UNREACHABLE, message)
             .remedy("start that host again, because it has the points; `landfall node list` shows its state")
     })
 }
@@ -131,7 +133,7 @@ pub async fn run_figures(
         return Ok(context.failover.figures_now(vm).await);
     }
     let name = || state.members.get(&member).map_or_else(String::new, |member| member.node.to_string());
-    let silent = || Refusal::new(Class::Unreachable, "node_silent", format!("{} does not answer", name()));
+    let silent = || Refusal::new(Class::Unreachable, codes::NODE_SILENT, format!("{} does not answer", name()));
     question::run(vm).answer_of(&context.node, member, ASK_DEADLINE).await.ok_or_else(silent)
 }
 

@@ -12,6 +12,7 @@ use landfall_store::state::departure_in;
 use landfall_store::state::keep_what_runs_at;
 
 use super::release;
+use crate::codes;
 use crate::decide::keep::placement::{self, PlacementRequest};
 use crate::decide::vms::verb::command_of;
 use crate::failover::two_versions::divergence::{obey, stands};
@@ -126,19 +127,19 @@ async fn take_first_copy(context: &AgentContext, from: &Fqdn, asked: ReturnReque
 
 fn still_there(state: &State, vm: VmId, runs: bool, from: &Fqdn) -> Refusal {
     if runs {
-        return Refusal::new(Class::Refused, "primary_runs", format!("VM {vm} also runs there"))
+        return Refusal::new(Class::Refused, codes::PRIMARY_RUNS, format!("VM {vm} also runs there"))
             .field("vm")
             .remedy(keep_what_runs_at(from));
     }
     let has_it = state.primaries.get(&vm).and_then(|primary| state.members.get(&primary.sender?));
     let cap = state.cap().map_or_else(|| "its site".to_owned(), ToString::to_string);
     let Some(node) = has_it.map(|member| &member.node) else {
-        return Refusal::new(Class::Refused, "primary_unknown", format!("no host that answers has VM {vm} there"))
+        return Refusal::new(Class::Refused, codes::PRIMARY_UNKNOWN, format!("no host that answers has VM {vm} there"))
             .field("vm")
             .remedy(format!("`landfall vm show {vm}` at {cap} says what is known of it"));
     };
     let message = format!("the host that has VM {vm} there does not answer");
-    Refusal::new(Class::Refused, "primary_unknown", message).field("vm").remedy(format!(
+    Refusal::new(Class::Refused, codes::PRIMARY_UNKNOWN, message).field("vm").remedy(format!(
         "start {node} again; if it is lost for good, run `landfall node remove {node}` at {cap}, then repeat this \
          command"
     ))

@@ -16,6 +16,7 @@ use landfall_store::State;
 
 use self::census::{census, figures, figures_of_copies, name, newest, resolve};
 
+use crate::codes;
 use crate::decide::keep::points::{recoverable, recoverable_rpo, with_read_back};
 use crate::decide::operations::silence;
 use crate::decide::vms::failed_over;
@@ -23,7 +24,6 @@ use crate::decide::vms::health::{self, ReplicaReports};
 use crate::decide::vms::next_step::{Observed, next_step};
 use crate::decide::vms::view::{View, view};
 use crate::failover::test_vm;
-use crate::node::vm_side::TEST_VM;
 use crate::vms::context::AgentContext;
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::{DiskStatus, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus};
@@ -54,7 +54,7 @@ pub async fn list(context: &AgentContext) -> Vec<VmStatus> {
 
 fn not_replicated(state: &State, host: &NodeName, vm: &LocalVm) -> VmStatus {
     let (id, fault) = (vm.vm.id, vm.fault.as_ref());
-    let is_test = fault.is_some_and(|fault| fault.code == TEST_VM)
+    let is_test = fault.is_some_and(|fault| fault.code == codes::TEST_VM)
         || state.failovers().filter_map(|one| one.test).any(|test| test_vm(test.id) == id);
     let (role, phase) = if is_test { (VmRole::Test, Phase::Test) } else { (VmRole::Primary, Phase::Unprotected) };
     let next = next_step(state, &state.vm(id), &Observed::default()).filter(|_| fault.is_none() && !is_test);

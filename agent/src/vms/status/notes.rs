@@ -7,13 +7,13 @@ use futures_util::{StreamExt, stream};
 use landfall_api::shapes::doctor::{Finding, Level as Severity};
 use landfall_proto::feature;
 use landfall_proto::id::{NodeName, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::model::Primary;
 use landfall_store::State;
 use landfall_vm::instant::Note;
 use landfall_vm::service::BOOT_FILES;
 
 use super::census::committed_names;
+use crate::codes;
 use crate::failover::leaving::there::{There, ask_there};
 use crate::node::Node;
 use crate::node::notes;
@@ -54,7 +54,7 @@ pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
             Note::HOST => (at.to_string(), message),
             _ => (names.get(&vm).cloned().unwrap_or_else(|| vm.to_string()), format!("on {at}: {message}")),
         };
-        let level = if code == "worker_panicked" { Severity::Critical } else { Severity::Warning };
+        let level = if code == codes::WORKER_PANICKED { Severity::Critical } else { Severity::Warning };
         Finding { level, code, about, message, remedy }
     };
     let (notes, elsewhere) = tokio::join!(collect(node, None), obstacles_elsewhere(node, &state));
@@ -70,7 +70,7 @@ async fn obstacles_elsewhere(node: &Node, state: &State) -> Vec<Finding> {
         };
         Some(Finding {
             level: Severity::Warning,
-            code: "replica_not_startable".to_owned(),
+            code: codes::REPLICA_NOT_STARTABLE.to_owned(),
             about: primary.vm.name.to_string(),
             message: refusal.message,
             remedy: format!(

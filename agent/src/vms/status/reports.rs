@@ -8,6 +8,7 @@ use landfall_store::State;
 use landfall_store::state::VmRecord;
 use tokio::time::timeout;
 
+use crate::codes;
 use crate::decide::vms::next_step::{Observed, WayBack};
 use crate::decide::vms::view::Reports;
 use crate::failover::ask_to_keep;
@@ -31,7 +32,7 @@ pub(super) async fn of(context: &AgentContext, state: &State, vm: &VmRecord<'_>)
         // A site that has just come back counts as silent for some seconds more, so it is asked, but not waited for.
         let deadline = if silent_since.is_some() { WAY_BACK_DEADLINE / 3 } else { WAY_BACK_DEADLINE };
         match timeout(deadline, ask_to_keep(&context.node, state, vm.id, promotion, true)).await.ok()? {
-            Ok(blockers) => Some((blockers.iter().any(|one| one.code == "primary_runs"), WayBack::of(blockers))),
+            Ok(blockers) => Some((blockers.iter().any(|one| one.code == codes::PRIMARY_RUNS), WayBack::of(blockers))),
             Err(refusal) if refusal.class == landfall_proto::Class::Unreachable => None,
             Err(refusal) => Some((false, WayBack::Blocked(refusal))),
         }

@@ -15,6 +15,7 @@ use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::wire::{Change, FeedEvent, Health, STATUS_AT_LEAST, STATUS_EVERY, Status};
+use crate::codes;
 use crate::service::{SettingsView, VmService};
 
 /// The first wait after the agent was lost: it may be restarting.
@@ -115,7 +116,7 @@ impl Link {
                 self.agent.applied(view.revision).await?;
             }
         }
-        Err(Refusal::new(Class::Unreachable, "agent_unreachable", "the agent closed the stream of settings")
+        Err(Refusal::new(Class::Unreachable, codes::AGENT_UNREACHABLE, "the agent closed the stream of settings")
             .remedy("no action is needed: the stream is opened again automatically"))
     }
 
@@ -170,8 +171,12 @@ fn says_the_same(one: &Status, other: &Status) -> bool {
 /// Applies one change to `draft`, or says that it does not fit.
 fn advance(draft: Option<&mut SettingsView>, change: &Change) -> Result<(), Refusal> {
     let misfit = |why: String| {
-        Refusal::new(Class::Failed, "settings_misfit", format!("the change of {} cannot be applied: {why}", change.key))
-            .remedy("no action is needed: all settings are requested again automatically")
+        Refusal::new(
+            Class::Failed,
+            codes::SETTINGS_MISFIT,
+            format!("the change of {} cannot be applied: {why}", change.key),
+        )
+        .remedy("no action is needed: all settings are requested again automatically")
     };
     let Some(view) = draft else { return Err(misfit("no settings were received before it".to_owned())) };
     if change.revision < view.revision {

@@ -9,6 +9,7 @@ use landfall_proto::{Class, Refusal};
 use super::following::Following;
 use super::link::Link;
 use super::serve::{listen, serve_with};
+use crate::codes;
 use crate::config::{NodeConfig, NodeFile, VmServiceKind};
 use crate::directory::{self, Directory, Ficlone, Launcher, SCAN_EVERY, service_socket};
 use crate::libvirt::{self, Libvirt};
@@ -60,9 +61,13 @@ async fn run_kind(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Refusal> {
     let Some(vm_service) = &config.vm_service else {
-        return Err(Refusal::new(Class::Usage, "no_vm_service", format!("host {} has no [vm_service]", config.node))
-            .field("vm_service")
-            .remedy("a witness runs no VM: run the VM service on another host"));
+        return Err(Refusal::new(
+            Class::Usage,
+            codes::NO_VM_SERVICE,
+            format!("host {} has no [vm_service]", config.node),
+        )
+        .field("vm_service")
+        .remedy("a witness runs no VM: run the VM service on another host"));
     };
     let (node, path, storage) = (config.node.clone(), vm_service.path.clone(), config.storage.clone());
     match &vm_service.kind {

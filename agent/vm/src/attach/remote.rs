@@ -11,6 +11,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::http::Socket;
 use super::wire;
+use crate::codes;
 use crate::config::{VmServiceConfig, VmServiceKind};
 use crate::instant::{Abilities, Asked, DiskWaits, Instant, Mark, Note};
 use crate::service::{
@@ -48,7 +49,7 @@ pub struct Remote {
 impl Remote {
     /// The VM service that listens at `socket`.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: Socket::new(socket.into(), "vm_service_unreachable", "VM service"), runs_libvirt: false }
+        Self { socket: Socket::new(socket.into(), codes::VM_SERVICE_UNREACHABLE, "VM service"), runs_libvirt: false }
     }
 
     /// The VM service of a node's file. It may be of an older version, which does not declare all that it can do.
@@ -68,7 +69,7 @@ fn explained(refusal: Refusal) -> Refusal {
     if !is_older(&refusal) {
         return refusal;
     }
-    Refusal::new(Class::Refused, "older_version", "this host's VM service still runs an older version")
+    Refusal::new(Class::Refused, codes::OLDER_VERSION, "this host's VM service still runs an older version")
         .remedy("restart it, which does not affect running VMs: `systemctl restart landfall-vms`")
 }
 

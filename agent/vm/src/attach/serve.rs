@@ -28,6 +28,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::wire::{
     self, ErrorBody, FreezeBody, InstantBody, NoteList, RegisterBody, RehearseBody, StorageList, ThawBody, VmList,
 };
+use crate::codes;
 use crate::instant::{Abilities, DiskWaits, Instant};
 use crate::service::{FreezeId, KnownImage, VmService};
 use crate::steps::Steps;
@@ -45,7 +46,7 @@ pub fn listen(socket: &Path) -> Result<UnixListener, Refusal> {
             io::ErrorKind::InvalidInput => "use a shorter path: that of a Unix socket has at most 107 bytes",
             _ => "make its folder writable",
         };
-        Refusal::new(Class::Failed, "cannot_listen", format!("{}: {error}", socket.display()))
+        Refusal::new(Class::Failed, codes::CANNOT_LISTEN, format!("{}: {error}", socket.display()))
             .field("socket")
             .remedy(remedy)
     };
@@ -84,7 +85,8 @@ pub(super) async fn serve_with(
     let router = router().route(wire::STEP, post(run_step)).layer(DefaultBodyLimit::max(wire::BODY_MAX));
     let gate = Gate { listener, permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)) };
     let served = axum::serve(gate, router.with_state(service)).with_graceful_shutdown(stop).await;
-    served.map_err(|error| Refusal::new(Class::Failed, "cannot_listen", format!("the VM service's socket: {error}")))
+    served
+        .map_err(|error| Refusal::new(Class::Failed, codes::CANNOT_LISTEN, format!("the VM service's socket: {error}")))
 }
 
 fn router() -> Router<Arc<dyn VmService>> {
@@ -145,7 +147,7 @@ impl<T: Serialize> IntoResponse for Answer<T> {
 
 fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
     serde_json::from_slice(bytes).map_err(|error| {
-        Refusal::new(Class::Usage, "invalid_body", format!("the body is not valid for this route: {error}"))
+        Refusal::new(Class::Usage, codes::INVALID_BODY, format!("the body is not valid for this route: {error}"))
             .field("body")
             .remedy("use an agent and a VM service of the same version")
     })

@@ -15,6 +15,7 @@ use super::http::Socket;
 use super::link::{AgentLink, Feed};
 use super::transport::EventStream;
 use super::wire::{self, Applied, FeedEvent, Status};
+use crate::codes;
 
 /// How long the agent may take for an answer.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
@@ -30,7 +31,7 @@ pub struct SocketLink {
 impl SocketLink {
     /// The agent whose local API listens at `socket`.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: Socket::new(socket.into(), "agent_unreachable", "agent") }
+        Self { socket: Socket::new(socket.into(), codes::AGENT_UNREACHABLE, "agent") }
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
 use super::remote::Remote;
+use crate::codes;
 use crate::service::VmService;
 use crate::vm_path::sight::refuse_second;
 use crate::vm_path::{SCAN_EVERY, service_socket};
@@ -113,7 +114,7 @@ impl Spawn {
 
     fn failed(&self, why: &str) -> Refusal {
         let message = format!("the VM service of {} does not start: {why}", self.path.display());
-        Refusal::new(Class::Failed, "vm_service_unreachable", message).remedy(
+        Refusal::new(Class::Failed, codes::VM_SERVICE_UNREACHABLE, message).remedy(
             "read vm-service.log in the .landfall folder of the VM path, or run `landfall vm-service --config FILE` to \
              see the error",
         )

@@ -12,6 +12,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use toml::de::{DeTable, DeValue};
 
+use crate::codes;
 use crate::config::letters::lookalike;
 use crate::config::{Fault, Faults};
 
@@ -50,7 +51,7 @@ impl<'t> Reader<'t> {
             let line = reader.line(error.span().map_or(0, |span| span.start));
             let told = reader.broken_lines.contains(&line);
             reader.broken_lines.push(line);
-            let syntax = |why: &str| Refusal::new(Class::Usage, "syntax", format!("not TOML: {why}"));
+            let syntax = |why: &str| Refusal::new(Class::Usage, codes::SYNTAX, format!("not TOML: {why}"));
             match lookalike(text.lines().nth(line - 1).unwrap_or_default()) {
                 Some(_) if told => {}
                 Some((why, remedy)) => reader.record(line, syntax(&why).remedy(remedy)),
@@ -104,7 +105,7 @@ impl<'r, 't> Section<'r, 't> {
     /// Notes that the value of `key` is wrong: `problem` completes "field: ".
     pub(crate) fn fault(&self, key: &str, problem: &str, remedy: &str) {
         let field = self.field(key);
-        let refusal = Refusal::new(Class::Usage, "invalid_value", format!("{field}: {problem}"));
+        let refusal = Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{field}: {problem}"));
         self.reader.record(self.line_of(key), refusal.field(&field).remedy(remedy));
     }
 
@@ -112,7 +113,7 @@ impl<'r, 't> Section<'r, 't> {
     pub(crate) fn missing(&self, key: &str, remedy: &str) {
         if self.reader.broken_lines.is_empty() {
             let field = self.field(key);
-            let refusal = Refusal::new(Class::Usage, "missing_key", format!("{field}: missing"));
+            let refusal = Refusal::new(Class::Usage, codes::MISSING_KEY, format!("{field}: missing"));
             self.reader.record(self.line, refusal.field(&field).remedy(remedy));
         }
     }
@@ -247,7 +248,7 @@ impl<'r, 't> Section<'r, 't> {
                 Some(near) if distance(near, name) <= 2 => format!("did you mean {near}?"),
                 _ => format!("use one of: {}", known.join(", ")),
             };
-            let refusal = Refusal::new(Class::Usage, "unknown_key", format!("{field}: unknown key"));
+            let refusal = Refusal::new(Class::Usage, codes::UNKNOWN_KEY, format!("{field}: unknown key"));
             self.reader.record(self.reader.line(key.span().start), refusal.field(&field).remedy(remedy));
         }
     }

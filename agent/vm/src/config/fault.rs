@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
+
 /// One fault of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
@@ -65,7 +67,7 @@ impl From<Faults> for Refusal {
             .map(|fault| format!("{}:{}: {}", faults.file.display(), fault.line, fault.refusal.message))
             .collect::<Vec<_>>()
             .join("\n");
-        let mut refusal = Self::new(Class::Usage, "invalid_file", message);
+        let mut refusal = Self::new(Class::Usage, codes::INVALID_FILE, message);
         if let Some(first) = faults.faults.into_iter().next() {
             refusal.field = first.refusal.field;
             refusal.remedy = first.refusal.remedy;

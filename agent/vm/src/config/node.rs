@@ -8,6 +8,7 @@ use landfall_proto::model::HostPort;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::config::document::{Reader, Section};
 use crate::config::{Fault, Faults, Testing, VmServiceConfig, letters};
 
@@ -104,7 +105,7 @@ impl NodeFile {
     /// Reads and checks `file`; every fault is told at once.
     pub fn load(file: &Path) -> Result<Self, Faults> {
         let refused = |why: String, remedy: &str| {
-            let refusal = Refusal::new(Class::Usage, "unreadable_file", why).field("config").remedy(remedy);
+            let refusal = Refusal::new(Class::Usage, codes::UNREADABLE_FILE, why).field("config").remedy(remedy);
             Faults::new(file, vec![Fault { line: 1, refusal }])
         };
         let unreadable = |why: String| refused(why, "give the path of a readable TOML file");

@@ -15,6 +15,7 @@ use landfall_replica::image::qemu;
 
 use super::ledger::Ledger;
 use super::vm_file::DiskFile;
+use crate::codes;
 use crate::foreign::{FileId, unusable};
 use crate::service::{Image, ImageFormat};
 
@@ -126,7 +127,7 @@ fn raw_size(length: u64) -> Result<u64, String> {
 fn qcow2_size(path: &Path) -> Result<u64, Refusal> {
     let unfit = |refusal: Refusal| {
         let remedy = refusal.remedy.unwrap_or_default();
-        Refusal::new(refusal.class, "image_unusable", format!("image {}", refusal.message))
+        Refusal::new(refusal.class, codes::IMAGE_UNUSABLE, format!("image {}", refusal.message))
             .field("disk.path")
             .remedy(remedy)
     };
@@ -146,7 +147,7 @@ fn refuse_others(path: &Path, file: &File, begin: &[u8], length: u64) -> Result<
     }
     let Some(format) = format else { return Ok(()) };
     let message = format!("image {} looks like the format {format}, but vm.toml does not declare that", path.display());
-    Err(Refusal::new(Class::Refused, "image_unusable", message).field("disk.path").remedy(format!(
+    Err(Refusal::new(Class::Refused, codes::IMAGE_UNUSABLE, message).field("disk.path").remedy(format!(
         "add format = \"{format}\" to this [[disk]] in vm.toml, or format = \"raw\" if the guest itself has written that \
          onto a raw disk; or {}",
         conversion(path, format)

@@ -23,6 +23,7 @@ use super::disk_image::Print;
 use super::group::Session;
 use super::owner::PRIVATE;
 use super::vm::Vm;
+use crate::codes;
 use crate::service::{FreezeId, FreezeMethod, Thawed, VmState};
 
 /// The most freezes at a time: one a VM, and one backup window has fewer.
@@ -78,7 +79,7 @@ impl Mark {
         File::create(&self.0).map(drop).map_err(|error| {
             let message = format!("the VM is not frozen, because {} cannot be created: {error}", self.0.display());
             let remedy = "free space on the disk of the VM path, and make the folder writable for the VM service";
-            Refusal::new(Class::Failed, "not_frozen", message).field("vm_service.path").remedy(remedy)
+            Refusal::new(Class::Failed, codes::NOT_FROZEN, message).field("vm_service.path").remedy(remedy)
         })
     }
 
@@ -144,7 +145,7 @@ impl Freeze {
         if state.ended {
             return Err(Refusal::new(
                 Class::Failed,
-                "freeze_expired",
+                codes::FREEZE_EXPIRED,
                 "the freeze timed out before its images were ready",
             )
             .field("hold_ms")
@@ -210,7 +211,7 @@ impl Freezes {
             let Some(ended) = freezes.iter().find(|(_, freeze)| !freeze.is_open()).map(|(id, _)| *id) else {
                 return Err(Refusal::new(
                     Class::Failed,
-                    "too_many_freezes",
+                    codes::TOO_MANY_FREEZES,
                     format!("{FREEZES_MAX} VMs are frozen, which is the limit"),
                 )
                 .remedy("thaw some of them, or wait until their freezes end automatically"));
@@ -255,7 +256,7 @@ impl Freezes {
 
 /// The VM is frozen.
 pub(super) fn frozen(vm: &Vm) -> Refusal {
-    Refusal::new(Class::Failed, "vm_frozen", format!("VM {} is frozen", vm.shown().vm.name))
+    Refusal::new(Class::Failed, codes::VM_FROZEN, format!("VM {} is frozen", vm.shown().vm.name))
         .field("vm")
         .remedy("wait until it is thawed; a freeze ends automatically")
 }

@@ -14,6 +14,7 @@ use landfall_proto::{Class, Refusal};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
 
+use crate::codes;
 use crate::processes::{Process, Processes};
 
 /// The variable that marks a VM's processes, so that they are known again whatever became of the first one.
@@ -109,7 +110,7 @@ impl Session {
     fn not_still(&self, why: &str) -> Refusal {
         Refusal::new(
             Class::Failed,
-            "not_frozen",
+            codes::NOT_FROZEN,
             format!("the VM's processes (session {}) cannot be stopped: {why}", self.pid),
         )
         .field("vm")
@@ -160,7 +161,7 @@ impl Group {
         let failed = |why: String| {
             Refusal::new(
                 Class::Failed,
-                "stop_failed",
+                codes::STOP_FAILED,
                 format!("the VM (session {}) cannot be ended: {why}", self.session.pid),
             )
             .field("vm")

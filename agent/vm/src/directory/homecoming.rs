@@ -14,6 +14,7 @@ use landfall_replica::image::durable::remove;
 
 use super::vm_file::{VM_FILE, VmFile};
 use super::{Inner, durable, unreadable};
+use crate::codes;
 use crate::config::letters;
 use crate::service::{Registration, Terms, VmRole};
 use crate::site::{Bars, HALF_WRITTEN, Reservation, real, refuse_used};
@@ -40,7 +41,7 @@ impl Inner {
             (is_free && VmFile::parse(&folder, &text).0.id == Some(vm)).then(|| (folder.join(&name), text))
         });
         found.ok_or_else(|| {
-            Refusal::new(Class::Refused, "not_retired", format!("no unused folder on this host has {name}"))
+            Refusal::new(Class::Refused, codes::NOT_RETIRED, format!("no unused folder on this host has {name}"))
         })
     }
 
@@ -106,7 +107,7 @@ impl Inner {
             return Ok(());
         };
         let message = format!("{HALF_WRITTEN}: {}", quoted(&path.to_string_lossy()));
-        Err(Refusal::new(Class::Refused, "image_reserved", message).remedy("`landfall doctor` shows what to do"))
+        Err(Refusal::new(Class::Refused, codes::IMAGE_RESERVED, message).remedy("`landfall doctor` shows what to do"))
     }
 
     /// Registers what a failover starts in the VM's own folder.

@@ -21,6 +21,7 @@ use super::disk_image::{self, Print};
 use super::freeze::{Clones, Freeze, Instant};
 use super::image_lock::{Purpose, lock};
 use super::vm_core::Core;
+use crate::codes;
 use crate::foreign::{self, FileId, unusable};
 use crate::processes::Processes;
 use crate::service::{FreezeMethod, Frozen, Image, VmRole};
@@ -34,7 +35,7 @@ pub(super) fn take(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refusal> {
     let mut core = freeze.vm.core.lock();
     let processes = freeze.vm.refresh(inner, &mut core)?;
     if core.file.role == VmRole::Replica {
-        return Err(Refusal::new(Class::Refused, "vm_is_replica", format!("VM {} is a replica here", core.id))
+        return Err(Refusal::new(Class::Refused, codes::VM_IS_REPLICA, format!("VM {} is a replica here", core.id))
             .field("vm")
             .remedy("read its recovery points instead: `landfall point export`"));
     }

@@ -24,6 +24,7 @@ use super::foreign;
 use super::group::{Group, RUN_VARIABLE, Session};
 use super::image_lock::{Purpose, lock};
 use super::program;
+use crate::codes;
 use crate::processes::Process;
 
 /// The variable that tells a launcher what to do.
@@ -68,7 +69,7 @@ impl Launcher {
     /// Starts `job`, its processes marked with `token`. On refusal nothing runs.
     pub(super) fn start(&self, job: &Job, token: &str) -> Result<Group, Refusal> {
         let failed = |why: String| {
-            Refusal::new(Class::Failed, "start_failed", format!("{}: {why}", job.folder.display()))
+            Refusal::new(Class::Failed, codes::START_FAILED, format!("{}: {why}", job.folder.display()))
                 .field("command")
                 .remedy("check command in vm.toml and stderr.log beside it")
         };
@@ -125,7 +126,7 @@ pub fn launch() -> ExitCode {
     let report = fcntl_dupfd_cloexec(std::io::stderr(), 0);
     let refusal = match std::env::var(JOB_VARIABLE).ok().and_then(|text| serde_json::from_str::<Job>(&text).ok()) {
         Some(job) => become_command(&job),
-        None => Refusal::new(Class::Usage, "not_by_hand", "this command is only for the VM service")
+        None => Refusal::new(Class::Usage, codes::NOT_BY_HAND, "this command is only for the VM service")
             .remedy("use `landfall vm-service`"),
     };
     match (report, serde_json::to_string(&refusal)) {
@@ -139,7 +140,7 @@ fn become_command(job: &Job) -> Refusal {
     let failed = |what: &str, error: &dyn std::fmt::Display| {
         let message =
             format!("cannot run {} in {}: {what}: {error}", quoted(&job.command.join(" ")), job.folder.display());
-        Refusal::new(Class::Failed, "start_failed", message)
+        Refusal::new(Class::Failed, codes::START_FAILED, message)
             .field("command")
             .remedy("check command in vm.toml: a path with a slash is relative to the VM's folder")
     };

@@ -15,6 +15,7 @@ use self::disks::Disks;
 use super::durable;
 use super::group::Session;
 use super::owner::PRIVATE;
+use crate::codes;
 use crate::vm_path::unusable;
 
 /// The largest ledger that is read: 4,096 VMs of a few hundred bytes, with room.
@@ -182,7 +183,7 @@ impl Ledger {
         if lock && content.locked.len() >= LOCKED_MAX {
             return Err(Refusal::new(
                 Class::Failed,
-                "too_many",
+                codes::TOO_MANY,
                 format!("{LOCKED_MAX} VMs are locked, which is the limit"),
             ));
         }

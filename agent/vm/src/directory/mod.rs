@@ -53,6 +53,7 @@ use self::freeze::{Freezes, Mark};
 use self::ledger::Ledger;
 use self::vm::Vm;
 use crate::aside::blocking;
+use crate::codes;
 use crate::config::StorageConfig;
 pub use crate::service::HOLD_MAX;
 use crate::service::{
@@ -248,7 +249,7 @@ impl VmService for Directory {
             .then(|| format!("the VM folders have not been read for {} s", silent.as_secs()));
         match fault.or(slow) {
             _ if refusal.is_some() => refusal.map_or(Ok(()), Err),
-            Some(why) => Err(Refusal::new(Class::Failed, "vm_path_unusable", why)
+            Some(why) => Err(Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, why)
                 .field("vm_service.path")
                 .remedy("check the disk of the VM path")),
             None => Ok(()),

@@ -9,6 +9,7 @@ use landfall_proto::{Class, Refusal};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
+use crate::codes;
 use crate::launching;
 use crate::launching::Starter;
 
@@ -46,7 +47,7 @@ pub(super) fn check(node: &NodeName, folder: &Path, command: &[String], search: 
             Err(error) => _ = closed.get_or_insert((place, format!("cannot be executed: {error}"))),
         }
     }
-    let refused = |why: String| Refusal::new(Class::Refused, "program_missing", why).field("command");
+    let refused = |why: String| Refusal::new(Class::Refused, codes::PROGRAM_MISSING, why).field("command");
     Err(match closed {
         Some((place, why)) => {
             refused(format!("the VM's program {} on host {node} {why}", quoted(&place.to_string_lossy())))

@@ -9,6 +9,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::vm::Vm;
 use super::{Inner, durable, homecoming, launch, unreadable, vm_file, written};
+use crate::codes;
 use crate::service::{Registration, VmRole};
 
 impl Inner {
@@ -27,7 +28,7 @@ impl Inner {
         let same = self.vms().into_iter().filter(|vm| vm.id == id);
         if let Some(primary) = same.map(|vm| vm.shown()).find(|vm| vm.role == VmRole::Primary) {
             let message = format!("VM {id} ({}) is a primary on this host", primary.vm.name);
-            return Err(Refusal::new(Class::Refused, "vm_exists", message).field("vm").remedy(
+            return Err(Refusal::new(Class::Refused, codes::VM_EXISTS, message).field("vm").remedy(
                 "do not remove its folder, which has its disks. Find out which of the two VMs is a copy, and give the \
                  copy a new uuid",
             ));
@@ -63,10 +64,12 @@ impl Inner {
                 durable::replace(&core.folder.join(vm_file::VM_FILE), text.as_bytes())
                     .map_err(|error| unreadable(&core.folder.display().to_string(), &error))
             }
-            VmRole::Replica | VmRole::Test => {
-                Err(Refusal::new(Class::Refused, "not_failed_over", format!("VM {id} has no failover on this host"))
-                    .field("vm"))
-            }
+            VmRole::Replica | VmRole::Test => Err(Refusal::new(
+                Class::Refused,
+                codes::NOT_FAILED_OVER,
+                format!("VM {id} has no failover on this host"),
+            )
+            .field("vm")),
         }
     }
 
@@ -77,7 +80,7 @@ impl Inner {
         let Some(vm) = self.vms().into_iter().find(own) else { return Ok(()) };
         let core = vm.core.lock();
         if core.group.is_some() {
-            return Err(Refusal::new(Class::Refused, "vm_runs", format!("VM {id} runs on this host"))
+            return Err(Refusal::new(Class::Refused, codes::VM_RUNS, format!("VM {id} runs on this host"))
                 .field("vm")
                 .remedy("stop it"));
         }

@@ -17,6 +17,7 @@ use super::vm::{MachineView, Vm};
 use super::vm_core::Core;
 use super::vm_file::{VM_FILE, VmFile};
 use super::{Inner, folders, unreadable};
+use crate::codes;
 use crate::foreign::{self, FileId};
 use crate::processes::Processes;
 use crate::vm_path::sight;
@@ -310,7 +311,7 @@ fn redefine(core: &mut Core, found: Found) {
 
 fn file_missing(folder: &Path) -> Refusal {
     let message = format!("{} is missing, but its VM runs", folder.join(VM_FILE).display());
-    Refusal::new(Class::Failed, "file_missing", message)
+    Refusal::new(Class::Failed, codes::FILE_MISSING, message)
         .field(VM_FILE)
         .remedy("restore the file, or move the folder away to stop the VM")
 }

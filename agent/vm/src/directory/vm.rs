@@ -21,6 +21,7 @@ use super::ledger::DesiredState;
 use super::vm_core::{Core, Travelling, not_measured};
 use super::vm_file::VmFile;
 use super::{Inner, instant};
+use crate::codes;
 use crate::foreign::{self, FileId, Holders};
 use crate::processes::Processes;
 use crate::service::{KnownImage, VmReport, VmRole};
@@ -192,7 +193,7 @@ impl Vm {
         };
         if core.file.role == VmRole::Replica {
             return Err(refused(
-                "vm_is_replica",
+                codes::VM_IS_REPLICA,
                 "is a replica on this host",
                 "use `landfall failover test`, `planned` or `unplanned` to run it",
             ));
@@ -202,13 +203,13 @@ impl Vm {
         }
         if inner.ledger.is_locked(core.id) {
             let remedy = "another site has the right to run it: see `landfall failover status`";
-            return Err(refused("vm_locked", "is locked on this host", remedy));
+            return Err(refused(codes::VM_LOCKED, "is locked on this host", remedy));
         }
         if let Some(fault) = core.fault() {
             return Err(fault);
         }
         if core.file.command.is_empty() {
-            return Err(refused("no_command", "has no command", "add command = [...] to its vm.toml"));
+            return Err(refused(codes::NO_COMMAND, "has no command", "add command = [...] to its vm.toml"));
         }
         if inner.freezes.of(self).is_some() {
             return Err(freeze::frozen(self));
@@ -330,7 +331,7 @@ impl Vm {
         if let Some(age) = waiting {
             let mut shown = self.shown.lock();
             let message = format!("VM {}: its images have not answered for {} s", shown.vm.name, age.as_secs());
-            let fault = Refusal::new(Class::Failed, "image_unusable", message)
+            let fault = Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, message)
                 .field("disk.path")
                 .remedy("check the disk that has the images");
             Arc::make_mut(&mut shown).fault.get_or_insert(fault);

@@ -14,6 +14,7 @@ use super::group::{END_GRACE, Group};
 use super::launch::LOGS;
 use super::ledger::{DesiredState, Entry};
 use super::vm_file::{DiskFile, VmFile};
+use crate::codes;
 use crate::foreign::FileId;
 use crate::naming::{self, Named};
 use crate::processes::Processes;
@@ -73,7 +74,7 @@ impl Core {
         if let Some(twin) = &self.twin {
             let message = format!("VM {} is in {} and in {}", self.id, self.folder.display(), twin.display());
             let remedy = "give the copy a new uuid; do not change the VM that runs or is replicated";
-            return Some(Refusal::new(Class::Refused, "duplicate_vm", message).field("uuid").remedy(remedy));
+            return Some(Refusal::new(Class::Refused, codes::DUPLICATE_VM, message).field("uuid").remedy(remedy));
         }
         self.file_fault.clone()
     }

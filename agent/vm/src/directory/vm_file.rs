@@ -10,6 +10,7 @@ use landfall_proto::{Class, Refusal};
 use super::adapter_file::adapters;
 use super::durable;
 use super::image_lock::Purpose;
+use crate::codes;
 use crate::config::document::{Reader, Section};
 use crate::config::{Fault, Faults, letters};
 use crate::service::{ImageFormat, VmRole};
@@ -99,7 +100,7 @@ impl VmFile {
 
     /// The file cannot be read at all.
     pub(super) fn unreadable(folder: &Path, why: &str, remedy: &str) -> Faults {
-        let refusal = Refusal::new(Class::Failed, "unreadable_file", why).field(VM_FILE).remedy(remedy);
+        let refusal = Refusal::new(Class::Failed, codes::UNREADABLE_FILE, why).field(VM_FILE).remedy(remedy);
         Faults::new(folder.join(VM_FILE), vec![Fault { line: 1, refusal }])
     }
 

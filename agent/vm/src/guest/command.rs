@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand};
 use landfall_proto::{Class, Refusal};
 
 use super::{Guest, Region, check};
+use crate::codes;
 
 #[derive(Parser)]
 #[command(name = "landfall guest")]
@@ -63,7 +64,7 @@ impl Place {
 pub fn command(arguments: &[OsString]) -> Result<(), Vec<Refusal>> {
     let words = std::iter::once(OsString::from("landfall guest")).chain(arguments.iter().cloned());
     let parsed = GuestCommand::try_parse_from(words)
-        .map_err(|error| vec![Refusal::new(Class::Usage, "usage", error.to_string())])?;
+        .map_err(|error| vec![Refusal::new(Class::Usage, codes::USAGE, error.to_string())])?;
     run(parsed.verb).map_err(|refusal| vec![refusal])
 }
 
@@ -77,7 +78,7 @@ fn run(verb: Verb) -> Result<(), Refusal> {
             let open = |path: &PathBuf| {
                 File::open(path).map_err(|error| {
                     let shown = path.to_string_lossy();
-                    Refusal::new(Class::Failed, "unreadable", format!("disk: {shown} cannot be read: {error}"))
+                    Refusal::new(Class::Failed, codes::UNREADABLE, format!("disk: {shown} cannot be read: {error}"))
                         .field("disk")
                 })
             };

@@ -10,6 +10,7 @@ use std::time::Duration;
 use landfall_proto::{Class, Refusal};
 
 use super::record::{Label, RECORD, Slot, decode};
+use crate::codes;
 
 /// The most disks: the number of a VM's disks that the `directory` service allows.
 const DISKS_MAX: usize = 64;
@@ -79,7 +80,7 @@ impl Guest {
             let length = file.metadata().map_err(|error| failed(path, &error))?.len();
             if length < start + slots * RECORD as u64 {
                 let what = format!("{} has {length} bytes, too few for the region", path.display());
-                return Err(Refusal::new(Class::Usage, "invalid_value", what)
+                return Err(Refusal::new(Class::Usage, codes::INVALID_VALUE, what)
                     .field("length")
                     .remedy("use a lower offset or length"));
             }
@@ -182,13 +183,13 @@ fn label(number: u64, disks: usize, slots: u64) -> Label {
 }
 
 fn torn(disk: usize, slot: u64, why: &str) -> Refusal {
-    Refusal::new(Class::Failed, "no_instant", format!("disk {disk}, slot {slot}: {why}"))
+    Refusal::new(Class::Failed, codes::NO_INSTANT, format!("disk {disk}, slot {slot}: {why}"))
         .field("disks")
         .remedy("the disks were not read at one instant, or belong to another guest: restore a listed point")
 }
 
 fn failed(path: &Path, error: &io::Error) -> Refusal {
-    Refusal::new(Class::Failed, "io", format!("{}: {error}", path.display()))
+    Refusal::new(Class::Failed, codes::IO, format!("{}: {error}", path.display()))
         .remedy("check the disk and its permissions")
 }
 

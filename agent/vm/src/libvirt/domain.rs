@@ -11,6 +11,7 @@ use roxmltree::{Document, Node};
 use super::replicas::addresses;
 use super::replicas::role::Role;
 use super::tracking::marks::{self, Recorded};
+use crate::codes;
 use crate::domain_disks;
 pub(super) use crate::domain_disks::{Disk, Source};
 use crate::service::VmRole;
@@ -65,7 +66,7 @@ impl Domain {
         let unreadable = |why: String| {
             Refusal::new(
                 Class::Failed,
-                "unreadable_domain",
+                codes::UNREADABLE_DOMAIN,
                 format!("libvirt's description of a VM is unreadable: {why}"),
             )
             .remedy("see what `virsh dumpxml VM` prints")

@@ -14,6 +14,7 @@ use tokio::process::Command;
 
 use super::daemon::virsh::Virsh;
 use super::host::{Host, field};
+use crate::codes;
 use crate::config::LibvirtConfig;
 
 /// How long libvirt may take to say what it can do: after an update it asks each QEMU of the host.
@@ -33,7 +34,7 @@ fn check_hooks() -> Result<(), Refusal> {
     let nearest = hooks.ancestors().find(|folder| folder.exists()).unwrap_or(hooks);
     access(nearest, Access::WRITE_OK).map_err(|error| {
         let message = format!("the hook that locks VMs cannot be written below {}: {error}", nearest.display());
-        Refusal::new(Class::Refused, "lock_without_effect", message)
+        Refusal::new(Class::Refused, codes::LOCK_WITHOUT_EFFECT, message)
             .remedy("run this command and the VM service as root")
     })
 }
@@ -86,7 +87,7 @@ fn too_old(what: &str, found: &str, least: (u32, u32)) -> Result<(), Refusal> {
     }
     let message =
         format!("{what} {found} is too old to read running VMs: {}.{} is the oldest that can", least.0, least.1);
-    Err(Refusal::new(Class::Refused, "libvirt_too_old", message)
+    Err(Refusal::new(Class::Refused, codes::LIBVIRT_TOO_OLD, message)
         .remedy("upgrade this host's distribution, or use kind = \"directory\" in [vm_service]"))
 }
 

@@ -24,6 +24,7 @@ use super::tracking::checkpoints;
 use super::tracking::last_writes::LastWrites;
 use super::tracking::marks::{MARKS, Recorded, written};
 use crate::aside::aside;
+use crate::codes;
 use crate::vm_path::numbers::Numbers;
 use crate::vm_path::unreadable;
 
@@ -120,7 +121,7 @@ impl Host {
         if let Some(kind) = field(job, "Job type:").filter(|kind| *kind != "None") {
             let operation = field(job, "Operation:").unwrap_or(kind).to_lowercase();
             let message = format!("VM {} is busy: libvirt runs another job for it ({operation})", domain.name);
-            return Err(Refusal::new(Class::Failed, "vm_busy", message).field("vm").remedy(format!(
+            return Err(Refusal::new(Class::Failed, codes::VM_BUSY, message).field("vm").remedy(format!(
                 "no action is needed: it is tried again when that has ended; `virsh domjobinfo {id}` shows it"
             )));
         }
@@ -141,7 +142,7 @@ impl Host {
             return Ok(());
         }
         let message = format!("VM {} is busy: its disks were changed at this moment", seen.name);
-        Err(Refusal::new(Class::Failed, "vm_busy", message)
+        Err(Refusal::new(Class::Failed, codes::VM_BUSY, message)
             .field("vm")
             .remedy("no action is needed: it is tried again"))
     }
@@ -189,7 +190,7 @@ impl Host {
             }
             Ok(Err(_)) | Err(_) => {
                 let message = format!("the images of VM {} do not answer", domain.name);
-                let refusal = Refusal::new(Class::Failed, "image_unusable", message).field("disk");
+                let refusal = Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, message).field("disk");
                 vec![Err(refusal.remedy("check the storage that has the images"))]
             }
         }
@@ -249,6 +250,6 @@ pub(super) fn field<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
 }
 
 fn unclear(vm: VmId) -> Refusal {
-    Refusal::new(Class::Failed, "libvirt", format!("libvirt's answers about VM {vm} are not understood"))
+    Refusal::new(Class::Failed, codes::LIBVIRT, format!("libvirt's answers about VM {vm} are not understood"))
         .remedy("see what `virsh dominfo VM` prints")
 }

@@ -18,6 +18,7 @@ use super::replicas::offers::time_zone;
 use super::replicas::origin::Origin;
 use super::replicas::{boot_disk, machine_disk};
 use crate::aside::blocking;
+use crate::codes;
 use crate::instant::Note;
 use crate::retired::REPLICAS;
 use crate::service::{BOOT_FILES, Image, ImageFormat};
@@ -61,7 +62,7 @@ impl Description {
         let message = format!("the VM is busy: a block job of its disk {target} {state}");
         let remedy =
             format!("{first}: `virsh blockjob {vm} {target} --pivot`, or with --abort to keep the present image");
-        Some(Refusal::new(landfall_proto::Class::Failed, "vm_busy", message).field("vm").remedy(remedy))
+        Some(Refusal::new(landfall_proto::Class::Failed, codes::VM_BUSY, message).field("vm").remedy(remedy))
     }
 
     /// Out of what a plain `dumpxml` prints, that XML, and what `dominfo` prints.

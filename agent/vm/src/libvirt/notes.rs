@@ -5,6 +5,7 @@ use landfall_replica::image::indirect::{network_name, stored_in};
 
 use super::catalog::Entry;
 use super::disks::image::untracked;
+use crate::codes;
 use crate::instant::Note;
 use crate::service::VmRole;
 
@@ -18,7 +19,7 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
         |code: &str, message: String, remedy: String| Note { vm: domain.id, code: code.to_owned(), message, remedy };
     let bound = domain.bound.iter().map(|device| {
         let message = format!("{device} stays behind: a failed-over VM starts without it");
-        note("stays_behind", message, "add what the VM needs in its place after a failover".to_owned())
+        note(codes::STAYS_BEHIND, message, "add what the VM needs in its place after a failover".to_owned())
     });
     let found = || known.images.iter().flatten();
     // They matter to nobody before the VM is replicated.
@@ -28,11 +29,11 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
             "disk {target} has {count} internal snapshots: QEMU refuses to revert to them while the VM is replicated, and \
              libvirt then leaves the VM off"
         );
-        note("internal_snapshots", message, format!("before you revert to one, run `landfall vm disable {}`", domain.id))
+        note(codes::INTERNAL_SNAPSHOTS, message, format!("before you revert to one, run `landfall vm disable {}`", domain.id))
     });
     let whole = found().filter(|found| found.is_untracked()).map(|found| {
         let refusal = untracked(domain, &found.image);
-        note("untracked_disk", refusal.message, refusal.remedy.unwrap_or_default())
+        note(codes::UNTRACKED_DISK, refusal.message, refusal.remedy.unwrap_or_default())
     });
     let resting = found().filter(|found| found.modified.is_none() && domain.run.is_none() && !domain.marks.is_empty());
     let resting = resting.filter(|found| found.in_memory && !stored_in(&found.image.path).is_file()).map(|found| {
@@ -45,12 +46,12 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
                 None => "is read again only if this host writes to it: what another host writes",
             }
         );
-        note("volume_at_rest", message, format!("after such a write, run `landfall vm resync {}`", domain.id))
+        note(codes::VOLUME_AT_REST, message, format!("after such a write, run `landfall vm resync {}`", domain.id))
     });
     let generation = (domain.lacks_generation && !domain.marks.is_empty()).then(|| {
         let message = "it has no <genid>, so Windows does not learn that a failover or a restore has set it back: a domain \
                        controller then damages its directory";
-        note("no_generation_id", message.to_owned(), format!("add <genid/> with `virsh edit {}`, and start it anew", domain.id))
+        note(codes::NO_GENERATION_ID, message.to_owned(), format!("add <genid/> with `virsh edit {}`, and start it anew", domain.id))
     });
     bound.chain(generation).chain(snapshots).chain(whole).chain(resting).collect()
 }

@@ -55,6 +55,7 @@ use self::role::ROLE;
 use self::run_files::closed_folder;
 use super::daemon::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
+use crate::codes;
 use crate::instant::Note;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::service::{Registration, Terms, VmRole};
@@ -123,7 +124,7 @@ impl Replicas {
         let found = self.domains.find(id).await?;
         if let Some(Domain { name, role: None, .. }) = &found {
             let message = format!("VM {id} ({name}) is a primary on this host");
-            return Err(Refusal::new(Class::Refused, "vm_exists", message).field("vm").remedy(format!(
+            return Err(Refusal::new(Class::Refused, codes::VM_EXISTS, message).field("vm").remedy(format!(
                 "do not remove its disks. Find out which of the two VMs is a copy, and give the copy a new UUID: `virsh \
                  dumpxml {id}` shows the one of this host"
             )));
@@ -172,14 +173,14 @@ impl Replicas {
         };
         if found.role.as_ref().is_some_and(|role| role.part == VmRole::Replica) {
             let remedy = "use `landfall failover test`, `planned` or `unplanned` to run it";
-            return refused("vm_is_replica", "is a replica on this host", remedy);
+            return refused(codes::VM_IS_REPLICA, "is a replica on this host", remedy);
         }
         if self.domains.is_running(vm).await? {
             return Ok(());
         }
         if self.hook.is_locked(vm) {
             let remedy = "another site has the right to run it: see `landfall failover status`";
-            return refused("vm_locked", "is locked on this host", remedy);
+            return refused(codes::VM_LOCKED, "is locked on this host", remedy);
         }
         let id = vm.to_string();
         let start = ["start", &id];
@@ -238,7 +239,7 @@ impl Replicas {
         let Some(role) = &found.role else { return Ok(()) };
         if role.part != VmRole::FailedOver {
             let message = format!("VM {vm} has no failover on this host");
-            return Err(Refusal::new(Class::Refused, "not_failed_over", message)
+            return Err(Refusal::new(Class::Refused, codes::NOT_FAILED_OVER, message)
                 .field("vm")
                 .remedy("`landfall failover status` shows where it is failed over"));
         }
@@ -323,7 +324,7 @@ impl Replicas {
         *proven = Ok(None);
         let proof = self.hook.prove(&self.domains.virsh, self.usual().await?, &self.folder).await;
         *proven = match &proof {
-            Err(refusal) if refusal.code == hook::FORBIDDEN => Err(refusal.clone()),
+            Err(refusal) if refusal.code == codes::HOOK_FORBIDDEN => Err(refusal.clone()),
             proof => Ok(proof.is_ok().then_some(conditions)),
         };
         proof

@@ -32,6 +32,7 @@ use super::stopping::Obstacles;
 use super::tracking::last_writes::LastWrites;
 use super::{notes, stopping, upkeep};
 use crate::aside::{aside, blocking};
+use crate::codes;
 use crate::config::{LibvirtConfig, StorageConfig};
 use crate::instant::{Abilities, Asked, DiskWaits, Instant, Mark, Note, View};
 use crate::retired;
@@ -242,7 +243,8 @@ impl VmService for Libvirt {
     async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
         if *self.inner.catalog.polls().borrow() == 0 {
             // An empty list would say that the VMs are gone.
-            let unknown = || Refusal::new(Class::Unreachable, "libvirt_silent", "libvirt has not listed its VMs yet");
+            let unknown =
+                || Refusal::new(Class::Unreachable, codes::LIBVIRT_SILENT, "libvirt has not listed its VMs yet");
             return Err(self.inner.fault.lock().clone().unwrap_or_else(unknown));
         }
         self.inner.catalog.all().iter().map(|known| known.report()).collect()

@@ -18,6 +18,7 @@ use super::host::{Host, field};
 use super::machine::Description;
 use super::replicas::is_locked;
 use super::service::Inner;
+use crate::codes;
 use crate::instant::Note;
 use crate::retired::REPLICAS;
 use crate::service::{ASK_AGAIN, MIGRATED_AWAY, VmRole};
@@ -47,7 +48,7 @@ pub(super) async fn shut_down(service: &Arc<Inner>, vm: VmId) -> Result<(), Refu
         }
         off
     });
-    whole.await.map_err(|error| Refusal::new(Class::Failed, "internal", error.to_string()))?
+    whole.await.map_err(|error| Refusal::new(Class::Failed, codes::INTERNAL, error.to_string()))?
 }
 
 async fn until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
@@ -78,7 +79,7 @@ async fn until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
         // Then the guest is not known to be at fault.
         refused.map_or(Ok(()), Err)?;
         let message = format!("VM {name} did not shut down within {} s", SHUTDOWN.as_secs());
-        Err(Refusal::new(Class::Failed, "vm_does_not_stop", message)
+        Err(Refusal::new(Class::Failed, codes::VM_DOES_NOT_STOP, message)
             .field("vm")
             .remedy(format!("shut it down from within, or turn it off as a power cut would: `virsh destroy {vm}`")))
     })
@@ -175,7 +176,7 @@ pub(super) async fn obstacles(host: &Host, vms: &[VmId]) -> Result<Vec<Note>, Re
 fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
     let (code, message, remedy) = if field(information, "Persistent:") == Some("no") {
         (
-            "vm_transient",
+            codes::VM_TRANSIENT,
             "the VM is transient: libvirt forgets it when a planned failover shuts it down",
             format!(
                 "before a planned failover, have the program that started it stop managing it, and define it: \
@@ -184,7 +185,7 @@ fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
         )
     } else if field(information, "Managed save:") == Some("yes") {
         (
-            "vm_saved",
+            codes::VM_SAVED,
             "the VM is saved: a planned failover would lose what it has in its memory",
             format!(
                 "before a planned failover, run `virsh start {vm}`, or discard that memory: `virsh \
@@ -199,7 +200,7 @@ fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
         )
     } else if state == "paused (I/O error)" {
         (
-            "vm_cannot_write",
+            codes::VM_CANNOT_WRITE,
             "the VM is paused because it cannot write to a disk: a planned failover cannot shut it down",
             format!("repair the storage of the disk that `virsh domblkerror {vm}` names, then run `virsh resume {vm}`"),
         )
@@ -217,7 +218,7 @@ fn of_disks(vm: VmId, live: &str, next: &str) -> Vec<Note> {
     let lost = live.disks.iter().filter(|disk| next.disks.iter().all(|next| place(next) != place(disk)));
     lost.map(|disk| Note {
         vm,
-        code: "disk_not_defined".to_owned(),
+        code: codes::DISK_NOT_DEFINED.to_owned(),
         message: format!(
             "disk {} is attached, but is not in the VM's saved definition: it would be gone when a planned failover \
              shuts the VM down",

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
+
 /// How often a service looks at the folders in its VM path.
 pub const SCAN_EVERY: Duration = Duration::from_secs(1);
 
@@ -22,14 +24,14 @@ pub fn service_socket(path: &Path) -> PathBuf {
 }
 
 pub(crate) fn unreadable(what: &str, error: &std::io::Error) -> Refusal {
-    Refusal::new(Class::Failed, "vm_path_unusable", format!("{what}: {error}"))
+    Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, format!("{what}: {error}"))
         .field("vm_service.path")
         .remedy("make it readable and writable for the VM service")
 }
 
 /// A file in the VM path that cannot be written.
 pub(crate) fn unusable(file: &Path, error: &dyn std::fmt::Display) -> Refusal {
-    Refusal::new(Class::Failed, "vm_path_unusable", format!("{}: {error}", file.display()))
+    Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, format!("{}: {error}", file.display()))
         .field("vm_service.path")
         .remedy("free space on this disk, and make the folder writable for the VM service")
 }

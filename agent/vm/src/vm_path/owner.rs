@@ -14,6 +14,7 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use super::durable;
+use crate::codes;
 use crate::foreign::{self, FileId};
 use crate::processes::Processes;
 
@@ -48,7 +49,7 @@ impl Claim {
     pub(crate) fn take(path: &Path, node: &NodeName) -> Result<Self, Refusal> {
         let name = lock_file(path);
         let failed = |error: std::io::Error| {
-            Refusal::new(Class::Failed, "vm_path_unusable", format!("{}: {error}", name.display()))
+            Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, format!("{}: {error}", name.display()))
                 .field("vm_service.path")
                 .remedy("make the folder writable for the VM service")
         };
@@ -62,9 +63,13 @@ impl Claim {
                 || "another VM service".to_owned(),
                 |owner| format!("the VM service of host {} (process {})", quoted(owner.node.as_str()), owner.pid),
             );
-            return Err(Refusal::new(Class::Refused, "vm_path_taken", format!("{} belongs to {who}", path.display()))
-                .field("vm_service.path")
-                .remedy("set a different VM path for each host, or stop that VM service"));
+            return Err(Refusal::new(
+                Class::Refused,
+                codes::VM_PATH_TAKEN,
+                format!("{} belongs to {who}", path.display()),
+            )
+            .field("vm_service.path")
+            .remedy("set a different VM path for each host, or stop that VM service"));
         }
         if let Some(owner) = owner
             && owner.node != *node
@@ -75,10 +80,12 @@ impl Claim {
                 quoted(owner.node.as_str()),
                 quoted(node.as_str())
             );
-            return Err(Refusal::new(Class::Refused, "vm_path_taken", what).field("vm_service.path").remedy(format!(
-                "set a different VM path for each host; if that host is removed for good, delete {}",
-                name.display()
-            )));
+            return Err(Refusal::new(Class::Refused, codes::VM_PATH_TAKEN, what).field("vm_service.path").remedy(
+                format!(
+                    "set a different VM path for each host; if that host is removed for good, delete {}",
+                    name.display()
+                ),
+            ));
         }
         let text =
             serde_json::to_string(&Owner { node: node.clone(), pid: std::process::id(), path: Some(path.to_owned()) })

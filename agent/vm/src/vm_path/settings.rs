@@ -6,6 +6,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::durable;
 use super::owner::PRIVATE;
+use crate::codes;
 use crate::service::SettingsView;
 
 /// The largest settings file that is read.
@@ -32,7 +33,7 @@ pub(crate) fn apply(path: &Path, settings: &SettingsView) -> Result<(), Refusal>
 }
 
 fn unusable(file: &Path, error: &dyn std::fmt::Display) -> Refusal {
-    Refusal::new(Class::Failed, "settings_not_applied", format!("{}: {error}", file.display()))
+    Refusal::new(Class::Failed, codes::SETTINGS_NOT_APPLIED, format!("{}: {error}", file.display()))
         .field("vm_service.path")
         .remedy(
             "free space on this disk, and make the folder writable; the agent then sends the settings again \

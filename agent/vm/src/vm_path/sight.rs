@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use landfall_proto::{Class, Refusal};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
+use crate::codes;
 use crate::foreign::FileId;
 use crate::vm_path::owner::hidden_keeper;
 
@@ -107,7 +108,7 @@ pub(crate) fn unseen(folder: &Path, why: &str) -> Refusal {
 
 fn hidden(folder: &Path, what: &str, why: &str) -> Refusal {
     let message = format!("{what} {} is not accessible: {why}; its VMs keep running", folder.display());
-    Refusal::new(Class::Failed, "folder_hidden", message).remedy(format!(
+    Refusal::new(Class::Failed, codes::FOLDER_HIDDEN, message).remedy(format!(
         "mount the file system with {what} again, or unmount what covers it (`findmnt --target {}` shows it)",
         folder.display()
     ))

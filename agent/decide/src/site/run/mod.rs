@@ -18,6 +18,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::site::ADDRESSES_NOT_SET;
 
+use crate::codes;
 use crate::failover::pending_start;
 use crate::operations::causes::span;
 use crate::vms::reason::CHECK_LOG;
@@ -133,11 +134,11 @@ fn see_status(row: &RunVm) -> String {
 }
 
 fn node_silent(row: &RunVm) -> Refusal {
-    failure("node_silent", "its host does not answer", format!("start that host; {}", see_status(row)))
+    failure(codes::NODE_SILENT, "its host does not answer", format!("start that host; {}", see_status(row)))
 }
 
 fn ended_otherwise(row: &RunVm) -> Refusal {
-    failure("taken_back", "another command has ended its failover", see_status(row))
+    failure(codes::TAKEN_BACK, "another command has ended its failover", see_status(row))
 }
 
 impl Situation<'_> {
@@ -160,14 +161,16 @@ impl Situation<'_> {
     /// What follows if an order for `row` was refused.
     pub fn refused(&self, row: &RunVm, refusal: &Refusal) -> Option<Order> {
         match refusal.code.as_str() {
-            "run_moved_on" => None,
+            codes::RUN_MOVED_ON => None,
             // Its point is still being read.
-            "timed_out" => self.held_up(row, refusal, FOR_EVER),
+            codes::TIMED_OUT => self.held_up(row, refusal, FOR_EVER),
             // Its old copy is shutting down.
-            "not_yielded" | "primary_runs" | "primary_unknown" if !self.run.arrives => {
+            codes::NOT_YIELDED | codes::PRIMARY_RUNS | codes::PRIMARY_UNKNOWN if !self.run.arrives => {
                 self.held_up(row, refusal, FOR_EVER)
             }
-            "stale_epoch" | "moving" | "seeding" | "not_replicating" => self.held_up(row, refusal, ORDER_MINUTES),
+            codes::STALE_EPOCH | codes::MOVING | codes::SEEDING | codes::NOT_REPLICATING => {
+                self.held_up(row, refusal, ORDER_MINUTES)
+            }
             _ if refusal.is_retryable() => self.held_up(row, refusal, ORDER_MINUTES),
             _ => self.fail(row, refusal.clone()),
         }
@@ -343,7 +346,7 @@ impl Situation<'_> {
 
     fn has_stopped(&self, row: &RunVm, signs: &Signs) -> Option<Order> {
         let stopped =
-            failure("vm_stopped", "it has stopped", CHECK_LOG.replace("status VM", &format!("status {}", row.vm)));
+            failure(codes::VM_STOPPED, "it has stopped", CHECK_LOG.replace("status VM", &format!("status {}", row.vm)));
         self.held_up(row, signs.fault.as_ref().unwrap_or(&stopped), FAULT_MINUTES)
     }
 
@@ -366,7 +369,7 @@ impl Situation<'_> {
                 let silent = format!("{what} silent for {}", span(minutes * self.minute_ms / 1000));
                 let remedy = "look at its screen in the report: `landfall site report > report.html`";
                 self.has_passed(since, minutes).then(|| match is_expected {
-                    true => Progress { fault: Some(failure("not_ready", silent, remedy)), ..booted },
+                    true => Progress { fault: Some(failure(codes::NOT_READY, silent, remedy)), ..booted },
                     false => Progress { note: booted.note.clone().or(Some(silent)), ..booted },
                 })
             }

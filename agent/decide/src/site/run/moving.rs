@@ -12,6 +12,7 @@ use super::{
     FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, Other, SILENT_MINUTES, Situation, advance, ended_otherwise, failure,
     last_step, node_silent, see_status,
 };
+use crate::codes;
 use crate::failover::hosts::host_of_images;
 
 /// A percentage is committed in steps of this size.
@@ -43,7 +44,7 @@ impl Situation<'_> {
     fn silence(&self, minutes: u64) -> Option<Refusal> {
         let is_silent = matches!(self.other, Other::Silent(millis) if *millis >= minutes * self.minute_ms);
         let remedy = "check that site and the line to it; `landfall site status` shows what is left to do";
-        is_silent.then(|| failure("peer_silent", format!("{} does not answer", self.run.peer), remedy))
+        is_silent.then(|| failure(codes::PEER_SILENT, format!("{} does not answer", self.run.peer), remedy))
     }
 
     fn has_begun_to_stop(&self) -> bool {
@@ -61,11 +62,11 @@ impl Situation<'_> {
             _ if self.run.has_failed() => first_fault(self.run),
             Other::Half(half) if half.ended_at.is_some() => first_fault(half),
             Other::Missing if self.has_passed(self.run.begun_at, FAULT_MINUTES) => {
-                Some(failure("no_half", format!("{peer} has no record of this run"), again))
+                Some(failure(codes::NO_HALF, format!("{peer} has no record of this run"), again))
             }
             _ if self.run.arrives => return None,
             _ if is_late && !self.has_begun_to_stop() => {
-                Some(failure("not_ready", "the VMs were not ready to move at the scheduled time", again))
+                Some(failure(codes::NOT_READY, "the VMs were not ready to move at the scheduled time", again))
             }
             Other::Half(half) if all_at(half, RunStep::Stopped) && all_at(self.run, RunStep::Stopped) => {
                 return Some(Order::Release);
@@ -82,7 +83,7 @@ impl Situation<'_> {
             return self.released(row);
         }
         if step < RunStep::Stopping && vm.rival.is_some() {
-            return self.fail(row, failure("branched", "the other site runs a branch of it", see_status(row)));
+            return self.fail(row, failure(codes::BRANCHED, "the other site runs a branch of it", see_status(row)));
         }
         if step < RunStep::Prepared && self.is_bound_elsewhere(row) {
             let protecting = advance(row, self.at(row, RunStep::Protecting), None);
@@ -156,7 +157,7 @@ impl Situation<'_> {
             let message = format!("{} has not taken the VM over, so it runs here again", self.run.peer);
             return self.fail(
                 row,
-                failure("declined", message, format!("`landfall event tail` at {} shows why", self.run.peer)),
+                failure(codes::DECLINED, message, format!("`landfall event tail` at {} shows why", self.run.peer)),
             );
         }
         if let Some(there) = self.there(row).filter(|there| there.step > row.progress.step) {

@@ -8,12 +8,11 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::codes;
 use crate::site::run_view::noun;
 
 /// The code of the fault of a VM that is left out on request.
 pub const EXCEPTED: &str = "excepted";
-/// The code of the fault of a VM that fits on no node.
-pub const NO_MEMORY: &str = "no_memory";
 
 /// What a command asks for.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +44,7 @@ fn difference(state: &State, run: &SiteRun, asked: &Asked<'_>, now: UnixMillis) 
         (has != wanted).then(|| has.map_or(format!("has no --{option}"), |at| format!("has --{option} {}", Utc(at))))
     };
     let flag = |option, has, wanted| (has != wanted).then(|| format!("has {}--{option}", if has { "" } else { "no " }));
-    let is_short = run.vms.iter().any(|row| has_fault(row, NO_MEMORY));
+    let is_short = run.vms.iter().any(|row| has_fault(row, codes::NO_MEMORY));
     let options = time("before", has.before, wanted.before)
         .or(time("start", has.start_at.filter(|start| *start > now), wanted.start_at))
         .or(flag(if run.goal.has_two_halves() { "overcommit" } else { "force" }, has.force, wanted.force))
@@ -86,7 +85,7 @@ pub fn refuse_other(
         Ok(()) => format!("let it end, or take it back: `landfall site cancel {number}`; then repeat this command"),
         Err(_) => "it is too late for `landfall site cancel`: let that run end, then repeat this command".to_owned(),
     };
-    Err(Refusal::new(Class::Refused, "other_options", message).remedy(remedy))
+    Err(Refusal::new(Class::Refused, codes::OTHER_OPTIONS, message).remedy(remedy))
 }
 
 /// The failover that `run` has begun for a row, if it still stands. A run also follows those that it finds.
@@ -129,7 +128,7 @@ pub fn to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRun), 
     let meant =
         number.map_or_else(|| state.site.active().last().or_else(last), |number| runs().find(|(at, _)| *at == number));
     meant.filter(|(_, run)| can(run)).ok_or_else(|| {
-        let nothing = |message: String| Refusal::new(Class::NotFound, "nothing_to_cancel", message);
+        let nothing = |message: String| Refusal::new(Class::NotFound, codes::NOTHING_TO_CANCEL, message);
         match (meant, runs().filter(|(_, run)| can(run)).last()) {
             (Some((meant, _)), Some((other, run))) => {
                 nothing(format!("run {meant} has done nothing that could be cancelled")).remedy(format!(

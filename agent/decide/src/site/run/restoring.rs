@@ -4,6 +4,7 @@ use landfall_proto::Refusal;
 use landfall_proto::model::{Progress, RunStep, RunVm};
 
 use super::{FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, SILENT_MINUTES, Situation, advance, failure, node_silent};
+use crate::codes;
 
 /// The steps of a restore. A run stores them under the names of a move's steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +66,7 @@ impl Situation<'_> {
         let has_left = sender.map(|member| &member.node) != row.progress.node.as_ref() || vm.is_locked();
         if vm.primary.is_none() || (has_left && step < RestoreStep::Writing) {
             let remedy = format!("`landfall vm show {}` names the next step", row.vm);
-            return self.fail(row, failure("taken_back", "it has left its host, or was failed over", remedy));
+            return self.fail(row, failure(codes::TAKEN_BACK, "it has left its host, or was failed over", remedy));
         }
         if let Some(overdue) = self.overdue(row) {
             return self.fail(row, overdue);

@@ -3,6 +3,7 @@
 use landfall_proto::model::{FailoverStep, Progress, PromotionState, RunStep, RunVm};
 
 use super::{ORDER_MINUTES, Order, SILENT_MINUTES, Situation, advance, failure, repeating, see_status};
+use crate::codes;
 
 impl Situation<'_> {
     pub(super) fn taking_back(&self) -> Vec<Order> {
@@ -19,13 +20,14 @@ impl Situation<'_> {
             let waits = self.run.taking_part().any(|later| later.boot.order > row.boot.order && is_going(later));
             match promotion(row) {
                 _ if row.progress.step == RunStep::Cancelled => {
-                    let fault = Some(failure("still_stopping", "it has not stopped yet", see_status(row)));
+                    let fault = Some(failure(codes::STILL_STOPPING, "it has not stopped yet", see_status(row)));
                     let is_late = self.has_passed(row.progress.since, ORDER_MINUTES);
                     advance(row, Progress { fault, ..row.progress.clone() }, None).filter(|_| is_late)
                 }
                 // Its failover has yet to begin, and is taken back then.
                 _ if self.is_going_back(row) => {
-                    let fault = Some(failure("still_stopping", "it will start from the older point", see_status(row)));
+                    let fault =
+                        Some(failure(codes::STILL_STOPPING, "it will start from the older point", see_status(row)));
                     let is_late = self.has_passed(row.progress.since, SILENT_MINUTES);
                     advance(row, Progress { fault, ..cancelled }, None).filter(|_| is_late)
                 }
@@ -33,7 +35,8 @@ impl Situation<'_> {
                     advance(row, cancelled, Some(FailoverStep::Withdraw { id: one.id })).filter(|_| !waits)
                 }
                 Some(one) if !one.state.is_over() => {
-                    let fault = failure("completed", "its failover is final, so it keeps running", see_status(row));
+                    let fault =
+                        failure(codes::COMPLETED, "its failover is final, so it keeps running", see_status(row));
                     advance(row, Progress { fault: Some(fault), ..cancelled }, None)
                 }
                 None if self.state.vm(row.vm).promotion.is_some_and(|one| !one.state.is_over()) => {

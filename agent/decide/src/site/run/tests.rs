@@ -3,6 +3,7 @@ use landfall_proto::model::{Boot, PromotionId, RunOptions};
 use landfall_api::shapes::next::Action;
 
 use super::*;
+use crate::codes;
 use crate::vms::two_sites_tests::{Sites, VM};
 
 const MINUTE: u64 = 60_000;
@@ -134,7 +135,7 @@ fn a_cancelled_run_waits_five_minutes_for_a_vm_to_stop_and_then_names_it() {
 
 #[test]
 fn a_command_watches_a_run_only_if_it_asks_for_the_same() {
-    use super::repeating::{Asked, EXCEPTED, NO_MEMORY, refuse_other};
+    use super::repeating::{Asked, EXCEPTED, refuse_other};
 
     let failing = |number, step, code| {
         let mut row = row(number, 5, step);
@@ -145,7 +146,7 @@ fn a_command_watches_a_run_only_if_it_asks_for_the_same() {
         row(1, 5, RunStep::Booting),
         failing(2, RunStep::LeftOut, EXCEPTED),
         failing(3, RunStep::LeftOut, "stays_off"),
-        failing(4, RunStep::Failed, NO_MEMORY),
+        failing(4, RunStep::Failed, codes::NO_MEMORY),
     ];
     let [one, two, three, _] = [0, 1, 2, 3].map(|at| rows[at].vm);
     let mut run = run(Goal::Failover, rows);

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use landfall_proto::{Class, Refusal};
 
 use super::chain::{self, Overlay, OwnClusters};
+use crate::codes;
 use crate::folder::layout::{Layout, Pulse};
 use crate::folder::manifest::POINTS_MAX;
 use crate::folder::reading::export::Progress;
@@ -31,7 +32,7 @@ impl ReplicaStore {
             let depth = chain::chain(self.layout(), &disk.file)?.len();
             if depth >= POINTS_MAX {
                 let message = format!("disk {} is {depth} overlays deep", disk.target);
-                return Err(Refusal::new(Class::Failed, "too_many_points", message)
+                return Err(Refusal::new(Class::Failed, codes::TOO_MANY_POINTS, message)
                     .remedy("check with `landfall vm show` why older points are not merged"));
             }
         }

@@ -11,6 +11,7 @@ use landfall_proto::model::{Hold, HoldReason, PointName};
 use landfall_proto::{Class, Refusal};
 
 use super::chain;
+use crate::codes;
 use crate::folder::layout::{
     LOCK, MANIFEST, disk_of_leaves, filling_name, index_name, is_ours, leaves_name, spare_name,
 };
@@ -83,7 +84,7 @@ impl ReplicaStore {
     /// Removes those of `points` that are listed, because a person has named them. Refused as a whole if one is needed.
     pub fn remove_points(&mut self, points: &[PointName]) -> Result<(), Refusal> {
         let refused = |message: String, remedy: &str| {
-            Err(Refusal::new(Class::Refused, "point_needed", message).field("point").remedy(remedy))
+            Err(Refusal::new(Class::Refused, codes::POINT_NEEDED, message).field("point").remedy(remedy))
         };
         let is_named = |point: &PointEntry| points.contains(&PointName { sequence: point.sequence, root: point.root });
         let newest = self.manifest.newest().map(|point| point.sequence);

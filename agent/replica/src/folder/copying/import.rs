@@ -28,6 +28,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::alike::Parts;
 use super::check::Checked;
+use crate::codes;
 use crate::folder::chains::chain;
 use crate::folder::damage::proofs::{Damage, Proofs};
 use crate::folder::failovers::branch::{branches_in, kept_name, refuse_named};
@@ -343,5 +344,5 @@ fn remove_folder(folder: &Path) -> Result<(), Refusal> {
 }
 
 fn bad_list(what: &str) -> Refusal {
-    Refusal::new(Class::Failed, "bad_copy", format!("the other host sent {what}")).remedy("copy again")
+    Refusal::new(Class::Failed, codes::BAD_COPY, format!("the other host sent {what}")).remedy("copy again")
 }

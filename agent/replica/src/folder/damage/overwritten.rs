@@ -11,6 +11,7 @@ use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
 use super::proofs::Damage;
+use crate::codes;
 use crate::evidence::{Uses, refuse_used};
 use crate::folder::chains::chain;
 use crate::folder::failovers::run::{IMAGES, run_name};
@@ -98,7 +99,7 @@ impl ReplicaStore {
     pub(in crate::folder) fn refuse_overwritten(&self) -> Result<(), Refusal> {
         let Some(name) = self.overwritten.first() else { return Ok(()) };
         let message = format!("a VM has {name} of the replica as its image");
-        Err(Refusal::new(Class::Refused, "point_in_use", message).remedy("`landfall doctor` names the next step"))
+        Err(Refusal::new(Class::Refused, codes::POINT_IN_USE, message).remedy("`landfall doctor` names the next step"))
     }
 }
 

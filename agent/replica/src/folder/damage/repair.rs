@@ -15,6 +15,7 @@ use landfall_proto::refusal::Class;
 
 use super::proofs::Damage;
 use super::verify::wrong;
+use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, Overlay, OwnClusters, PointDisk};
 use crate::folder::chains::fold::{Patch, write_folded};
@@ -168,7 +169,7 @@ impl ReplicaStore {
         // A commit that failed has ended for now, perhaps for the very damage.
         let written = self.applying.is_some() && self.fault().is_none();
         if self.shared.has_pins() || written {
-            return Err(Refusal::new(Class::Refused, "point_in_use", "the replica is being read or written")
+            return Err(Refusal::new(Class::Refused, codes::POINT_IN_USE, "the replica is being read or written")
                 .remedy("wait until the export, copy or test that reads it has ended, then try again"));
         }
         let (mut repaired, mut damage) = (0, damage.to_vec());

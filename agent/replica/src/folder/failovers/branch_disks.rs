@@ -12,6 +12,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::branch::{Branch, described_in};
 use super::run::IMAGES;
+use crate::codes;
 use crate::folder::layout::Layout;
 use crate::folder::reading::export::{Progress, refuse_existing, write_sparse};
 use crate::folder::store::ReplicaStore;
@@ -27,7 +28,7 @@ pub(super) fn origin_file(layout: &Layout, id: PromotionId) -> PathBuf {
 }
 
 fn unusable(branch: PromotionId, why: &str) -> Refusal {
-    Refusal::new(Class::Refused, "branch_unusable", format!("branch {branch} {why}"))
+    Refusal::new(Class::Refused, codes::BRANCH_UNUSABLE, format!("branch {branch} {why}"))
         .field("branch")
         .remedy("`landfall failover status VM` lists its files, which `qemu-img` reads")
 }

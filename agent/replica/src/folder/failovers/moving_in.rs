@@ -9,6 +9,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::closing::End;
 use super::run::RunFolder;
+use crate::codes;
 use crate::folder::manifest::DiskEntry;
 use crate::folder::receiving::local::Local;
 use crate::folder::store::{Epochs, ReplicaStore};
@@ -41,7 +42,7 @@ impl RunFolder {
             }
         };
         let message = format!("its disk {} {why} since the failover", quoted(used.target.as_str()));
-        Err(Refusal::new(Class::Refused, "old_image_unusable", message))
+        Err(Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, message))
     }
 }
 
@@ -71,7 +72,7 @@ impl ReplicaStore {
         if stamps().iter().map(|now| now.mtime_nanos).ne(before.iter().map(|then| then.mtime_nanos)) {
             return Err(Refusal::new(
                 Class::Failed,
-                "disks_changed",
+                codes::DISKS_CHANGED,
                 "the VM's disks were written while they were read",
             ));
         }

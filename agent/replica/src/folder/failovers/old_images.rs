@@ -14,6 +14,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::branch;
+use crate::codes;
 use crate::evidence::{self, Data, Evidence, FileUse, User, Uses};
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::diff::disk_difference;
@@ -433,7 +434,7 @@ fn join(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
 
 fn unusable(image: &Image, why: &str) -> Refusal {
     let message = format!("the image {} {why}", quoted(&image.path.to_string_lossy()));
-    Refusal::new(Class::Refused, "old_image_unusable", message)
+    Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, message)
 }
 
 #[cfg(test)]

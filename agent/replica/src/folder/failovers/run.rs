@@ -20,13 +20,13 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{PointName, PromotionId};
-use landfall_proto::refusal::Class;
+use landfall_proto::{Class, Refusal};
 
 use super::branch::{EXPIRES, branches_in};
 use super::branch_disks::{origin, origin_file};
+use crate::codes;
 use crate::evidence::Evidence;
 use crate::folder::chains::chain;
 use crate::folder::layout::Layout;
@@ -225,7 +225,7 @@ pub struct RunFolder {
 fn merged(sequence: u64, test: bool) -> Refusal {
     let undo = if test { "test VM --stop" } else { "cancel VM" };
     let message = format!("point {sequence} is gone: a point can be merged just after it was chosen");
-    Refusal::new(Class::NotFound, "not_found", message)
+    Refusal::new(Class::NotFound, codes::NOT_FOUND, message)
         .field("point")
         .remedy(format!("run `landfall failover {undo}`, then choose another point from `landfall point list VM`"))
 }
@@ -245,7 +245,7 @@ impl ReplicaStore {
         let pinned = self.pin(Some(sequence))?;
         if pinned.entry().root != point.root {
             let message = format!("point {} has a different content from the point that was chosen", point.sequence);
-            return Err(Refusal::new(Class::Refused, "other_content", message).field("point"));
+            return Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point"));
         }
         let (layout, shared) = (self.layout().clone(), std::sync::Arc::clone(&self.shared));
         let folder = layout.path(&run_name(id, test));

@@ -8,6 +8,7 @@
 use landfall_proto::{Class, Refusal};
 
 use super::run::{RunFolder, run_name};
+use crate::codes;
 use crate::folder::chains::chain;
 use crate::folder::reading::export::Progress;
 use crate::folder::store::ReplicaStore;
@@ -71,6 +72,6 @@ impl ReplicaStore {
             return Ok(());
         }
         let message = format!("that takes more than half of the {} MiB that are free", (2 * spared) >> 20);
-        Err(Refusal::new(Class::Refused, "no_room", message))
+        Err(Refusal::new(Class::Refused, codes::NO_ROOM, message))
     }
 }

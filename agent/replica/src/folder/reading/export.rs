@@ -13,6 +13,7 @@ use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 
 use super::read_back::{self, Wrong, sound_leaves};
+use crate::codes;
 use crate::folder::chains::chain::PointDisk;
 use crate::folder::layout::Layout;
 use crate::folder::manifest::{DiskEntry, PointEntry};
@@ -177,7 +178,7 @@ impl PinnedPoint {
 pub(in crate::folder) fn refuse_existing(files: &[PathBuf]) -> Result<(), Refusal> {
     let Some(there) = files.iter().find(|file| file.exists()) else { return Ok(()) };
     let message = format!("{} already exists", quoted(&there.to_string_lossy()));
-    Err(Refusal::new(Class::Refused, "file_exists", message)
+    Err(Refusal::new(Class::Refused, codes::FILE_EXISTS, message)
         .field("dir")
         .remedy("export into another folder, or move the file away"))
 }

@@ -10,6 +10,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::Class;
 
 use super::stage::Staging;
+use crate::codes;
 use crate::folder::layout::{Pulse, STAGED};
 use crate::folder::manifest::PointEntry;
 use crate::folder::store::{Epochs, ReplicaStore};
@@ -106,7 +107,9 @@ impl ReplicaStore {
         let staged = self.staged_log().map(|log| log.set.tip);
         if staged != Some(tip) && self.applying.as_ref().map(|set| set.tip) != Some(tip) {
             let message = format!("point {} is not staged on this host", tip.sequence);
-            return Err(Refusal::new(Class::Refused, "nothing_staged", message).remedy("send the change set again"));
+            return Err(
+                Refusal::new(Class::Refused, codes::NOTHING_STAGED, message).remedy("send the change set again")
+            );
         }
         self.commit().map(drop)
     }

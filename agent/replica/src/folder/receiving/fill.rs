@@ -14,6 +14,7 @@ use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Code, Refusal};
 
 use super::parts::parts_lost;
+use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, PointDisk};
 use crate::folder::layout::{Layout, Pulse};
@@ -221,7 +222,7 @@ impl ReplicaStore {
         if self.top().is_some() || self.staging.is_some() || self.applying.is_some() {
             return Err(Refusal::new(
                 Class::Refused,
-                "not_filling",
+                codes::NOT_FILLING,
                 "the replica already has a recovery point, or one is being made",
             )
             .remedy("send a change set"));

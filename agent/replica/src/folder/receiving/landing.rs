@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 
 use super::fill::{Present, patch};
 use super::parts::parts_lost;
+use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, Overlay};
 use crate::folder::layout::{APPLYING, Layout, STAGED, leaves_name, point_name};
@@ -47,7 +48,7 @@ impl ReplicaStore {
                     .remedy("compare hashes and send the differences"));
             }
             let Some(staging) = self.staging.take_if(|staging| staging.is_whole()) else {
-                return Err(Refusal::new(Class::Refused, "nothing_staged", "no complete change set is staged")
+                return Err(Refusal::new(Class::Refused, codes::NOTHING_STAGED, "no complete change set is staged")
                     .remedy("stage a change set completely"));
             };
             let layout = self.layout().clone();
@@ -71,7 +72,7 @@ impl ReplicaStore {
     /// Completes the commit that has begun.
     pub(in crate::folder) fn land(&mut self) -> Result<Point, Refusal> {
         let Some(set) = self.applying.clone() else {
-            return Err(Refusal::new(Class::Refused, "nothing_staged", "no commit has started"));
+            return Err(Refusal::new(Class::Refused, codes::NOTHING_STAGED, "no commit has started"));
         };
         let digest = match self.digest.take() {
             Some(digest) => digest,

@@ -14,6 +14,7 @@ use landfall_proto::refusal::Class;
 use landfall_proto::seam::Clock;
 
 use super::fill::fill_one;
+use crate::codes;
 use crate::folder::reading::export::Progress;
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::extent::data_length;
@@ -60,7 +61,7 @@ impl ReplicaStore {
         }
         let newest = self.manifest.newest().map_or(0, |point| point.sequence);
         let message = format!("the replica has recovery points already, the newest is {newest}");
-        Err(Refusal::new(Class::Refused, "has_points", message)
+        Err(Refusal::new(Class::Refused, codes::HAS_POINTS, message)
             .field("vm")
             .remedy("no action is needed: the differences are sent over the network"))
     }
@@ -199,7 +200,7 @@ impl ReplicaStore {
 fn other_content(target: &DiskTarget) -> Refusal {
     let message =
         format!("the image of disk {target} is damaged: its content does not match the root hash in the seed");
-    Refusal::new(Class::Failed, "seed_damaged", message)
+    Refusal::new(Class::Failed, codes::SEED_DAMAGED, message)
         .field("dir")
         .remedy("copy the file again, or write a new seed with `landfall vm seed export`")
 }

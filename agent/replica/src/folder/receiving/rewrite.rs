@@ -12,6 +12,7 @@ use landfall_proto::message::data::ChangeSet;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::Class;
 
+use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain;
 use crate::folder::layout::{APPLYING, REWRITING, point_name};
@@ -69,11 +70,15 @@ impl ReplicaStore {
             return Ok(());
         }
         let why = self.fault().map_or("its disk has failed", |fault| &fault.message);
-        Err(Refusal::new(Class::Failed, "point_incomplete", format!("the newest point is only applied in part: {why}"))
-            .remedy(
-                "repair that fault: the point is then completed automatically. `landfall point list` shows other \
+        Err(Refusal::new(
+            Class::Failed,
+            codes::POINT_INCOMPLETE,
+            format!("the newest point is only applied in part: {why}"),
+        )
+        .remedy(
+            "repair that fault: the point is then completed automatically. `landfall point list` shows other \
                  copies",
-            ))
+        ))
     }
 
     /// The changed disks by their number in `set`, if each is a base that nobody else needs.

@@ -14,6 +14,7 @@ use landfall_proto::{Code, Refusal};
 
 use super::fill::Present;
 use super::parts::follows_part;
+use crate::codes;
 use crate::folder::layout::{Layout, STAGED, point_name};
 use crate::folder::manifest::Manifest;
 use crate::folder::store::{Epochs, ReplicaStore};
@@ -189,7 +190,7 @@ impl ReplicaStore {
             };
             if disk.bytes < before {
                 let message = format!("disk {} shrank from {before} to {} bytes", disk.target, disk.bytes);
-                return Err(refused("shrunk", message, SHRUNK_REMEDY).field("disk.bytes"));
+                return Err(refused(codes::SHRUNK, message, SHRUNK_REMEDY).field("disk.bytes"));
             }
         }
         self.begin_new_disks(&disks)
@@ -217,7 +218,7 @@ impl ReplicaStore {
     fn staging_mut(&mut self) -> Result<&mut Staging, Refusal> {
         self.staging
             .as_mut()
-            .ok_or_else(|| refused("nothing_staged", "no change set has started".to_owned(), "begin one"))
+            .ok_or_else(|| refused(codes::NOTHING_STAGED, "no change set has started".to_owned(), "begin one"))
     }
 
     /// Takes the next extent. It is durable only once [`ReplicaStore::finish`] has returned.

@@ -12,6 +12,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::{Leg, Tick};
+use crate::codes;
 use crate::folder::chains::chain::{Overlay, PointDisk};
 use crate::folder::damage::verify::range_of;
 use crate::folder::manifest::{DiskEntry, POINTS_MAX, PointEntry};
@@ -110,7 +111,7 @@ impl ReplicaStore {
         }
         // The next change set must still find a place.
         if self.manifest.points.len() + 2 >= POINTS_MAX {
-            return Err(Refusal::new(Class::Failed, "too_many_points", "too many points are in use")
+            return Err(Refusal::new(Class::Failed, codes::TOO_MANY_POINTS, "too many points are in use")
                 .remedy("end exports, copies and test failovers that read old points"));
         }
         Ok(())

@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use super::images::Prepared;
 use super::{Failover, Restore};
+use crate::codes;
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
 use crate::node::rewind::DEADLINE;
@@ -80,7 +81,7 @@ impl Failover {
         let key = self.node.state().peers.get(&cap).and_then(|peer| Some(peer.list.by_id(at.member)?.key));
         let mut session = self.node.calls.open(&Target { cap, address: at.data, key }, Alpn::Data, DEADLINE).await?;
         let (most, broken) = (Alpn::Data.frame_max(), |error: FrameError| {
-            Refusal::new(Class::Unreachable, "peer_unreachable", format!("the line to {} broke: {error}", at.node))
+            Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, format!("the line to {} broke: {error}", at.node))
         });
         frame::send(&mut session.send, &Hello::Fetch(Form, Box::new(hello)), most).await.map_err(broken)?;
         loop {

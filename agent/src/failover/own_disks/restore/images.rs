@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{Failover, Restore};
+use crate::codes;
 use crate::decide::failover::own_disks::{Change, Content, Disk};
 use crate::failover::own_disks::growth::Growth;
 use crate::failover::running::ending::uses_of_others;
@@ -97,8 +98,12 @@ impl Failover {
         let vm = restore.vm();
         let report = self.stopped(vm).await?;
         if prepared.disks.iter().any(|disk| !report.images.contains(&disk.image)) {
-            return Err(Refusal::new(Class::Refused, "disks_changed", "its images have changed since it was stopped")
-                .remedy("repeat the restore"));
+            return Err(Refusal::new(
+                Class::Refused,
+                codes::DISKS_CHANGED,
+                "its images have changed since it was stopped",
+            )
+            .remedy("repeat the restore"));
         }
         let (_, volumes) = self.take_images(vm, prepared).await?;
         // It may have been saved instead of shut down. Its memory would be resumed on the older disks.

@@ -23,6 +23,7 @@ use landfall_store::State;
 use landfall_vm::service::{VmReport, VmState};
 
 use self::images::Prepared;
+use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::keep::dating::name_of;
 use crate::decide::site::run::last_step;
@@ -124,7 +125,7 @@ impl Failover {
         let ended = async { _ = states.wait_for(|state| !restore.stands(state)).await };
         tokio::select! {
             done = work => done,
-            () = ended => Err(Refusal::new(Class::Refused, "run_moved_on", "the restore has ended meanwhile")),
+            () = ended => Err(Refusal::new(Class::Refused, codes::RUN_MOVED_ON, "the restore has ended meanwhile")),
         }
     }
 
@@ -152,7 +153,7 @@ impl Failover {
                 return Ok((report, taken));
             }
         }
-        Err(Refusal::new(Class::Failed, "disks_changed", "its disks may have changed since it was stopped"))
+        Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "its disks may have changed since it was stopped"))
     }
 
     /// Stops the VM, and has the other site keep all that it wrote.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Root, VmId};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::model::{DiskSpec, ImageName, Primary, SameDisk};
 use landfall_proto::{Class, Refusal};
@@ -15,6 +15,7 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, VmReport, VmRole, VmState};
 use tokio::time::timeout;
 
+use crate::codes;
 use crate::decide::failover::own_disks::{Change, Content, Disk, Plan, Purpose};
 use crate::failover::Failover;
 use crate::failover::own_disks::survey::{Objections, Request};
@@ -101,7 +102,7 @@ impl Matching<'_> {
 }
 
 fn not_sent(why: &str) -> Refusal {
-    Refusal::new(Class::Refused, "old_image_unusable", why)
+    Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, why)
         .remedy("repeat this once `landfall vm show VM` shows that the disk is copied")
 }
 

@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::{Network, QUEUE, TestNetworks, tcp};
+use crate::codes;
 use crate::decide::failover::switch::Way;
 
 /// The most connections at a time. Each keeps up to two of the 32 requests between two nodes waiting.
@@ -43,7 +44,8 @@ fn port_of(number: u64) -> u16 {
 }
 
 fn broken() -> Refusal {
-    Refusal::new(Class::Failed, "connection_broken", "the connection to the copy is broken").remedy("connect again")
+    Refusal::new(Class::Failed, codes::CONNECTION_BROKEN, "the connection to the copy is broken")
+        .remedy("connect again")
 }
 
 impl TestNetworks {
@@ -57,7 +59,7 @@ impl TestNetworks {
     ) -> Result<ConnectionNews, Refusal> {
         let network = self.0.lock().get(&drill).filter(|network| network.lock().plugged.contains(&vm)).cloned();
         let network = network.ok_or_else(|| {
-            Refusal::new(Class::Refused, "not_on_test_network", "the copy is not on the test network")
+            Refusal::new(Class::Refused, codes::NOT_ON_TEST_NETWORK, "the copy is not on the test network")
                 .remedy("it needs a network adapter, and must run under libvirt; `landfall site status last` shows it")
         })?;
         let named = |number: u64| {
@@ -104,7 +106,7 @@ async fn way(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<Way, Refus
             Some(way) if way.is_open => return Ok(way),
             Some(way) => {
                 let message = format!("the copy refuses connections to {}:{port}", way.to);
-                return Err(Refusal::new(Class::Refused, "port_closed", message)
+                return Err(Refusal::new(Class::Refused, codes::PORT_CLOSED, message)
                     .remedy("name a port on which the guest listens"));
             }
             None => {}
@@ -112,7 +114,7 @@ async fn way(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<Way, Refus
     }
     let message =
         format!("port {port} of the drill's copy of the VM has not answered for {} s", (PATIENCE * TRIES).as_secs());
-    Err(Refusal::new(Class::Unreachable, "port_silent", message).remedy(
+    Err(Refusal::new(Class::Unreachable, codes::PORT_SILENT, message).remedy(
         "the guest may still be booting, or its firewall drops the packets; `landfall site status last` shows how \
          far it is",
     ))

@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use self::connections::Connection;
+use crate::codes;
 use crate::decide::failover::network::planned;
 use crate::decide::failover::switch::{Adapter, Out, Switch};
 use crate::decide::keep::former::stand_in;
@@ -122,7 +123,7 @@ impl TestNetworks {
         let socket = cable::socket(&service.path);
         if UnixStream::connect(&socket).await.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             let message = format!("the VM service offers no test network at {}", socket.display());
-            return Err(Refusal::new(Class::Failed, "no_test_network", message).remedy(
+            return Err(Refusal::new(Class::Failed, codes::NO_TEST_NETWORK, message).remedy(
                 "it may be of an older version; restart it, which does not affect running VMs: `systemctl restart \
                  landfall-vms`",
             ));

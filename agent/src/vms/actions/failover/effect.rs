@@ -8,6 +8,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
+use crate::codes;
 use crate::decide::failover::paused;
 use crate::failover::leaving::there::{There, ask_there};
 use crate::failover::test_vm;
@@ -26,7 +27,13 @@ use landfall_api::shapes::words::Step;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Faults that clear without an operator.
-const PASSING: [&str; 5] = ["node_silent", "vm_service_silent", "vm_service_unreachable", "libvirt_silent", "damaged"];
+const PASSING: [&str; 5] = [
+    codes::NODE_SILENT,
+    codes::VM_SERVICE_SILENT,
+    codes::VM_SERVICE_UNREACHABLE,
+    codes::LIBVIRT_SILENT,
+    codes::DAMAGED,
+];
 
 /// For how long a test may fail to start before the wait ends: several tries.
 const TEST_PATIENCE: Duration = Duration::from_secs(5);
@@ -82,7 +89,7 @@ pub(super) async fn wait(
         let recalled = matches!(step, FailoverStep::Recall { .. }) && at == Some(Step::Departed);
         if recalled {
             let message = "the other site has already taken the VM over";
-            return Err(Refusal::new(Class::Refused, "departed", message)
+            return Err(Refusal::new(Class::Refused, codes::DEPARTED, message)
                 .field("vm")
                 .remedy("run `landfall failover cancel VM` there; what the VM wrote there stays for a week"));
         }
@@ -109,7 +116,7 @@ pub(super) async fn wait(
 
 fn not_started(vm: VmId, fault: &ErrorBody) -> Refusal {
     let first = fault.remedy.as_ref().map(|remedy| format!("{remedy}. ")).unwrap_or_default();
-    Refusal::new(Class::Failed, "test_not_started", format!("the test does not start: {}", fault.message))
+    Refusal::new(Class::Failed, codes::TEST_NOT_STARTED, format!("the test does not start: {}", fault.message))
         .field("vm")
         .remedy(format!("{first}It is tried again until `landfall failover test {vm} --stop`"))
 }
@@ -136,7 +143,7 @@ async fn runs_there(
         let message = format!("{} did not take {}, which runs here again", primary.to, primary.vm.name);
         return Err(match paused(primary).map_or(there().await, There::Kept) {
             There::Kept(why) => Refusal { message: format!("{message}: {}", why.message), ..why },
-            _ => Refusal::new(Class::Failed, "taken_back", message)
+            _ => Refusal::new(Class::Failed, codes::TAKEN_BACK, message)
                 .remedy(format!("`landfall event tail` at {} shows the reason", primary.to)),
         });
     };

@@ -10,6 +10,7 @@ use landfall_store::State;
 use landfall_store::state::VmRecord;
 
 use super::{Prepared, blank, choose, judge, no_point, sound};
+use crate::codes;
 use crate::decide::vms::verb::{self, Choice};
 use crate::node::levels::known_everywhere;
 use crate::vms::actions::rewinding;
@@ -52,14 +53,14 @@ pub(super) async fn prepare(
         ],
     };
     if point.state == PointState::Damaged {
-        let damaged = Refusal::new(Class::Refused, "damaged", format!("point {number} is damaged")).field("point");
+        let damaged = Refusal::new(Class::Refused, codes::DAMAGED, format!("point {number} is damaged")).field("point");
         return Err(damaged.remedy(format!("choose another one from `landfall point list {vm}`")));
     }
     if request.action == FailoverAction::Unplanned && !request.force {
         let message =
             format!("{vm_name} already runs at this site, and point {number} is older than its present state");
         let remedy = "add --force to stop it and start it from that point; what it has written stays as a branch";
-        return Err(Refusal::new(Class::Refused, "runs_here", message).field("force").remedy(remedy));
+        return Err(Refusal::new(Class::Refused, codes::RUNS_HERE, message).field("force").remedy(remedy));
     }
     judge(state, &replica, point, request, prepared);
     prepared.older = Some(replica);

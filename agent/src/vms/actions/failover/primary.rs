@@ -7,6 +7,7 @@ use landfall_store::State;
 use tokio::time::Instant;
 
 use super::Prepared;
+use crate::codes;
 use crate::decide::operations::silence;
 use crate::node::heard::is_heard;
 use crate::node::peers;
@@ -26,7 +27,7 @@ pub(super) async fn ask(
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
     let found = match peers::first_answer(&context.node, peer, &question::runs(replica.vm.id)).await {
         Ok(Ok(Some(true))) if force => Ok(format!("the VM runs at {site}: it will run twice")),
-        Ok(Ok(Some(true))) => Err(refusal("primary_runs", format!("{name} runs at {site}, which answers"))
+        Ok(Ok(Some(true))) => Err(refusal(codes::PRIMARY_RUNS, format!("{name} runs at {site}, which answers"))
             .remedy("run `landfall failover planned VM` at the primary's site; with --force, the VM runs twice")),
         Ok(Ok(Some(false))) => {
             Ok(format!("{site} answers, and the VM is off there: a planned failover would lose no data"))
@@ -36,7 +37,7 @@ pub(super) async fn ask(
             let message = format!(
                 "{site} does not answer requests, but has just sent data to this site: {name} may still run there"
             );
-            Err(refusal("primary_heard", message).remedy(
+            Err(refusal(codes::PRIMARY_HEARD, message).remedy(
                 "run `landfall failover planned VM` at the primary's site; if you know that the VM is down, add --force",
             ))
         }

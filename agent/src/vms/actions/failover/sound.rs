@@ -3,13 +3,13 @@
 
 use landfall_proto::feature;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::message::control::{HolderFigures, Point, PointState};
 use landfall_proto::model::{Command, Replica};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 
 use super::{FailoverAction, FailoverRequest, Prepared};
+use crate::codes;
 use crate::decide::keep::points::whole_at;
 use crate::vms::actions::proofs;
 use crate::vms::context::AgentContext;
@@ -94,7 +94,7 @@ pub(super) async fn prove(
     let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     if state.vm(vm).test.is_some() {
         let message = format!("{}, and cannot be repaired while a test reads it", refusal.message);
-        return Err(Refusal::new(Class::Refused, "test_running", message)
+        return Err(Refusal::new(Class::Refused, codes::TEST_RUNNING, message)
             .field("point")
             .remedy(format!("end the test, then repeat the command: `landfall failover test {vm} --stop`")));
     }

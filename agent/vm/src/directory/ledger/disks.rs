@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::super::durable;
 use super::super::vm_file::DiskFile;
 use super::unusable;
+use crate::codes;
 use crate::service::{ImageFormat, KnownImage};
 
 /// The most VMs whose disks are remembered: as many as a VM path shows, and as many that were here before.
@@ -208,14 +209,14 @@ fn differs(disk: &DiskFile, recorded: &KnownImage, seems: ImageFormat) -> Refusa
     let (was, seems) = (recorded.format.word(), seems.word());
     let (path, target) = (disk.path.display(), &disk.target);
     let message = format!("image {path} of disk '{target}' is replicated as {was}, but is {seems} by its content");
-    Refusal::new(Class::Refused, "format_unclear", message).field("disk.format").remedy(format!(
+    Refusal::new(Class::Refused, codes::FORMAT_UNCLEAR, message).field("disk.format").remedy(format!(
         "if you have converted it, add format = \"{seems}\" to this [[disk]] in vm.toml; if it is still {was}, add format \
          = \"{was}\""
     ))
 }
 
 fn too_many(why: &str) -> Refusal {
-    Refusal::new(Class::Failed, "too_many", format!("{why}, which is the limit"))
+    Refusal::new(Class::Failed, codes::TOO_MANY, format!("{why}, which is the limit"))
         .field("disk")
         .remedy("stop the VM service, remove disks.json from the .landfall folder of the VM path, and start it again")
 }
@@ -223,7 +224,7 @@ fn too_many(why: &str) -> Refusal {
 fn unclear(disk: &DiskFile, known: Option<Known>) -> Refusal {
     let was = known.map_or(ImageFormat::Raw, |known| known.format).word();
     let message = format!("image {} of disk '{}' was {was} and looks different now", disk.path.display(), disk.target);
-    Refusal::new(Class::Refused, "format_unclear", message).field("disk.format").remedy(
+    Refusal::new(Class::Refused, codes::FORMAT_UNCLEAR, message).field("disk.format").remedy(
         "say in vm.toml what it is: add format = \"qcow2\" to this [[disk]] if you have made it a qcow2 image, else \
          format = \"raw\"",
     )

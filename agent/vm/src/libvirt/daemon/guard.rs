@@ -27,6 +27,7 @@ use tokio::time::sleep;
 
 use super::leases::left_open;
 use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
+use crate::codes;
 use crate::libvirt::replicas::hook::is_helper;
 use crate::libvirt::tracking::checkpoints::withdraw;
 use crate::libvirt::tracking::memory::{end_witnesses, remove_unmarked};
@@ -166,7 +167,7 @@ impl Guard {
             Err(error) => {
                 all.remove(open);
                 let message = format!("no VM can be read, because the guard of the VM service does not start: {error}");
-                Err(Refusal::new(Class::Failed, "no_guard", message)
+                Err(Refusal::new(Class::Failed, codes::NO_GUARD, message)
                     .remedy("see whether this host can start more processes: `ulimit -u`, `free -m`"))
             }
         }

@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::guard::Armed;
+use crate::codes;
 
 /// Follows the service's `lines`, and has what outlasts its lease ended. Returns what is open after the last line.
 pub(super) async fn left_open(mut lines: mpsc::Receiver<String>, end: impl AsyncFn(Armed)) -> BTreeSet<Armed> {
@@ -35,7 +36,7 @@ pub(super) async fn left_open(mut lines: mpsc::Receiver<String>, end: impl Async
                 leases.push(lease);
                 all.insert(open, handle)
             }
-            ("ended", Some(open)) => all.remove(&open),
+            (codes::ENDED, Some(open)) => all.remove(&open),
             _ => {
                 eprintln!("the guard of the VM service does not understand {line:?}");
                 None

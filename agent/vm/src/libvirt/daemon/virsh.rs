@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use super::diagnosis;
 use super::phrases::Phrase;
 use super::shells::Shells;
+use crate::codes;
 
 /// What `virsh domstate --reason` says of a VM that has gone on at another host.
 pub(in crate::libvirt) const MIGRATED: &str = "shut off (migrated)";
@@ -125,36 +126,36 @@ impl From<Failure> for Refusal {
         let (class, code, remedy) = match trouble {
             Trouble::Missing => (
                 Class::Failed,
-                "virsh_missing",
+                codes::VIRSH_MISSING,
                 "install it: `apt install libvirt-clients` on Debian and Ubuntu, `dnf install libvirt-client` on RHEL",
             ),
             Trouble::NoDaemon => (
                 Class::Unreachable,
-                "libvirt_unreachable",
+                codes::LIBVIRT_UNREACHABLE,
                 "start libvirt's daemon on this host: `systemctl start libvirtd` (or `virtqemud`)",
             ),
             Trouble::Denied => (
                 Class::Refused,
-                "libvirt_denied",
+                codes::LIBVIRT_DENIED,
                 "run the VM service as root, or add its user to the group `libvirt` and restart it",
             ),
             Trouble::Busy => (
                 Class::Failed,
-                "vm_busy",
+                codes::VM_BUSY,
                 "no action is needed: it is tried again when the other job has ended; `virsh domjobinfo VM` shows it",
             ),
-            Trouble::NoDomain => (Class::NotFound, "not_found", "`virsh list --all` shows the VMs of this host"),
+            Trouble::NoDomain => (Class::NotFound, codes::NOT_FOUND, "`virsh list --all` shows the VMs of this host"),
             Trouble::Silent => {
-                (Class::Unreachable, "libvirt_silent", "see what libvirt does: `journalctl -u libvirtd`")
+                (Class::Unreachable, codes::LIBVIRT_SILENT, "see what libvirt does: `journalctl -u libvirtd`")
             }
             // libvirt restores a job that it had half begun when it crashed, and has no way to end it.
             _ if Phrase::JobHalfBegun.is_in(&said) => (
                 Class::Failed,
-                "libvirt",
+                codes::LIBVIRT,
                 "if this lasts, libvirt has crashed while a job of this VM began: shut the VM down, run `systemctl \
                  restart libvirtd` (or `virtqemud`), and start the VM",
             ),
-            _ => (Class::Failed, "libvirt", "libvirt's log says more: `journalctl -u libvirtd`"),
+            _ => (Class::Failed, codes::LIBVIRT, "libvirt's log says more: `journalctl -u libvirtd`"),
         };
         Self::new(class, code, said).remedy(remedy)
     }

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::image;
+use crate::codes;
 use crate::instant::View;
 use crate::libvirt::daemon::guard::{self, Armed};
 use crate::libvirt::daemon::monitor;
@@ -94,10 +95,10 @@ impl Helper {
             Err(why) => {
                 let message = format!("{} cannot be opened: {}", quoted(&path.to_string_lossy()), why.message);
                 let remedy = match why.code.as_str() {
-                    "libvirt_silent" => "check that its storage answers, and that this host is not overloaded",
+                    codes::LIBVIRT_SILENT => "check that its storage answers, and that this host is not overloaded",
                     _ => "check that its storage answers, and that `virsh secret-list` has its secret on this host",
                 };
-                Err(Refusal::new(Class::Failed, "image_unusable", message)
+                Err(Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, message)
                     .field(&format!("disk.{target}"))
                     .remedy(remedy))
             }
@@ -244,7 +245,8 @@ impl Opened {
         // In a task of its own: a caller that gives up must not leave it half begun.
         let (host, target, writes) = (host.clone(), target.to_owned(), key.2);
         let started = tokio::spawn(async move { Helper::start(&host, &definition, &target, writes).await });
-        let helper = started.await.map_err(|error| Refusal::new(Class::Failed, "internal", error.to_string()))??;
+        let helper =
+            started.await.map_err(|error| Refusal::new(Class::Failed, codes::INTERNAL, error.to_string()))??;
         let view = helper.view.clone();
         self.0.lock().insert(key, helper);
         Ok(view)

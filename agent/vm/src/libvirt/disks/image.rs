@@ -12,6 +12,7 @@ use landfall_replica::image::indirect::{self, is_encrypted};
 use landfall_replica::image::qcow2::{self, MAGIC};
 
 use super::layers::{self, Layer};
+use crate::codes;
 use crate::faults::ENCRYPTION;
 use crate::libvirt::domain::{Disk, Domain, Source};
 use crate::service::{Image, ImageFormat};
@@ -68,14 +69,17 @@ impl DiskImage {
 fn refuse_kind(disk: &Disk) -> Result<(), Refusal> {
     let refused = |code, why: String| refusal(disk, code, &why);
     if disk.is_lun {
-        return Err(refused("disk_is_lun", "passes SCSI commands on to a device, which no snapshot covers".to_owned())
-            .remedy(format!("use <disk device='disk'>, or {}", exclude(disk))));
+        return Err(refused(
+            codes::DISK_IS_LUN,
+            "passes SCSI commands on to a device, which no snapshot covers".to_owned(),
+        )
+        .remedy(format!("use <disk device='disk'>, or {}", exclude(disk))));
     }
     if disk.shareable {
-        return Err(refused("disk_shared", "is shared with other VMs".to_owned()).remedy(exclude(disk)));
+        return Err(refused(codes::DISK_SHARED, "is shared with other VMs".to_owned()).remedy(exclude(disk)));
     }
     if disk.transient {
-        return Err(refused("disk_transient", "forgets what was written when the VM stops".to_owned())
+        return Err(refused(codes::DISK_TRANSIENT, "forgets what was written when the VM stops".to_owned())
             .remedy(format!("remove <transient/> from it, or {}", exclude(disk))));
     }
     Ok(())
@@ -121,7 +125,7 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
     let format = match ImageFormat::of_word(&disk.format).filter(|format| !format.is_foreign()) {
         Some(format) => format,
         None => {
-            return Err(refused("disk_format", format!("has the format {}", quoted(&disk.format)))
+            return Err(refused(codes::DISK_FORMAT, format!("has the format {}", quoted(&disk.format)))
                 .remedy(qcow2::conversion(path, &disk.format).replace("and its vm.toml ", "") + " (`virsh edit VM`)"));
         }
     };
@@ -133,7 +137,7 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
             }
             _ => "make the image available on this host, or correct its path with `virsh edit VM`",
         };
-        refused("image_unusable", format!("cannot be read: {}: {error}", path.display())).remedy(remedy)
+        refused(codes::IMAGE_UNUSABLE, format!("cannot be read: {}: {error}", path.display())).remedy(remedy)
     };
     let mut file = File::open(path).map_err(unusable)?;
     let (bytes, snapshots, encrypted) = match format {
@@ -147,7 +151,7 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
             if word(4) < 3 {
                 let command = format!("qemu-img amend -f qcow2 -o compat=1.1 {}", shell(path));
                 return Err(refused(
-                    "image_too_old",
+                    codes::IMAGE_TOO_OLD,
                     "has a qcow2 image of version 2, which keeps no bitmaps".to_owned(),
                 )
                 .remedy(format!("stop the VM and run `{command}`")));
@@ -158,7 +162,7 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
     };
     if encrypted {
         return Err(refused(
-            "disk_encrypted",
+            codes::DISK_ENCRYPTED,
             "is encrypted, and the VM's definition names no secret for it".to_owned(),
         )
         .remedy(format!("add its <encryption> with `virsh edit VM`, or {}", exclude(disk))));
@@ -185,7 +189,7 @@ pub(in crate::libvirt) fn path(disk: &Disk) -> Result<PathBuf, Refusal> {
         Source::Network { protocol, name } => within(indirect::of_network(protocol, name)),
         Source::Volume { pool, volume } => {
             let why = format!("is the volume {} of the pool {}, which is not there", quoted(volume), quoted(pool));
-            Err(refusal(disk, "image_unusable", &why).remedy("start its pool: `virsh pool-start POOL`"))
+            Err(refusal(disk, codes::IMAGE_UNUSABLE, &why).remedy("start its pool: `virsh pool-start POOL`"))
         }
         Source::Elsewhere(kind) => {
             let why = format!("is on storage of the kind {}", quoted(kind));
@@ -203,7 +207,7 @@ pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refu
     if domain.nvdimm {
         let why = "the VM has an NVDIMM, whose content is on no disk";
         let remedy = "use a disk instead, and remove <memory model='nvdimm'> with `virsh edit VM`";
-        faults.push(Refusal::new(Class::Refused, "nvdimm", why).field("memory").remedy(remedy));
+        faults.push(Refusal::new(Class::Refused, codes::NVDIMM, why).field("memory").remedy(remedy));
     }
     faults.extend(found.iter().flatten().filter(|found| is_encrypted(&found.image.path)).map(plain_replica));
     let mut scanned: Vec<&DiskImage> = found.iter().flatten().filter(|found| found.is_untracked()).collect();
@@ -219,7 +223,7 @@ pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refu
         }
     }
     if domain.disks.is_empty() {
-        faults.push(Refusal::new(Class::Refused, "no_disk", "the VM has no disk").field("disk").remedy("add one"));
+        faults.push(Refusal::new(Class::Refused, codes::NO_DISK, "the VM has no disk").field("disk").remedy("add one"));
     }
     let mut faults = faults.into_iter();
     let first = faults.next()?;
@@ -236,7 +240,7 @@ fn plain_replica(found: &DiskImage) -> Refusal {
     let target = &found.image.target;
     let message =
         format!("disk '{target}' is encrypted by QEMU, but its replica, spool and scratch files would not be");
-    Refusal::new(Class::Refused, "disk_encrypted", message).field(&format!("disk.{target}{ENCRYPTION}")).remedy(format!(
+    Refusal::new(Class::Refused, codes::DISK_ENCRYPTED, message).field(&format!("disk.{target}{ENCRYPTION}")).remedy(format!(
         "accept that: `landfall vm enable ... --decrypted`, or exclude it: `landfall vm enable ... --exclude {target}`"
     ))
 }

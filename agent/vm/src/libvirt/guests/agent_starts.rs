@@ -10,6 +10,7 @@ use roxmltree::Document;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use crate::codes;
 use crate::instant::Note;
 use crate::libvirt::daemon::monitor;
 use crate::libvirt::daemon::virsh::ASK;
@@ -82,7 +83,7 @@ impl AgentStarts {
             return Ok(());
         }
         let message = format!("VM {} is busy: it boots, and its guest agent has yet to start", seen.domain.name);
-        Err(Refusal::new(Class::Failed, "vm_busy", message)
+        Err(Refusal::new(Class::Failed, codes::VM_BUSY, message)
             .remedy("no action is needed: it is read once it has booted"))
     }
 
@@ -97,7 +98,7 @@ impl AgentStarts {
         let note = |vm: &VmId| {
             Note {
             vm: *vm,
-            code: "guest_agent_lost".to_owned(),
+            code: codes::GUEST_AGENT_LOST.to_owned(),
             message: "its guest agent started while a recovery point was being read, so libvirt has not noticed it".to_owned(),
             remedy: "restart the agent in the guest, or libvirt's daemon: `systemctl restart libvirtd` leaves the VMs running"
                 .to_owned(),

@@ -14,6 +14,7 @@ use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
+use crate::codes;
 use crate::libvirt::catalog::POLL_EVERY;
 use crate::{cable, loopback};
 
@@ -56,7 +57,7 @@ impl Cables {
         let (port, listener) = bound.map_err(|error| {
             Refusal::new(
                 Class::Failed,
-                "no_test_network",
+                codes::NO_TEST_NETWORK,
                 format!("the test network gets no port on loopback: {error}"),
             )
             .remedy("begin the drill again: `landfall site cancel`, then `landfall site drill`")

@@ -11,6 +11,7 @@ use std::time::Duration;
 use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 
+use crate::codes;
 use crate::instant::Note;
 use crate::libvirt::daemon::guard::{self, Armed, FROZEN_MOST, ask_guest, is_unfrozen};
 use crate::libvirt::daemon::virsh::Trouble;
@@ -108,7 +109,7 @@ pub(in crate::libvirt) fn notes(host: &Host) -> impl Iterator<Item = Note> {
     let age = |file: &fs::DirEntry| file.metadata().ok()?.modified().ok()?.elapsed().ok();
     listed(host).filter(move |(_, file)| age(file) > Some(FROZEN_MOST)).map(|(vm, _)| Note {
         vm,
-        code: "guest_frozen".to_owned(),
+        code: codes::GUEST_FROZEN.to_owned(),
         message: "the guest's file systems may be frozen: its agent does not confirm their thaw".to_owned(),
         remedy: format!("restart qemu-guest-agent in the guest, then run `virsh domfsthaw {vm}`"),
     })

@@ -11,6 +11,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::aside::aside;
+use crate::codes;
 use crate::libvirt::domain::Domain;
 use crate::xml::child;
 
@@ -153,7 +154,8 @@ impl Resource {
     async fn change(&self, words: &[&str]) -> Result<(), Refusal> {
         run("crm_resource", &[&["--resource", &self.id], words].concat()).await.map(drop).map_err(|said| {
             let message = format!("Pacemaker does not take a change of its resource {}: {said}", self.id);
-            Refusal::new(Class::Failed, "pacemaker_failed", message).remedy("`crm_mon -1rf` shows the cluster's state")
+            Refusal::new(Class::Failed, codes::PACEMAKER_FAILED, message)
+                .remedy("`crm_mon -1rf` shows the cluster's state")
         })
     }
 }

@@ -33,6 +33,7 @@ use super::machine::Description;
 use super::replicas::hook::{create_folder, write};
 use super::replicas::{domains, is_locked};
 use crate::aside::blocking;
+use crate::codes;
 use crate::instant::Note;
 use crate::retired::REPLICAS;
 use crate::service::{PACEMAKER, PACEMAKER_GROUP, VmRole};
@@ -131,7 +132,7 @@ impl Pacemaker {
     pub(super) fn notes(&self, obstacles: Vec<Note>) -> Vec<Note> {
         let known = self.known.lock();
         let reworded = |note: Note| {
-            let Some((resource, _)) = known.get(&note.vm).filter(|_| note.code == "vm_transient") else {
+            let Some((resource, _)) = known.get(&note.vm).filter(|_| note.code == codes::VM_TRANSIENT) else {
                 return Some(note);
             };
             let id = &resource.id;
@@ -317,7 +318,7 @@ impl Pacemaker {
 
 fn late(resource: &Resource, done: &str) -> Refusal {
     let message = format!("Pacemaker has not {done} its resource {} within {} s", resource.id, PATIENCE.as_secs());
-    Refusal::new(Class::Failed, "pacemaker_failed", message).remedy("`crm_mon -1rf` shows why")
+    Refusal::new(Class::Failed, codes::PACEMAKER_FAILED, message).remedy("`crm_mon -1rf` shows why")
 }
 
 fn group_note(vm: VmId, resource: &Resource) -> Option<Note> {
@@ -333,7 +334,7 @@ fn note(vm: &Domain, resource: &Resource, file: &Domain) -> Note {
     let (id, path) = (&resource.id, quoted(&resource.file));
     let (code, message, remedy) = match resource.is_disabled && !resource.is_managed && has_other_disks(vm, file) {
         true => (
-            "pacemaker_file_outdated",
+            codes::PACEMAKER_FILE_OUTDATED,
             format!("Pacemaker will not start the VM: the disks in {path} differ from the VM's present disks"),
             format!(
                 "put what `virsh dumpxml --inactive --security-info {}` prints into that file on each host; then run \

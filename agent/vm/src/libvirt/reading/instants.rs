@@ -15,6 +15,7 @@ use super::job::{Begun, Job, Running};
 use super::off::{Off, is_off, may_be_outdated};
 use super::scratch::CHECK_EVERY;
 use super::turns::{Turn, Turns, shuts_down};
+use crate::codes;
 use crate::instant::{Asked, Instant, Mark, Note};
 use crate::libvirt::catalog::Catalog;
 use crate::libvirt::daemon::guard::RENEW_EVERY;
@@ -94,7 +95,7 @@ impl Instants {
         let this = self.clone();
         let begun = tokio::spawn(async move { this.take(vm, hold, asked).await });
         begun.await.unwrap_or_else(|_| {
-            Err(Refusal::new(Class::Failed, "internal", "the VM service failed with an internal error")
+            Err(Refusal::new(Class::Failed, codes::INTERNAL, "the VM service failed with an internal error")
                 .remedy("read vm-service.log in the .landfall folder of the VM path"))
         })
     }
@@ -127,7 +128,7 @@ impl Instants {
         let seen = self.host.query(vm).await?;
         let found = self.host.images(&seen.domain).await.into_iter().flatten().collect();
         let job = Shutdown::begin(&self.host, &self.catalog, id.0, &seen, found).await?;
-        job.ok_or_else(|| Refusal::new(Class::Failed, "tracking_lost", "QEMU has no record of the writes"))
+        job.ok_or_else(|| Refusal::new(Class::Failed, codes::TRACKING_LOST, "QEMU has no record of the writes"))
     }
 
     /// Runs `begin` in the VM's turn, and ends what it has begun after `hold`, or at the free scratch space that it names.
@@ -167,7 +168,7 @@ impl Instants {
         };
         let Some((held, _turn)) = given_up else { return Ok(instant) };
         self.end(held, None).await;
-        Err(Refusal::new(Class::Failed, "freeze_expired", "all reading was ended while this VM's reading began")
+        Err(Refusal::new(Class::Failed, codes::FREEZE_EXPIRED, "all reading was ended while this VM's reading began")
             .remedy("no action is needed: it is tried again"))
     }
 
@@ -181,7 +182,7 @@ impl Instants {
 
         if open.len() >= INSTANTS_MAX {
             let message = format!("{INSTANTS_MAX} VMs are being read, which is the limit");
-            return Err(Refusal::new(Class::Failed, "too_many_freezes", message).remedy("it is tried again"));
+            return Err(Refusal::new(Class::Failed, codes::TOO_MANY_FREEZES, message).remedy("it is tried again"));
         }
         open.insert(id, Entry { vm, held: None, timer: None });
         Ok(())
@@ -192,9 +193,13 @@ impl Instants {
         let host = &self.host;
         let mut known = self.catalog.get(vm)?;
         if known.domain.role == VmRole::Replica {
-            return Err(Refusal::new(Class::Refused, "vm_is_replica", format!("VM {vm} is a replica on this host"))
-                .field("vm")
-                .remedy("read its recovery points: `landfall point list`"));
+            return Err(Refusal::new(
+                Class::Refused,
+                codes::VM_IS_REPLICA,
+                format!("VM {vm} is a replica on this host"),
+            )
+            .field("vm")
+            .remedy("read its recovery points: `landfall point list`"));
         }
         let watched = self.catalog.watch(vm, id.0);
         let seen = host.query(vm).await?;
@@ -221,7 +226,7 @@ impl Instants {
         {
             let Some(asked) = asked else {
                 let message = format!("VM {} runs: its images cannot be read as files", seen.domain.name);
-                return Err(Refusal::new(Class::Refused, "vm_runs", message)
+                return Err(Refusal::new(Class::Refused, codes::VM_RUNS, message)
                     .field("vm")
                     .remedy("upgrade the agent of this host, which reads running VMs in another way, or stop the VM"));
             };
@@ -411,7 +416,8 @@ impl Instants {
     }
 
     fn record_incident(&self, vm: VmId, failure: Option<Failure>) {
-        let (code, remedy) = ("paused_for_room", "free space on the file system of vm_service.path, or enlarge it");
+        let (code, remedy) =
+            (codes::PAUSED_FOR_ROOM, "free space on the file system of vm_service.path, or enlarge it");
         let (message, remedy) = match failure {
             None => (
                 "the VM was paused for a moment: there was no room for the data that it overwrote while it was read"

@@ -24,6 +24,7 @@ use tokio::time::{Instant as Moment, sleep};
 use super::idle::Idle;
 use super::sockets::socket_name;
 use crate::aside::aside;
+use crate::codes;
 use crate::instant::{Asked, Mark, View};
 use crate::libvirt::daemon::guard::Armed;
 use crate::libvirt::daemon::virsh::ASK;
@@ -205,7 +206,7 @@ impl Off {
         self.servers.push(Server { child, armed, socket: socket.clone() });
         answered.map_err(|why| {
             let message = format!("disk '{}' of VM {} cannot be read: {why}", image.target, self.seen.domain.name);
-            Refusal::new(Class::Failed, "image_unusable", message)
+            Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, message)
                 .field(&format!("disk.{}", image.target))
                 .remedy(format!("check its image: `qemu-img check {}`", image.path.display()))
         })?;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::vm_path::owner::PRIVATE;
 use crate::vm_path::{durable, unreadable};
 
@@ -67,7 +68,7 @@ impl Scratch {
         }
         let (shown, free, least) = (self.folder.display(), free >> 20, LEAST >> 20);
         let message = format!("{shown} has {free} MiB free, but reading a running VM needs {least} MiB");
-        Err(Refusal::new(Class::Failed, "scratch_full", message)
+        Err(Refusal::new(Class::Failed, codes::SCRATCH_FULL, message)
             .field("vm_service.path")
             .remedy("free space on its file system, or enlarge it: replication then continues automatically"))
     }
@@ -77,7 +78,7 @@ impl Scratch {
         let closed = |folder: &&Path| fs::metadata(folder).is_ok_and(|found| !can_enter(&found, user));
         let Some(closed) = self.folder.ancestors().find(closed) else { return Ok(()) };
         let message = format!("QEMU's user (id {}) cannot enter {}", user.0, closed.display());
-        Err(Refusal::new(Class::Refused, "scratch_unreachable", message)
+        Err(Refusal::new(Class::Refused, codes::SCRATCH_UNREACHABLE, message)
             .field("vm_service.path")
             .remedy(format!("give it access: `chmod o+x {}`", closed.display())))
     }

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::{Class, Refusal};
 
+use crate::codes;
 use crate::libvirt::daemon::guard::SOCKET;
 use crate::libvirt::domain::Domain;
 use crate::libvirt::host::Host;
@@ -26,7 +27,7 @@ fn folder(domains: &Path, name: &str, run: u32) -> Result<PathBuf, Refusal> {
     // The longest, because `web` begins `web2`.
     own.max_by_key(|found| found.len()).map(|found| domains.join(found)).ok_or_else(|| {
         let message = format!("libvirt's folder of VM {name} is not in {}", domains.display());
-        Refusal::new(Class::Failed, "no_domain_folder", message)
+        Refusal::new(Class::Failed, codes::NO_DOMAIN_FOLDER, message)
             .remedy("run the VM service as root, and on the host itself if it runs in a container")
     })
 }

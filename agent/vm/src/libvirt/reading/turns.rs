@@ -8,6 +8,8 @@ use landfall_proto::{Class, Refusal};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::codes;
+
 /// The VMs whose turn is taken.
 #[derive(Clone, Debug, Default)]
 pub(in crate::libvirt) struct Turns(watch::Sender<BTreeSet<VmId>>);
@@ -27,7 +29,7 @@ impl Turns {
             Turn(self.clone(), vm)
         };
         timeout(patience, mine).await.map_err(|_| {
-            Refusal::new(Class::Failed, "vm_frozen", format!("VM {vm} is being read already"))
+            Refusal::new(Class::Failed, codes::VM_FROZEN, format!("VM {vm} is being read already"))
                 .field("vm")
                 .remedy("wait until that has ended; it ends automatically")
         })
@@ -36,9 +38,13 @@ impl Turns {
 
 /// The turn of `vm` is held over its shutdown.
 pub(super) fn shuts_down(vm: VmId) -> Refusal {
-    Refusal::new(Class::Failed, "vm_shuts_down", format!("VM {vm} is not read while Landfall waits for its shutdown"))
-        .field("vm")
-        .remedy("no action is needed: that wait ends within two minutes")
+    Refusal::new(
+        Class::Failed,
+        codes::VM_SHUTS_DOWN,
+        format!("VM {vm} is not read while Landfall waits for its shutdown"),
+    )
+    .field("vm")
+    .remedy("no action is needed: that wait ends within two minutes")
 }
 
 impl Drop for Turn {

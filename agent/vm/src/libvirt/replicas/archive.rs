@@ -12,6 +12,8 @@ use landfall_replica::image::source::{Readable, Source};
 use landfall_replica::image::{Image, ImageFormat, qcow2};
 use tar::{Builder, Entry, EntryType, Header};
 
+use crate::codes;
+
 /// A disk that is being written. The same files give the same bytes, so that nothing of them is sent again.
 pub(super) struct Packing {
     path: PathBuf,
@@ -46,7 +48,7 @@ impl Packing {
                 "the VM's description, UEFI variables and TPM state have {written} bytes, more than the {bytes} \
                  that can be replicated"
             );
-            return Err(Refusal::new(Class::Refused, "machine_too_large", message)
+            return Err(Refusal::new(Class::Refused, codes::MACHINE_TOO_LARGE, message)
                 .field("vm")
                 .remedy("shorten its description: `virsh dumpxml VM | wc -c` shows how long it is"));
         }
@@ -107,7 +109,7 @@ pub(super) fn name_of(image: &Path, entry: &Entry<'_, impl Read>) -> Result<Stri
 }
 
 pub(super) fn damaged(image: &Path, why: &str) -> Refusal {
-    Refusal::new(Class::Refused, "machine_damaged", format!("{} {why}", quoted(&image.to_string_lossy())))
+    Refusal::new(Class::Refused, codes::MACHINE_DAMAGED, format!("{} {why}", quoted(&image.to_string_lossy())))
         .field("point")
         .remedy("choose another recovery point: `landfall point list VM` shows them")
 }

@@ -40,6 +40,7 @@ use self::tree::Element;
 use super::host::Host;
 use super::machine_disk::Machine;
 use super::role::Role;
+use crate::codes;
 use crate::instant::Note;
 use crate::service::{Terms, VmRole};
 
@@ -217,7 +218,7 @@ impl Deriving<'_> {
         );
         if !metadata.is_empty() && !self.is_test() {
             let message = format!("the notes of other programs are left out: {}", listed(metadata));
-            self.note("metadata_left_out", message, &remedy);
+            self.note(codes::METADATA_LEFT_OUT, message, &remedy);
         }
         if rest.is_empty() {
             return;
@@ -225,13 +226,13 @@ impl Deriving<'_> {
         if self.is_test() {
             let message = format!("a test starts without these parts of the definition: {}", listed(rest));
             self.note(
-                "test_left_out",
+                codes::TEST_LEFT_OUT,
                 message,
                 "no action is needed: these parts could connect the test to the real VM or to the host",
             );
         } else {
             let message = format!("{primary} is not trusted, so the VM starts without: {}", listed(rest));
-            self.note("untrusted_definition", message, &remedy);
+            self.note(codes::UNTRUSTED_DEFINITION, message, &remedy);
         }
     }
 }

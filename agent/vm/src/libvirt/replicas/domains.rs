@@ -12,6 +12,7 @@ use super::hook::{create_folder, write};
 use super::machine_disk::{tpm_folder, variables_file, within};
 use super::role::Role;
 use crate::aside::blocking;
+use crate::codes;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE, MIGRATED, Trouble, Virsh};
 use crate::service::VmRole;
 use crate::xml::{child, content, read};
@@ -76,7 +77,7 @@ impl Domains {
         if !self.is_running(vm).await? {
             return Ok(());
         }
-        let refusal = Refusal::new(Class::Refused, "vm_runs", format!("VM {vm} runs on this host"));
+        let refusal = Refusal::new(Class::Refused, codes::VM_RUNS, format!("VM {vm} runs on this host"));
         Err(refusal.field("vm").remedy(format!("stop it: `virsh shutdown {vm}`")))
     }
 

@@ -12,6 +12,7 @@ use landfall_replica::image::unchanged::uncache_volumes;
 
 use super::Replicas;
 use crate::aside::blocking;
+use crate::codes;
 use crate::libvirt::tracking::checkpoints::remove_stored;
 use crate::service::{Image, VmReport};
 use crate::site::{Bars, Reservation, refuse_used};
@@ -34,7 +35,7 @@ impl Replicas {
         if !images.is_empty() {
             if are_old && (terms.retired.is_none() || !terms.left_from_here) {
                 let message = "this host does not have the definition with which the VM left";
-                return Err(Refusal::new(Class::Refused, "not_retired", message));
+                return Err(Refusal::new(Class::Refused, codes::NOT_RETIRED, message));
             }
             self.prove_lock().await?;
         }

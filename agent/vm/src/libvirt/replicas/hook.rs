@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::host::Host;
 use crate::aside::blocking;
+use crate::codes;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Trouble, Virsh};
 use crate::site::{Bars, HALF_WRITTEN};
@@ -27,8 +28,6 @@ const HOOK: &str = "etc/libvirt/hooks/qemu.d/landfall";
 const SAID: &str = "another site has the right to run this VM";
 /// What it says to a VM that is failed over on another host.
 const FAILED_OVER: &str = "this VM is failed over, and must stay on its host until it is protected again";
-/// The code with which a hook is refused that libvirt may not run.
-pub(super) const FORBIDDEN: &str = "hook_forbidden";
 /// The domain that proves that the hook works. It has no disk, and is never started where the hook works.
 pub(in crate::libvirt) const PROOF: VmId = VmId(uuid::uuid!("1a9dfa11-0000-4000-8000-00000000100c"));
 
@@ -157,7 +156,7 @@ impl Hook {
         })
         .await?;
         let unproven = |why: String| {
-            Refusal::new(Class::Refused, "lock_without_effect", why).field("vm_service.kind").remedy(
+            Refusal::new(Class::Refused, codes::LOCK_WITHOUT_EFFECT, why).field("vm_service.kind").remedy(
                 "reload libvirt's daemon on this host, which does not affect running VMs: `systemctl reload \
                  libvirtd` (or `virtqemud`)",
             )
@@ -208,7 +207,7 @@ fn forbidden() -> Refusal {
         "libvirt may not run /{HOOK}, so the hook is removed again: a VM that another site runs could be started \
          here"
     );
-    Refusal::new(Class::Refused, FORBIDDEN, message).field("vm_service.kind").remedy(
+    Refusal::new(Class::Refused, codes::HOOK_FORBIDDEN, message).field("vm_service.kind").remedy(
         "let libvirt run programs in that folder (not `noexec`; with SELinux `/usr/share/landfall/label`), \
          then `systemctl restart landfall-vms`",
     )

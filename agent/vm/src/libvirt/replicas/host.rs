@@ -11,6 +11,7 @@ use super::definition::tree::Element;
 use super::machine_disk::within;
 use super::networks::Network;
 use super::offers::{Offers, time_zone};
+use crate::codes;
 use crate::libvirt::daemon::virsh::{ASK, Virsh};
 use crate::libvirt::host::field;
 
@@ -262,7 +263,7 @@ fn text(element: Node<'_, '_>) -> String {
 
 fn document<'t>(command: &str, text: &'t str) -> Result<Document<'t>, Refusal> {
     Document::parse(text).map_err(|error| {
-        Refusal::new(Class::Failed, "libvirt", format!("the answer of `virsh {command}` cannot be read: {error}"))
+        Refusal::new(Class::Failed, codes::LIBVIRT, format!("the answer of `virsh {command}` cannot be read: {error}"))
             .remedy(format!("run `virsh {command}` on this host, and see what it prints"))
     })
 }

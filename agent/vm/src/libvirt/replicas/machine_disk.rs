@@ -25,6 +25,7 @@ use tar::Archive;
 use super::archive::{Content, Packing, damaged, name_of};
 use super::definition::files::{self, Kind, is_medium};
 use super::definition::tree::Element;
+use crate::codes;
 #[doc(hidden)]
 pub use crate::launching::is_disk_of_guest;
 
@@ -149,9 +150,13 @@ pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusa
         }
         last = next;
     }
-    Err(Refusal::new(Class::Failed, "machine_busy", "the guest keeps writing its UEFI variables or its TPM's state")
-        .field("vm")
-        .remedy("no action is needed: it is tried again"))
+    Err(Refusal::new(
+        Class::Failed,
+        codes::MACHINE_BUSY,
+        "the guest keeps writing its UEFI variables or its TPM's state",
+    )
+    .field("vm")
+    .remedy("no action is needed: it is tried again"))
 }
 
 /// The boot files that fit into `room`; media come last. The other site names those that are missing.

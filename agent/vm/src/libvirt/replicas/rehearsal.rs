@@ -20,6 +20,7 @@ use super::role::Role;
 use super::trial::{self, Trial, Verdict};
 use super::{Replicas, boot_disk, launching};
 use crate::aside::blocking;
+use crate::codes;
 use crate::instant::Note;
 use crate::launching::Starter;
 use crate::libvirt::daemon::virsh::printable;
@@ -85,9 +86,9 @@ impl Replicas {
         }
         let later = |note: Note| Note { message: format!("after a failover to this host: {}", note.message), ..note };
         // Such a note changes as soon as this node gets a network or a firmware, or loses a mount.
-        let awaits_remedy = notes
-            .iter()
-            .any(|note| matches!(&*note.code, "adapter_unconnected" | "uefi_variables_left_out" | "disk_stayed"));
+        let awaits_remedy = notes.iter().any(|note| {
+            matches!(&*note.code, codes::ADAPTER_UNCONNECTED | codes::UEFI_VARIABLES_LEFT_OUT | codes::DISK_STAYED)
+        });
         self.set_notes(vm, missing.iter().cloned().chain(notes).map(later).collect()).await?;
         let refusal = obstacles.into_iter().next().or_else(|| refusal_of(&missing));
         if refusal.is_none() && !awaits_remedy && verdict == Some(Verdict::Starts) {
@@ -143,7 +144,7 @@ fn untried(vm: VmId, why: &str) -> Note {
     let why = printable(why, SAID_MAX);
     Note {
         vm,
-        code: "not_tried".to_owned(),
+        code: codes::NOT_TRIED.to_owned(),
         message: format!("it is not known whether the VM starts, because this host could not try it: {why}"),
         remedy: format!("repair that; or test the VM yourself: `landfall failover test {vm}`"),
     }

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::domains::Domain;
 use super::{Replicas, hook};
 use crate::aside::blocking;
+use crate::codes;
 use crate::instant::Note;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure, Trouble};
 use crate::libvirt::domain;
@@ -84,13 +85,13 @@ pub(super) fn notes(replicas: &Path) -> Vec<Note> {
                 let named = named.chain(more).collect::<Vec<_>>().join(", ");
                 let message = format!("its {named} can return only together with the images that it had here");
                 (
-                    "snapshots_set_aside",
+                    codes::SNAPSHOTS_SET_ASIDE,
                     message,
                     "`landfall site failback` brings a VM home to its own images".to_owned(),
                 )
             }
             None => (
-                "snapshots_left_behind",
+                codes::SNAPSHOTS_LEFT_BEHIND,
                 format!(
                     "snapshots or checkpoints of its old images have not returned; their descriptions are in {folder}"
                 ),

@@ -4,6 +4,7 @@ use landfall_proto::refusal::quoted;
 
 use super::Deriving;
 use super::tree::Element;
+use crate::codes;
 
 /// The attributes of an adapter that say how it is attached to its host.
 pub(super) const ATTACHMENT_ATTRIBUTES: [&str; 3] = ["type", "managed", "trustGuestRxFilters"];
@@ -177,7 +178,7 @@ impl Deriving<'_> {
     fn miss_own_network(&mut self, mac: &str, name: &str) {
         let message = format!("the network {} of adapter {} is not active on this host", quoted(name), quoted(mac));
         self.missing(
-            "network_inactive",
+            codes::NETWORK_INACTIVE,
             message,
             &format!("start it: `virsh net-start {}`, or bring that bridge up", quoted(name)),
         );
@@ -205,7 +206,7 @@ impl Deriving<'_> {
             format!("this host has no network filter {}, which guards adapter {}", quoted(filter), quoted(mac));
         let remedy =
             "copy it: `virsh nwfilter-dumpxml FILTER` at the VM's site, `virsh nwfilter-define FILE` on this host";
-        self.missing("filter_missing", message, remedy);
+        self.missing(codes::FILTER_MISSING, message, remedy);
         adapter.remove(&["filterref"]);
     }
 
@@ -216,7 +217,7 @@ impl Deriving<'_> {
             "at the replica's site, `landfall authorization list` shows the networks that they may join, and `landfall \
              authorization add {primary} --networks NAMES` sets them for later failovers"
         );
-        self.note("adapter_unconnected", format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
+        self.note(codes::ADAPTER_UNCONNECTED, format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
     }
 
     /// `network` is the name that the adapter's network has at the other site.
@@ -236,6 +237,6 @@ impl Deriving<'_> {
                 ". For later failovers put {key} = \"BRIDGE\" under [vm_service.networks] in this host's file"
             );
         }
-        self.note("adapter_unconnected", format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
+        self.note(codes::ADAPTER_UNCONNECTED, format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
     }
 }

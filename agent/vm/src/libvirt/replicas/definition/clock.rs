@@ -4,6 +4,7 @@ use landfall_proto::refusal::quoted;
 
 use super::Deriving;
 use super::tree::Element;
+use crate::codes;
 
 /// The file of a `machine` disk that names that zone.
 pub(in crate::libvirt) const TIME_ZONE: &str = "time-zone";
@@ -42,7 +43,7 @@ impl Deriving<'_> {
             clock.set("timezone", zone);
             let message = format!("the VM's clock keeps the time zone {} of its own site", quoted(zone));
             return self.note(
-                "clock_zone",
+                codes::CLOCK_ZONE,
                 message,
                 "no action is needed: the guest's clock shows the same time as before",
             );
@@ -50,6 +51,6 @@ impl Deriving<'_> {
         let message = "the VM's clock has its host's local time, so it is wrong here if the sites' time zones differ";
         let remedy =
             "upgrade Landfall at the VM's site and install `tzdata` on this host, or give the VM <clock offset='utc'/>";
-        self.note("clock_zone", message.to_owned(), remedy);
+        self.note(codes::CLOCK_ZONE, message.to_owned(), remedy);
     }
 }

@@ -9,6 +9,7 @@ use super::merge::identity;
 use super::portable::PLACE;
 use super::tree::Element;
 use super::{Deriving, Layer, SEED};
+use crate::codes;
 
 impl Deriving<'_> {
     pub(super) fn devices(&mut self, domain: &mut Element) {
@@ -39,7 +40,7 @@ impl Deriving<'_> {
             && devices.child("interface").is_some()
         {
             let message = "the adapters of a test are not connected to any network".to_owned();
-            self.note("test_unconnected", message, "no action is needed: the VM itself may run at the same time");
+            self.note(codes::TEST_UNCONNECTED, message, "no action is needed: the VM itself may run at the same time");
         }
         if let Some(seed) = &self.wanted.seed {
             // From the end, so that no disk that the guest knows gets another name.
@@ -62,7 +63,7 @@ impl Deriving<'_> {
         for target in self.wanted.disks.keys().filter(|target| !described.contains(*target)) {
             devices.children.push(plain_disk(target));
             let message = format!("the VM's description lacks disk {}: it is attached as a plain disk", quoted(target));
-            self.note("disk_added", message, "attach disks with `virsh attach-disk --persistent`");
+            self.note(codes::DISK_ADDED, message, "attach disks with `virsh attach-disk --persistent`");
         }
     }
 
@@ -77,7 +78,7 @@ impl Deriving<'_> {
                 driver.unset(&["cache", "io"]);
                 let message =
                     format!("disk {} uses the host's page cache: its storage has no direct I/O", quoted(&target));
-                self.note("disk_cached", message, "no action is needed: flushes still reach the disk");
+                self.note(codes::DISK_CACHED, message, "no action is needed: flushes still reach the disk");
             }
             disk.children.extend(source(layers));
             return true;
@@ -100,7 +101,7 @@ impl Deriving<'_> {
         if let Some(path) = absent.as_ref().filter(|_| had_image && self.terms.left_from_here) {
             let message = format!("the image {} of the VM's disk {} is not there", quoted(path), quoted(&target));
             self.missing(
-                "disk_left_out",
+                codes::DISK_LEFT_OUT,
                 message,
                 "mount its storage; or, if it is gone for good, make an empty image there",
             );
@@ -108,8 +109,8 @@ impl Deriving<'_> {
         }
         let has_image = had_image && absent.is_none();
         let (code, what) = match has_image {
-            true => ("disk_stayed", "the VM gets the image that it had here"),
-            false => ("disk_left_out", "the VM starts without it"),
+            true => (codes::DISK_STAYED, "the VM gets the image that it had here"),
+            false => (codes::DISK_LEFT_OUT, "the VM starts without it"),
         };
         // The VM of a test is none that has points.
         let vm = if self.is_test() { "VM".to_owned() } else { self.wanted.id.to_string() };
@@ -126,14 +127,14 @@ impl Deriving<'_> {
             let message = format!("this host lacks the secret {}, without which the VM has no TPM", quoted(secret));
             let remedy = "copy it: `virsh secret-dumpxml UUID` at the VM's site, `virsh secret-define FILE` and `virsh \
                           secret-set-value UUID --interactive` on this host";
-            self.missing("secret_missing", message, remedy);
+            self.missing(codes::SECRET_MISSING, message, remedy);
             // The secret can be defined later, but libvirt defines no TPM that it cannot emulate.
             return self.is_lasting && self.host.tpm;
         }
         if !self.host.tpm {
             let remedy = "install swtpm: `apt install swtpm swtpm-tools` on Debian and Ubuntu, `dnf install swtpm \
                           swtpm-tools` on RHEL";
-            self.obstacle("no_tpm", "the VM has a TPM, and this host cannot emulate one", remedy);
+            self.obstacle(codes::NO_TPM, "the VM has a TPM, and this host cannot emulate one", remedy);
         }
         true
     }
@@ -144,7 +145,7 @@ impl Deriving<'_> {
             return true;
         }
         let message = format!("this host has no displays of the kind {}: the VM has VNC", quoted(kind));
-        self.note("display", message, &format!("`virsh vncdisplay {}` shows where", self.wanted.id));
+        self.note(codes::DISPLAY, message, &format!("`virsh vncdisplay {}` shows where", self.wanted.id));
         *display = Element::new("graphics").with("type", "vnc").with("autoport", "yes");
         !std::mem::replace(has_vnc, true) && self.host.displays.contains("vnc")
     }
@@ -156,7 +157,7 @@ impl Deriving<'_> {
             return true;
         }
         let message = format!("this host has no video adapters of the kind {}: the VM has a plain one", quoted(kind));
-        self.note("video", message, "no action is needed: guests have a driver for it");
+        self.note(codes::VIDEO, message, "no action is needed: guests have a driver for it");
         *model = Element::new("model").with("type", "vga");
         // Only the first one can be of a kind that every host has.
         is_first

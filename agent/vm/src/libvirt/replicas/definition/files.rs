@@ -7,6 +7,7 @@ use super::adapters::{mac_of, unplug};
 use super::allowed::is_word;
 use super::portable::terminal;
 use super::tree::Element;
+use crate::codes;
 
 /// The name of a TPM's state that is a single file.
 pub(in crate::libvirt) const TPM_STATE: &str = "tpm-state";
@@ -118,14 +119,14 @@ impl Deriving<'_> {
             let (vm, target) = (self.wanted.id, target.unwrap_or("DRIVE"));
             let remedy = format!("`virsh change-media {vm} {target} FILE --insert` inserts a medium");
             return self.note(
-                "medium_left_out",
+                codes::MEDIUM_LEFT_OUT,
                 format!("the {} is not replicated: its drive is empty", file.label),
                 &remedy,
             );
         }
         let remedy = "`landfall vm show VM` at the VM's site names the files that are replicated; upgrade Landfall \
                       there if it is older than 0.2.0";
-        self.missing("file_missing", format!("the VM's {} is not in the recovery point", file.label), remedy);
+        self.missing(codes::FILE_MISSING, format!("the VM's {} is not in the recovery point", file.label), remedy);
     }
 
     /// Leaves out the devices of a trusted or own definition whose files this host does not have.
@@ -138,7 +139,11 @@ impl Deriving<'_> {
                 let Some(path) = is_checked.then(|| self.absent_path(device)).flatten() else { return true };
                 let message =
                     format!("this host has no {}, which the VM's {} names", quoted(&path), quoted(&device.name));
-                self.missing("file_missing", message, "create it on this host, or take it out of the VM's definition");
+                self.missing(
+                    codes::FILE_MISSING,
+                    message,
+                    "create it on this host, or take it out of the VM's definition",
+                );
                 match device.name.as_str() {
                     "interface" => {
                         self.note_unconnected(&mac_of(device), "a file that it names is missing", None);

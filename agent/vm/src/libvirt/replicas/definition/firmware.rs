@@ -5,6 +5,7 @@ use landfall_proto::refusal::quoted;
 
 use super::Deriving;
 use super::tree::Element;
+use crate::codes;
 
 /// An older libvirt ignores `<nvram>` if it chooses the firmware itself.
 const CHOOSES_WITH_VARIABLES: (u32, u32) = (9, 0);
@@ -28,7 +29,7 @@ impl Deriving<'_> {
             (Some(path), None) => {
                 os.remove(&["loader"]);
                 let message = format!("the VM gets QEMU's own BIOS instead of {}", quoted(&path));
-                self.note("bios_left_out", message, "no action is needed unless the guest depends on that BIOS");
+                self.note(codes::BIOS_LEFT_OUT, message, "no action is needed unless the guest depends on that BIOS");
             }
             (None, None) => {}
         }
@@ -48,14 +49,14 @@ impl Deriving<'_> {
         self.result.keeps_variables = same.is_some() || described_fits;
         if same.is_none() && !host.uefi {
             let remedy = "install it: `apt install ovmf` on Debian and Ubuntu, `dnf install edk2-ovmf` on RHEL";
-            self.obstacle("no_uefi", "the VM starts by UEFI, and this host has no such firmware for VMs", remedy);
+            self.obstacle(codes::NO_UEFI, "the VM starts by UEFI, and this host has no such firmware for VMs", remedy);
         }
         if !self.result.keeps_variables {
             let message = "this host's UEFI firmware has another size than the VM's: the VM starts with new UEFI \
                            variables, without its boot entries and its own keys";
             let remedy = "copy the file in <loader> of `virsh dumpxml VM` from the other site into this host's folder of \
                           UEFI firmware, at the same path; or choose the guest's boot loader at its console";
-            self.note("uefi_variables_left_out", message.to_owned(), remedy);
+            self.note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
         }
         match same {
             Some(_) if is_own => {}

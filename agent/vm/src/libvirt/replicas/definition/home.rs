@@ -10,6 +10,7 @@ use super::merge::{differences, identity, merge};
 use super::portable::{pci_address, remove_ours};
 use super::tree::Element;
 use super::{Derived, Deriving, allowed, listed};
+use crate::codes;
 
 impl Deriving<'_> {
     pub(super) fn at_home(&mut self, mut retired: Element, point: Element) -> Element {
@@ -22,14 +23,14 @@ impl Deriving<'_> {
                 "these changes are not in Pacemaker's file, and last only until Pacemaker restarts the VM: {}",
                 listed(&changed)
             );
-            self.note("change_not_in_pacemaker", message, "make them in that file too, on each host");
+            self.note(codes::CHANGE_NOT_IN_PACEMAKER, message, "make them in that file too, on each host");
         }
         let mut domain = if self.machine.is_original {
             self.result.notes.extend(found.notes.into_iter().filter(|note| !known.notes.contains(note)));
             let added: Vec<&String> = left_out.difference(&known_left_out).collect();
             if !added.is_empty() {
                 let message = format!("what was added at the other site is left out: {}", listed(added));
-                self.note("change_left_out", message, &format!("add it again: `virsh edit {}`", self.wanted.id));
+                self.note(codes::CHANGE_LEFT_OUT, message, &format!("add it again: `virsh edit {}`", self.wanted.id));
             }
             merge(&before, &after, &retired)
         } else {
@@ -61,7 +62,7 @@ impl Deriving<'_> {
                 "if you made any of these changes on purpose, repeat them here: `virsh edit {}`",
                 self.wanted.id
             );
-            self.note("definition_differs", message, &remedy);
+            self.note(codes::DEFINITION_DIFFERS, message, &remedy);
         }
         let had: BTreeSet<String> = retired.all("devices/disk").into_iter().map(identity).collect();
         let is_new =

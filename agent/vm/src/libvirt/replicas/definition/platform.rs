@@ -4,6 +4,7 @@ use landfall_proto::refusal::quoted;
 
 use super::Deriving;
 use super::tree::Element;
+use crate::codes;
 use crate::libvirt::replicas::addresses;
 
 impl Deriving<'_> {
@@ -14,7 +15,7 @@ impl Deriving<'_> {
         if self.trusted && domain.children.iter().any(|element| element.name.ends_with(":commandline")) {
             let message = "the VM has arguments for QEMU itself, which may name something of the other host";
             let remedy = format!("compare them with this host: `virsh dumpxml {}` shows them", self.wanted.id);
-            self.note("qemu_arguments", message.to_owned(), &remedy);
+            self.note(codes::QEMU_ARGUMENTS, message.to_owned(), &remedy);
         }
     }
 
@@ -45,7 +46,7 @@ impl Deriving<'_> {
         let Some(guest) = host.guests.get(architecture) else {
             let message = format!("the VM has processors of the architecture {}", quoted(architecture));
             let remedy = "install its QEMU on this host: `apt install qemu-system` on Debian and Ubuntu";
-            return self.obstacle("no_emulator", &message, remedy);
+            return self.obstacle(codes::NO_EMULATOR, &message, remedy);
         };
         if !guest.kinds.contains(&kind) {
             let remedy = match kind.as_str() {
@@ -56,7 +57,7 @@ impl Deriving<'_> {
                 _ => "choose another host: this one's `virsh capabilities` shows what it can run",
             };
             let message = format!("the VM needs {}, which this host does not have", quoted(&kind));
-            self.obstacle("no_hypervisor", &message, remedy);
+            self.obstacle(codes::NO_HYPERVISOR, &message, remedy);
         }
         if let Some(old) = machine.get("machine").filter(|old| !guest.machines.contains(*old)).map(str::to_owned) {
             let family = guest.machine_for(&old);
@@ -67,7 +68,7 @@ impl Deriving<'_> {
             let now = family.unwrap_or("the usual one");
             let message = format!("the machine type {} is not known on this host: it is {now} here", quoted(&old));
             let remedy = "install the QEMU version of the other site on this host if the guest must not notice";
-            self.note("machine_type", message, remedy);
+            self.note(codes::MACHINE_TYPE, message, remedy);
         }
     }
 
@@ -88,7 +89,7 @@ impl Deriving<'_> {
                 "if it needs a binding, set a new one: `virsh vcpupin {}` shows the present state",
                 self.wanted.id
             );
-            self.note("placement", message.to_owned(), &remedy);
+            self.note(codes::PLACEMENT, message.to_owned(), &remedy);
         }
     }
 }

@@ -6,6 +6,7 @@ use super::adapters::{mac_of, unplug};
 use super::files::{self, Kind, is_medium};
 use super::tree::Element;
 use super::{Deriving, SEED};
+use crate::codes;
 use crate::libvirt::replicas::role::OURS;
 
 /// Devices that are something of the other host, and what they are.
@@ -96,7 +97,7 @@ impl Deriving<'_> {
         let which = which.map(|which| format!(" ({which})")).unwrap_or_default();
         let message = format!("{what}{which} stays behind: a failed-over VM starts without it");
         let remedy = format!("attach such a device of this host: `virsh attach-device {} FILE`", self.wanted.id);
-        self.note("device_left_out", message, &remedy);
+        self.note(codes::DEVICE_LEFT_OUT, message, &remedy);
     }
 
     fn portable_adapter(&mut self, adapter: &mut Element) {
@@ -114,14 +115,18 @@ impl Deriving<'_> {
     fn portable_tpm(&mut self, tpm: &mut Element) -> bool {
         let remedy = "have the recovery keys of its disks at hand, if they are encrypted";
         let Some(backend) = tpm.child_mut("backend").filter(|backend| backend.is("type", &["emulator"])) else {
-            self.note("tpm_left_out", "the VM's TPM is a device of its host and stays behind".to_owned(), remedy);
+            self.note(codes::TPM_LEFT_OUT, "the VM's TPM is a device of its host and stays behind".to_owned(), remedy);
             return false;
         };
         if backend.of_child("source", "type") == Some("dir") {
             backend.remove(&["source"]);
             if self.machine.tpm.is_empty() {
                 let message = "the state of the VM's TPM is not in the recovery point".to_owned();
-                self.missing("tpm_state_missing", message, "upgrade Landfall at the VM's site, and start the VM there");
+                self.missing(
+                    codes::TPM_STATE_MISSING,
+                    message,
+                    "upgrade Landfall at the VM's site, and start the VM there",
+                );
             }
         }
         backend.unset(&["debug"]);

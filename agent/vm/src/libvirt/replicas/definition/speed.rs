@@ -4,6 +4,7 @@ use landfall_proto::refusal::quoted;
 
 use super::tree::Element;
 use super::{Deriving, listed};
+use crate::codes;
 
 /// The enlightenments that libvirt has learnt late, with the version that first takes each (its NEWS file).
 const ENLIGHTENMENTS_SINCE: [(&str, (u32, u32)); 3] =
@@ -46,7 +47,7 @@ impl Deriving<'_> {
             let message =
                 format!("the CPU model {} is not known on this host: the VM gets the host's own", quoted(&model));
             self.note(
-                "cpu_model",
+                codes::CPU_MODEL,
                 message,
                 "install the libvirt and QEMU of the other site here if the guest must not notice",
             );
@@ -63,7 +64,11 @@ impl Deriving<'_> {
         if !lacking.is_empty() {
             let message =
                 format!("these CPU features are not known on this host, and are left out: {}", listed(&lacking));
-            self.note("cpu_features", message, "install the libvirt of the other site here if the guest needs them");
+            self.note(
+                codes::CPU_FEATURES,
+                message,
+                "install the libvirt of the other site here if the guest needs them",
+            );
         }
         if !self.own && (processor.is("mode", &["custom"]) || processor.child("feature").is_some()) {
             // Else the VM does not start where a feature is missing.
@@ -93,7 +98,7 @@ impl Deriving<'_> {
             let message =
                 format!("this host lacks these Hyper-V enlightenments, so they are left out: {}", listed(&lacking));
             self.note(
-                "enlightenments",
+                codes::ENLIGHTENMENTS,
                 message,
                 "no action is needed: Windows runs without them, at most a little slower",
             );
@@ -120,7 +125,7 @@ impl Deriving<'_> {
             "the VM's memory is {needed} huge pages of {size} KiB, and this host has {free} free: it gets usual ones"
         );
         self.note(
-            "huge_pages",
+            codes::HUGE_PAGES,
             message,
             &format!("`virsh allocpages {size} {needed} --add` sets them aside on this host"),
         );
@@ -138,7 +143,7 @@ impl Deriving<'_> {
         if let Some(model) = lacking.last().as_ref().and_then(|device| device.get("model")) {
             let message = format!("this host has no panic device {}, so the VM starts without it", quoted(model));
             self.note(
-                "panic_device",
+                codes::PANIC_DEVICE,
                 message,
                 "no action is needed: libvirt just does not learn when the guest crashes",
             );

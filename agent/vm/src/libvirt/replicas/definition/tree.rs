@@ -5,6 +5,7 @@ use std::fmt;
 use landfall_proto::{Class, Refusal};
 use roxmltree::Node;
 
+use crate::codes;
 use crate::xml::{content, escaped, read};
 
 /// The deepest nesting: libvirt's parser takes 256 levels, and each file of a disk is one.
@@ -30,7 +31,7 @@ impl Element {
         let domain = Self::of(document.root_element(), ("", ""), "", 0).filter(|root| root.name == "domain");
         domain.filter(|root| root.get("xmlns").is_none()).ok_or_else(|| {
             let message = format!("the VM's description has a namespace, or more than {DEPTH_MAX} levels");
-            Refusal::new(Class::Failed, "domain_unreadable", message)
+            Refusal::new(Class::Failed, codes::DOMAIN_UNREADABLE, message)
                 .remedy("see what `virsh dumpxml VM` prints at the VM's own site")
         })
     }

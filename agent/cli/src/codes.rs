@@ -1,0 +1,14 @@
+//! The codes of this crate's refusals and findings, and those of the crates below it.
+
+pub use landfall_api::codes::*;
+
+landfall_proto::declare_codes! {
+    ALREADY_CONNECTED = "already_connected", Stays, "The host is connected to its site already.";
+    CANCELLED = "cancelled", Stays, "Another command has cancelled the run.";
+    FEED_ENDED = "feed_ended", Stays, "The agent has closed the event stream.";
+    GIVEN_TWICE = "given_twice", Stays, "An option or a key is given more than once.";
+    NO_INPUT = "no_input", Stays, "Standard input cannot be read.";
+    NO_OUTPUT = "no_output", Stays, "Standard output cannot be written.";
+    NOBODY_TO_NOTIFY = "nobody_to_notify", Stays, "Neither mail nor a hook is set.";
+    NOT_DELIVERED = "not_delivered", Stays, "A notice was not delivered.";
+}
