@@ -63,7 +63,7 @@ fn megabytes(bytes: u64) -> String {
 pub fn no_room(folder: &Path, what: &str, free: u64, needed: u64, kept: u64) -> Refusal {
     // Through a link, the path would name the wrong file system.
     let shown = quoted(&folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy());
-    let mut message = format!("{shown} has {} free, but {what} needs {}", megabytes(free), megabytes(needed));
+    let mut message = format!("{shown} has {} MiB free, but {what} needs {}", free >> 20, megabytes(needed));
     if kept > 0 {
         message.push_str(&format!(", and {} are kept for the agent's state", megabytes(kept)));
     }
