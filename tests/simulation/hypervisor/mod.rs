@@ -307,6 +307,19 @@ impl Hypervisors {
         Ok(())
     }
 
+    /// A restore has written the disks of `vm` on `host`. If the VM has stayed off, the ledger has seen no start.
+    pub fn restored(&mut self, host: usize, vm: VmId) {
+        let domain = self.hosts[host].domains.get(&vm).filter(|domain| domain.role == VmRole::Primary);
+        let Some((number, disks)) = self.number(vm).zip(domain.and_then(|domain| domain.definition.read().ok())) else {
+            return;
+        };
+        let place = Place { site: self.hosts[host].site, host };
+        let start = Start { place, disks, at: self.now(), could_know: false, may_be_failed_over: false };
+        if let Err(fault) = self.ledger.restored_while_off(number, &start) {
+            self.fault(fault);
+        }
+    }
+
     /// A failover has made `vm` the own of `host`. If it has stayed off, the ledger has seen no start there.
     fn adopted(&mut self, host: usize, vm: VmId) {
         let (domain, site, now) = (&self.hosts[host].domains[&vm], self.hosts[host].site, self.now());

@@ -262,6 +262,13 @@ impl History {
             .iter()
             .filter(|_| answer.is_refused())
             .for_each(|(vm, permit)| self.hypervisors().ledger.revoke(*vm, *permit));
+        if let Some(vm) =
+            named.filter(|_| line.starts_with("vm restore") && answer.code == Some(0)).map(|vm| self.id(vm))
+            && let Some(row) = answer.stdout.lines().rfind(|row| row.ends_with("stays off"))
+            && let Some(host) = self.world.nodes.iter().position(|node| row.split(' ').any(|word| word == node.name))
+        {
+            self.hypervisors().restored(host, vm);
+        }
         self.disabled.extend(named.filter(|_| line.starts_with("vm disable") && !answer.is_refused()));
         self.typed_at = self.now();
         answer

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Disks, Ledger, Left, Place, Version, Vm, content_of, shown};
+use super::{Disks, Ledger, Left, Place, Stopper, Version, Vm, content_of, shown};
 
 /// What a command allows that is otherwise a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,6 +138,20 @@ impl Ledger {
             false => "does not start with what it wrote",
         };
         Err(format!("{} {how}: it has {}, but its versions are {versions:?}", vm.name, shown(disks)))
+    }
+
+    /// Judges a restore that has left the VM off, as if it had started and stopped.
+    pub fn restored_while_off(&mut self, number: usize, start: &Start) -> Result<(), String> {
+        let vm = &self.vms[number];
+        let is_changed = |version: &Version| {
+            let stays_off = version.runs_on.is_none() && !version.is_owed_a_start;
+            stays_off && version.site == start.place.site && vm.moments[version.head].disks != start.disks
+        };
+        if vm.versions.last().is_some_and(is_changed) {
+            self.set_back(number, start)?.ok_or_else(|| format!("a restore has left {}", shown(&start.disks)))?;
+            self.stopped(number, start.place.host, Stopper::Other);
+        }
+        Ok(())
     }
 
     /// The start of a version that is off, with all that it wrote.
