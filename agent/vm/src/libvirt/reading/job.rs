@@ -181,7 +181,9 @@ impl Job {
         let stored = since.as_ref().filter(|since| !since.disks.is_empty());
         let plan =
             Plan { number, socket, found: &self.found, since: stored, own: self.checkpoint().map(String::as_str) };
+        host.guard.renew(self.vm);
         plan.begin(host, self.vm).await?;
+        host.guard.renew(self.vm);
         // No pull can end while the job is open.
         let is_same = self.has_same_layers().await;
         let view = |found: &DiskImage| {
@@ -244,12 +246,15 @@ impl Job {
     /// Ends it, and keeps it under the first mark where there is one. Of the earlier marks only the second one stays.
     /// Whether the instant held until now.
     pub(in crate::libvirt) async fn end(self, host: &Arc<Host>, marks: Option<(Mark, Option<Mark>)>) -> bool {
+        let renewed = Moment::now();
+        host.guard.renew(self.vm);
         let held = self.is_held(host).await;
         let is_clean = held && {
             let kept = self.record(host, marks).await;
             let kept = kept.as_ref().unwrap_or(&self.seen.domain.marks);
             let is_swept = self.memory.sweep(&host.virsh, kept).await;
-            self.abort(host, kept).await && is_swept
+            // After a hang the guard may have ended the job, and the one that is open now is somebody else's.
+            renewed.elapsed() < CHANGE && self.abort(host, kept).await && is_swept
         };
         self.close(host, is_clean).await;
         held
