@@ -34,6 +34,7 @@ pub(super) async fn shut_down(service: &Arc<Inner>, vm: VmId) -> Result<(), Refu
     let service = service.clone();
     // In a task of its own: also after a caller has given up, the VM's cycles must go on as soon as it is off.
     let whole = tokio::spawn(async move {
+        service.instants.stopping.lock().insert(vm);
         let job = service.instants.over_shutdown(vm, SHUTDOWN + CHANGE).await;
         let off = tokio::select! {
             biased;
@@ -43,6 +44,7 @@ pub(super) async fn shut_down(service: &Arc<Inner>, vm: VmId) -> Result<(), Refu
             }
             off = until_off(&service, vm) => off,
         };
+        service.instants.stopping.lock().remove(&vm);
         if let Some(job) = job {
             service.instants.thaw(job, None).await;
         }

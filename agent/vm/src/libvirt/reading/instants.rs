@@ -1,6 +1,6 @@
 //! The open instants, one per VM. The agent ends each one; it also ends when its time or the scratch space runs out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,6 +48,8 @@ pub(in crate::libvirt) struct Instants {
     incidents: Mutex<BTreeMap<VmId, (Moment, Note)>>,
     pub(in crate::libvirt) untouched: Untouched,
     turns: Turns,
+    /// The VMs whose shutdown is awaited. A long reading may have kept that from getting the VM's turn.
+    pub(in crate::libvirt) stopping: Mutex<BTreeSet<VmId>>,
 }
 
 #[derive(Debug)]
@@ -77,6 +79,7 @@ impl Instants {
             incidents: Mutex::default(),
             untouched: Untouched::default(),
             turns: Turns::default(),
+            stopping: Mutex::default(),
         }
     }
 
@@ -268,6 +271,9 @@ impl Instants {
         asked: Asked,
         watched: Option<u64>,
     ) -> Result<(Running, Instant), Refusal> {
+        if self.stopping.lock().contains(&seen.domain.id) {
+            return Err(shuts_down(seen.domain.id));
+        }
         let guest = match asked.application {
             true if seen.state.starts_with("running") => Some(FrozenGuest::freeze(&self.host, seen.domain.id).await),
             true => Some(Err(format!("the VM is {}", seen.state))),
