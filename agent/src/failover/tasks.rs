@@ -15,7 +15,6 @@ use landfall_vm::service::{VmReport, VmState};
 use super::own_disks::restore::Restore;
 use super::{Failover, RETRY_PAUSE};
 use crate::decide::failover::next_task::{HostFacts, Task, due_tasks};
-use crate::node::workers::contained;
 
 /// The right to work on one VM, until it is dropped.
 pub(super) struct BusyGuard {
@@ -171,7 +170,7 @@ impl Failover {
 impl BusyGuard {
     /// A panic is the task's fault, like any other.
     async fn run(self, task: Task, work: BoxFuture<'static, Result<(), Refusal>>) {
-        let fault = contained(work).await.flatten().err();
+        let fault = self.this.node.supervisor.contain("failovers", work).await.flatten().err();
         self.this.fault(self.vm, task, fault.clone());
         if let Some(refusal) = fault {
             tracing::info!(vm = %self.vm, ?task, %refusal, "a step of a failover failed and is tried again");

@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep};
 use super::{ask_peer, commit, is_new_enough, minutes, protecting};
 use crate::node::answers::fits;
 use crate::node::workers::Wake;
-use crate::node::workers::contained;
 use crate::node::{Node, question};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::absent;
@@ -148,7 +147,11 @@ async fn share(context: &AgentContext, memory: &mut Memory) {
         let news = news(&state, peer, unprotected);
         let (node, peer, position) = (node.clone(), peer.clone(), state.applied);
         under_way.spawn(async move {
-            let sent = contained(Box::pin(send(&node, &peer, news, &had, position))).await.unwrap_or_default();
+            let sent = node
+                .supervisor
+                .contain("sharing", Box::pin(send(&node, &peer, news, &had, position)))
+                .await
+                .unwrap_or_default();
             (peer, sent)
         });
     }

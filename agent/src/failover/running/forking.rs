@@ -18,7 +18,6 @@ use crate::decide::vms::verb::stay_command;
 use crate::failover::{CHECK_INTERVAL, Failover, RETRY_PAUSE};
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
-use crate::node::workers::contained;
 use crate::send::own;
 
 /// What a copy of a replica has to have.
@@ -67,7 +66,7 @@ impl Failover {
             }
             let (this, replica) = (self.clone(), replica.clone());
             tasks.spawn(async move {
-                let done = contained(Box::pin(this.fork(&replica, needs))).await.flatten();
+                let done = this.node.supervisor.contain("forks", Box::pin(this.fork(&replica, needs))).await.flatten();
                 if let Err(refusal) = &done {
                     tracing::info!(%vm, %refusal, "the recovery points of a failed-over VM cannot begin yet");
                     sleep(RETRY_PAUSE).await;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use landfall_proto::Refusal;
-pub use supervisor::{Supervisor, contained};
+pub use supervisor::Supervisor;
 pub use wake::Wake;
 use wake::Waker;
 

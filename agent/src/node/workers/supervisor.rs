@@ -41,7 +41,7 @@ struct Incident {
 }
 
 /// Turns a panic of `work` into a refusal, so that it ends nothing else.
-pub async fn contained<T>(work: BoxFuture<'_, T>) -> Result<T, Refusal> {
+async fn contained<T>(work: BoxFuture<'_, T>) -> Result<T, Refusal> {
     AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
         Refusal::new(Class::Failed, codes::INTERNAL, format!("internal error {}", quoted(text.unwrap_or_default())))
@@ -71,14 +71,23 @@ impl Supervisor {
             self.record_step(name, None);
             let started = Instant::now();
             let Err(refusal) = Self::run_once(name, start()).await else { return };
-            tracing::error!(worker = name, %refusal, "a worker has panicked, and is restarted");
-            self.0.lock().entry(name).or_default().last_panic = Some(Incident { at: Instant::now(), refusal });
+            self.record_panic(name, refusal);
             if started.elapsed() > BACK_OFF_MOST {
                 back_off = BACK_OFF_FIRST;
             }
             sleep(back_off).await;
             back_off = (2 * back_off).min(BACK_OFF_MOST);
         }
+    }
+
+    /// Does one VM's or one peer's share of the work of `name`. A panic ends only that, and is named like the worker's own.
+    pub async fn contain<T>(&self, name: &'static str, work: BoxFuture<'_, T>) -> Result<T, Refusal> {
+        contained(work).await.inspect_err(|refusal| self.record_panic(name, refusal.clone()))
+    }
+
+    fn record_panic(&self, name: &'static str, refusal: Refusal) {
+        tracing::error!(worker = name, %refusal, "a worker has panicked, and is restarted");
+        self.0.lock().entry(name).or_default().last_panic = Some(Incident { at: Instant::now(), refusal });
     }
 
     /// Runs the worker `name` without a restart. The refusal is its panic.
