@@ -28,7 +28,8 @@ pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunP
     let ask = async |vm: VmId| {
         let host = local.get(&vm).and_then(|(name, _)| Some(state.member_named(name)?.id));
         // A VM that has just failed over may be in no report yet.
-        let host = state.vm(vm).promotion.map(|promotion| promotion.holder).or(host);
+        let runs = local.get(&vm).is_some_and(|(_, found)| found.running);
+        let host = state.vm(vm).promotion.filter(|_| !runs).map(|promotion| promotion.holder).or(host);
         let host = host.filter(|host| *host == context.node.me || state.level >= feature::ROOM_CHECKS)?;
         ask_node(context, host, MemberRequest::Departure(Form, vm, peer.clone()), DEADLINE / 4).await.ok()
     };
