@@ -184,3 +184,6 @@ impl Ledger {
 #[cfg(test)]
 #[path = "copies_tests.rs"]
 pub(crate) mod tests;
+
+#[cfg(test)]
+pub(crate) use tests::sample;

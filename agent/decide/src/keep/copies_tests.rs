@@ -44,6 +44,11 @@ pub(crate) fn replica(in_sync: &[u64]) -> Replica {
     }
 }
 
+/// A replica on one node.
+pub(crate) fn sample() -> Replica {
+    replica(&[1])
+}
+
 #[derive(Default)]
 struct Around {
     candidates: Vec<Candidate>,
