@@ -145,9 +145,9 @@ impl Ledger {
         let vm = &self.vms[number];
         let is_changed = |version: &Version| {
             let stays_off = version.runs_on.is_none() && !version.is_owed_a_start;
-            stays_off && version.site == start.place.site && vm.moments[version.head].disks != start.disks
+            stays_off && vm.moments[version.head].disks != start.disks
         };
-        if vm.versions.last().is_some_and(is_changed) {
+        if vm.versions.iter().rfind(|version| version.site == start.place.site).is_some_and(is_changed) {
             self.set_back(number, start)?.ok_or_else(|| format!("a restore has left {}", shown(&start.disks)))?;
             self.stopped(number, start.place.host, Stopper::Other);
         }
