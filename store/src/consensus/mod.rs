@@ -174,7 +174,7 @@ impl Consensus {
         let hold = AtomicU64::new(nanos(a_lease_on));
         let inner = Inner {
             me: ground.me,
-            status: follow_status(&raft),
+            status: status::follow(&raft),
             raft,
             last,
             kept,
@@ -421,26 +421,6 @@ impl Consensus {
             tracing::error!("consensus did not stop in good order");
         }
     }
-}
-
-/// A channel that shows the status for as long as consensus runs.
-fn follow_status(raft: &Raft) -> watch::Receiver<Status> {
-    let mut metrics = raft.metrics();
-    let (status, receiver) = watch::channel(Status::of(&metrics.borrow_and_update()));
-    tokio::spawn(async move {
-        while metrics.changed().await.is_ok() {
-            let next = Status::of(&metrics.borrow_and_update());
-            status.send_if_modified(|present| {
-                let differs = *present != next;
-                *present = next;
-                differs
-            });
-            if status.is_closed() {
-                break;
-            }
-        }
-    });
-    receiver
 }
 
 #[cfg(test)]

@@ -5,6 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use landfall_proto::id::MemberId;
 use landfall_proto::model::LogMark;
 use openraft::{LogIdOptionExt, RaftMetrics, ServerState};
+use tokio::sync::watch;
+
+use super::Raft;
 
 /// How far a follower is, as its leader knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,4 +88,24 @@ impl Status {
         let index = self.followers.get(&member).filter(|_| self.is_leader)?.matched?;
         Some(LogMark { vote: self.vote_term, index })
     }
+}
+
+/// A channel that shows the status for as long as consensus runs.
+pub(super) fn follow(raft: &Raft) -> watch::Receiver<Status> {
+    let mut metrics = raft.metrics();
+    let (status, receiver) = watch::channel(Status::of(&metrics.borrow_and_update()));
+    tokio::spawn(async move {
+        while metrics.changed().await.is_ok() {
+            let next = Status::of(&metrics.borrow_and_update());
+            status.send_if_modified(|present| {
+                let differs = *present != next;
+                *present = next;
+                differs
+            });
+            if status.is_closed() {
+                break;
+            }
+        }
+    });
+    receiver
 }
