@@ -41,7 +41,8 @@ fn product(tree: &Tree) -> impl Iterator<Item = (&str, String)> {
 
 /// A code that is spelled out could have a typo, and a level that is a number does not say why it is asked for.
 pub fn undeclared(tree: &Tree) -> Vec<Trespass> {
-    let before_code = CLASSES.iter().chain(&["Level::Warning,", "Level::Critical,", ",code:", "code==", "code!="]);
+    let before_code =
+        CLASSES.iter().chain(&["add(Level::Warning,", "add(Level::Critical,", ",code:", "code==", "code!="]);
     let mut marks: Vec<String> = before_code.map(|mark| format!("{mark}\"")).collect();
     marks.extend((1..10).flat_map(|level| [format!(">=Level({level})"), format!("<Level({level})")]));
     let mut breaches = Vec::new();
