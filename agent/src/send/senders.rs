@@ -84,7 +84,7 @@ impl Drop for Running {
 }
 
 impl Senders {
-    /// No sender yet; [`Senders::run`] starts them.
+    /// No sender yet; [`Senders::start_workers`] starts them.
     pub fn new(node: Node, replicas: Replicas) -> Self {
         let settings = node.state().resolved_settings();
         let transfers = Transfers::new(settings.maximum_active_transfers);
