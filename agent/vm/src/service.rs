@@ -17,7 +17,7 @@ pub use landfall_replica::image::{Image, ImageFormat};
 use serde::{Deserialize, Serialize};
 
 #[doc(inline)]
-pub use crate::codes::{BOOT_FILES, MIGRATED_AWAY, MISSING_AT_REPLICA, PACEMAKER, PACEMAKER_GROUP, TRIAL_FAILED};
+pub use crate::codes::{MIGRATED_AWAY, MISSING_AT_REPLICA, PACEMAKER, PACEMAKER_GROUP, TRIAL_FAILED};
 pub use crate::faults::{fault_beside_untracked, fault_without};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
 use crate::site::{
@@ -26,6 +26,8 @@ use crate::site::{
 use crate::steps::StepCall;
 pub use crate::terms::Terms;
 
+/// The code of the note that names the files of its host that travel with a VM.
+pub const BOOT_FILES: &str = crate::codes::BOOT_FILES;
 /// How long [`VmService::stop`] may take: a guest has two minutes to shut down.
 pub const STOP_DEADLINE: Duration = Duration::from_secs(150);
 /// The longest that an instant can be asked for: a full comparison of a large disk, read at 1 GiB/s.
