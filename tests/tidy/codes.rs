@@ -41,9 +41,9 @@ fn product(tree: &Tree) -> impl Iterator<Item = (&str, String)> {
 
 /// A code that is spelled out could have a typo, and a level that is a number does not say why it is asked for.
 pub fn undeclared(tree: &Tree) -> Vec<Trespass> {
-    let before_code =
-        CLASSES.iter().chain(&["add(Level::Warning,", "add(Level::Critical,", ",code:", "code==", "code!="]);
-    let mut marks: Vec<String> = before_code.map(|mark| format!("{mark}\"")).collect();
+    let mut marks = CLASSES.map(|class| format!("new({class}\"")).to_vec();
+    let before_code = ["add(Level::Warning,", "add(Level::Critical,", ",code:", "code==", "code!="];
+    marks.extend(before_code.map(|mark| format!("{mark}\"")));
     marks.extend((1..10).flat_map(|level| [format!(">=Level({level})"), format!("<Level({level})")]));
     let mut breaches = Vec::new();
     for (path, code) in product(tree) {
