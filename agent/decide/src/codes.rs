@@ -3,6 +3,19 @@
 pub use landfall_api::codes::*;
 pub use landfall_store::codes::*;
 
+/// Whether the code `word` is declared, here or below, as one that passes by itself.
+pub fn passes(word: &str) -> bool {
+    let crates = [
+        landfall_proto::codes::DECLARED,
+        landfall_store::codes::DECLARED,
+        landfall_replica::codes::DECLARED,
+        landfall_vm::codes::DECLARED,
+        landfall_api::codes::DECLARED,
+        DECLARED,
+    ];
+    crates.into_iter().flatten().any(|code| code.word == word && code.course == Course::Passes)
+}
+
 landfall_proto::declare_codes! {
     ADDRESSES_OUT_OF_REACH = "addresses_out_of_reach", Stays, "A guest has failover addresses, but no agent that could set them, or an emulated adapter that cannot take them.";
     AUTHORIZATION_REMOVED = "authorization_removed", Stays, "The entry that allowed the replication was removed.";

@@ -142,7 +142,7 @@ pub(super) fn nanos(clock: &dyn Clock) -> i128 {
 
 pub(super) fn lost_index(target: &DiskTarget) -> Refusal {
     Refusal::new(Class::Failed, codes::INDEX_LOST, format!("the index of disk '{target}' is missing"))
-        .remedy("no action is needed: the index is rebuilt automatically, by a comparison of both sides")
+        .remedy("the index is rebuilt automatically, by a comparison of both sides")
 }
 
 /// Removes a spool that is no longer needed. Blocks.

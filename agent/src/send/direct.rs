@@ -62,7 +62,7 @@ impl Offered {
 
 fn overtaken() -> Refusal {
     let message = "the VM has stopped, migrated or got another image while its disks were read";
-    Refusal::new(Class::Failed, Code::VmBusy.word(), message).remedy("no action is needed: the disks are read again")
+    Refusal::new(Class::Failed, Code::VmBusy.word(), message).remedy("the disks are read again")
 }
 
 /// What the readers are told.

@@ -92,7 +92,7 @@ impl SessionError {
             Self::Refused(refusal) | Self::Spoilt(refusal) | Self::Here(refusal) => refusal.clone(),
             Self::NoNode(why) | Self::Lost(why) => {
                 Refusal::new(Class::Unreachable, codes::CONNECTION_LOST, why.clone()).remedy(
-                    "no action is needed: this is retried automatically; if it lasts, check `landfall node list` \
+                    "this is retried automatically; if it lasts, check `landfall node list` \
                      at the other site",
                 )
             }

@@ -30,7 +30,7 @@ impl Patience {
         self.0 = (hold * 2).min(HOLD_MOST);
         let message = format!("its disks were not read within {}", span(hold.as_secs()));
         Refusal::new(Class::Failed, codes::NOT_ONE_INSTANT, message).remedy(match hold < HOLD_MOST {
-            true => format!("no action is needed: the next try may take {}", span(self.0.as_secs())),
+            true => format!("the next try may take {}", span(self.0.as_secs())),
             false => "move the VM to faster storage, or exclude its slowest disk".to_owned(),
         })
     }
@@ -41,14 +41,15 @@ pub fn has_expired(hold: Duration, took: Duration) -> bool {
     took >= hold - hold / 10
 }
 
-/// A fault that has kept a VM without a point for some intervals. It must not say any more that no action is needed.
+/// A fault that has kept a VM without a point for some intervals. If it should have passed, waiting is no remedy any more.
 pub fn lasting(fault: Refusal) -> Refusal {
-    let Some(rest) = fault.remedy.as_deref().and_then(|remedy| remedy.strip_prefix("no action is needed")) else {
+    if !codes::passes(&fault.code) {
         return fault;
-    };
-    let look =
-        rest.split_once("; ").map_or("`landfall doctor` and `journalctl -u landfall` show more", |(_, look)| look);
-    let remedy = format!("it is tried again, but no recovery point is made meanwhile; {look}");
+    }
+    let remedy = format!(
+        "no recovery point is made meanwhile; {}; `landfall doctor` and `journalctl -u landfall` show more",
+        fault.remedy.as_deref().unwrap_or("it is tried again")
+    );
     fault.remedy(remedy)
 }
 
@@ -58,13 +59,12 @@ mod tests {
 
     #[test]
     fn a_wait_that_lasts_names_what_to_look_at() {
-        let remedy = |text| lasting(Refusal::new(Class::Failed, "vm_busy", "busy").remedy(text)).remedy.unwrap();
-        assert!(
-            remedy("no action is needed: it ends; `virsh domjobinfo VM` shows it")
-                .ends_with("meanwhile; `virsh domjobinfo VM` shows it")
-        );
-        assert!(remedy("no action is needed: it is tried again").contains("`landfall doctor`"));
-        assert_eq!(remedy("end the job"), "end the job");
+        let remedy = |code| lasting(Refusal::new(Class::Failed, code, "why").remedy("see the job")).remedy.unwrap();
+        for passing in [codes::VM_BUSY, codes::INDEX_LOST, codes::VM_FROZEN] {
+            assert!(remedy(passing).starts_with("no recovery point is made meanwhile; see the job; `landfall doctor`"));
+        }
+        assert_eq!(remedy(codes::DISK_FULL), "see the job");
+        assert_eq!(remedy("of_a_later_version"), "see the job");
     }
 
     #[test]

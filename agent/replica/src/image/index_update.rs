@@ -171,7 +171,7 @@ impl<'a> IndexUpdate<'a> {
         if hashes.contains(&UNKNOWN) {
             let message = format!("the index does not describe the disk at {}", number * REGION_BYTES);
             return Err(Refusal::new(Class::Failed, codes::INDEX_LOST, message)
-                .remedy("no action is needed: the index is rebuilt automatically, by a comparison of both sides"));
+                .remedy("the index is rebuilt automatically, by a comparison of both sides"));
         }
         if number >= regions::count(self.index.disk_bytes()) {
             hashes.iter().for_each(|hash| self.merger.push(*hash));

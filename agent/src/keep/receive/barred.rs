@@ -18,14 +18,13 @@ pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Opti
         }
         let message = format!("the old disks of {} at this site are being turned into a replica", replica.vm.name);
         return Some(
-            Refusal::new(Class::Unreachable, codes::RETURNING, message)
-                .remedy("no action is needed: this is retried automatically"),
+            Refusal::new(Class::Unreachable, codes::RETURNING, message).remedy("this is retried automatically"),
         );
     }
     if state.must_fork_back(replica.vm.id) {
         let message = format!("the points of the cancelled failover of {} are being set aside", replica.vm.name);
         let refusal = Refusal::new(Class::Unreachable, codes::RETURNING, message);
-        return Some(refusal.remedy("no action is needed: this is retried automatically"));
+        return Some(refusal.remedy("this is retried automatically"));
     }
     (state.vm(replica.vm.id).is_failed_over() || state.site.awaits_start(replica.vm.id)).then(|| {
         Refusal::new(

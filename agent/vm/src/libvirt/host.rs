@@ -121,9 +121,9 @@ impl Host {
         if let Some(kind) = field(job, "Job type:").filter(|kind| *kind != "None") {
             let operation = field(job, "Operation:").unwrap_or(kind).to_lowercase();
             let message = format!("VM {} is busy: libvirt runs another job for it ({operation})", domain.name);
-            return Err(Refusal::new(Class::Failed, codes::VM_BUSY, message).field("vm").remedy(format!(
-                "no action is needed: it is tried again when that has ended; `virsh domjobinfo {id}` shows it"
-            )));
+            return Err(Refusal::new(Class::Failed, codes::VM_BUSY, message)
+                .field("vm")
+                .remedy(format!("it is tried again when that has ended; `virsh domjobinfo {id}` shows it")));
         }
         Ok(DomainState {
             domain,
@@ -142,9 +142,7 @@ impl Host {
             return Ok(());
         }
         let message = format!("VM {} is busy: its disks were changed at this moment", seen.name);
-        Err(Refusal::new(Class::Failed, codes::VM_BUSY, message)
-            .field("vm")
-            .remedy("no action is needed: it is tried again"))
+        Err(Refusal::new(Class::Failed, codes::VM_BUSY, message).field("vm").remedy("it is tried again"))
     }
 
     /// The VM that `xml` describes, with the paths of its disks.

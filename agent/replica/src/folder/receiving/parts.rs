@@ -34,7 +34,7 @@ pub(super) fn follows_part(set: &ChangeSet) -> bool {
 /// The refusal for what builds on parts that are no longer here.
 pub(super) fn parts_lost() -> Refusal {
     Refusal::new(Class::Refused, Code::BaseMismatch.word(), "the parts that were sent before are damaged or gone")
-        .remedy("no action is needed: they are sent again")
+        .remedy("they are sent again")
 }
 
 impl ReplicaStore {

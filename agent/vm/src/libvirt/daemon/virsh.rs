@@ -142,7 +142,7 @@ impl From<Failure> for Refusal {
             Trouble::Busy => (
                 Class::Failed,
                 codes::VM_BUSY,
-                "no action is needed: it is tried again when the other job has ended; `virsh domjobinfo VM` shows it",
+                "it is tried again when the other job has ended; `virsh domjobinfo VM` shows it",
             ),
             Trouble::NoDomain => (Class::NotFound, codes::NOT_FOUND, "`virsh list --all` shows the VMs of this host"),
             Trouble::Silent => {

@@ -83,8 +83,7 @@ impl AgentStarts {
             return Ok(());
         }
         let message = format!("VM {} is busy: it boots, and its guest agent has yet to start", seen.domain.name);
-        Err(Refusal::new(Class::Failed, codes::VM_BUSY, message)
-            .remedy("no action is needed: it is read once it has booted"))
+        Err(Refusal::new(Class::Failed, codes::VM_BUSY, message).remedy("it is read once it has booted"))
     }
 
     pub(in crate::libvirt) fn job_ends(&self, vm: VmId) {

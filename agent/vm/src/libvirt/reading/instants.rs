@@ -172,7 +172,7 @@ impl Instants {
         let Some((held, _turn)) = given_up else { return Ok(instant) };
         self.end(held, None).await;
         Err(Refusal::new(Class::Failed, codes::FREEZE_EXPIRED, "all reading was ended while this VM's reading began")
-            .remedy("no action is needed: it is tried again"))
+            .remedy("it is tried again"))
     }
 
     fn is_shutting_down(&self, vm: VmId) -> bool {

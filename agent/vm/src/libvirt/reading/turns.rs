@@ -44,7 +44,7 @@ pub(super) fn shuts_down(vm: VmId) -> Refusal {
         format!("VM {vm} is not read while Landfall waits for its shutdown"),
     )
     .field("vm")
-    .remedy("no action is needed: that wait ends within two minutes")
+    .remedy("that wait ends within two minutes")
 }
 
 impl Drop for Turn {

@@ -156,7 +156,7 @@ pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusa
         "the guest keeps writing its UEFI variables or its TPM's state",
     )
     .field("vm")
-    .remedy("no action is needed: it is tried again"))
+    .remedy("it is tried again"))
 }
 
 /// The boot files that fit into `room`; media come last. The other site names those that are missing.
