@@ -215,6 +215,18 @@ async fn a_node_whose_sync_failed_says_so_and_votes_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_consensus_that_has_failed_counts_as_dead_and_one_that_was_stopped_does_not() {
+    let (lab, [one, two, three]) = Lab::three(7, true).await;
+    lab.kv(three).fail_sync_after(0);
+    lab.set(one, 5).await;
+    lab.node(two).shutdown().await;
+    for member in [one, two, three] {
+        let died = tokio::time::timeout(Duration::from_secs(20), lab.node(member).died()).await;
+        assert_eq!(died.is_ok(), member == three, "{member}: {died:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_takes_no_entries_is_not_asked_without_a_pause() {
     let (lab, [one, _, three]) = Lab::three(7, true).await;
     lab.kv(three).fail_sync_after(0);
