@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use landfall_proto::id::DiskTarget;
 
+use crate::image::qcow2::Inspected;
+
 /// The most files that a folder is expected to have: 25 points of 256 disks, two files each, and a few more.
 pub const FILES_MAX: usize = 16_384;
 
@@ -50,12 +52,13 @@ pub struct Layout {
     folder: PathBuf,
     /// The work on it.
     pub(super) pulse: Pulse,
+    pub(super) inspected: Inspected,
 }
 
 impl Layout {
     /// The folder at `folder`.
     pub fn new(folder: &Path) -> Self {
-        Self { folder: folder.to_owned(), pulse: Pulse::default() }
+        Self { folder: folder.to_owned(), pulse: Pulse::default(), inspected: Inspected::default() }
     }
 
     /// The folder itself.

@@ -6,8 +6,10 @@ use std::ops::Range;
 
 use landfall_proto::Refusal;
 
+use super::block_hashes;
 use super::blocks::Blocks;
 use super::compare::{LEVELS, Question};
+use super::entry::Entry;
 use super::index::{HASH_BYTES, UNKNOWN};
 use super::index_update::IndexUpdate;
 use super::tree::{self, BLOCK_BYTES, Hash};
@@ -39,12 +41,14 @@ pub struct Alignment<'a> {
     next: u64,
     /// The blocks that have differed so far.
     pub differing: Blocks,
+    /// Whether all blocks of a leaf count if one differs. Otherwise a block whose print has misled once would do so again.
+    pub distrusts_prints: bool,
 }
 
 impl<'a> Alignment<'a> {
     /// Begins at the start of the disk.
     pub fn new(holder: &'a mut dyn Holder) -> Self {
-        Self { holder, end: u64::MAX, next: 0, differing: Blocks::default() }
+        Self { holder, end: u64::MAX, next: 0, differing: Blocks::default(), distrusts_prints: false }
     }
 
     /// Enters the holder's hashes into `update` until its log takes about `room`. Returns whether the disk is done.
@@ -68,24 +72,29 @@ impl<'a> Alignment<'a> {
         for rows in rows.chunks(QUESTIONS_MOST) {
             let mut below: Vec<Range<u64>> = Vec::new();
             for (row, theirs) in rows.iter().zip(self.ask(node_bytes, rows)?) {
+                let zeroes = |node| zeroes::node(disk_bytes, node_bytes, node);
+                let hash = |node| match theirs.get((node - row.start) as usize) {
+                    Some(hash) if *hash != UNKNOWN => *hash,
+                    None if self.holder.grows_by_zeroes() => zeroes(node),
+                    _ => OTHER,
+                };
+                let theirs: Vec<Hash> = row.clone().map(hash).collect();
+                let Some(smaller) = LEVELS.get(level + 1) else {
+                    self.enter(update, row.start, &theirs)?;
+                    continue;
+                };
                 let own = update.index().node_hashes(node_bytes, row.start, (row.end - row.start) as u32)?;
-                for (node, own) in row.clone().zip(own) {
-                    let zeroes = || zeroes::node(disk_bytes, node_bytes, node);
-                    let theirs = match theirs.get((node - row.start) as usize) {
-                        Some(hash) if *hash != UNKNOWN => *hash,
-                        None if self.holder.grows_by_zeroes() => zeroes(),
-                        _ => OTHER,
-                    };
-                    let bytes = node * node_bytes..disk_bytes.min((node + 1) * node_bytes);
-                    match LEVELS.get(level + 1) {
-                        _ if own == theirs => {}
-                        None => self.enter(update, node, theirs)?,
-                        Some(_) if level == 0 && theirs == zeroes() => {
-                            // An update takes its blocks in order.
-                            self.compare(update, level + 1, &std::mem::take(&mut below))?;
-                            self.enter_zeroes(update, &bytes)?;
-                        }
-                        Some(smaller) => push(&mut below, bytes.start / smaller..bytes.end.div_ceil(*smaller)),
+                for (node, (_, theirs)) in
+                    row.clone().zip(own.into_iter().zip(theirs)).filter(|(_, (own, theirs))| own != theirs)
+                {
+                    let start = node * node_bytes;
+                    let length = tree::node_length(disk_bytes, node_bytes, node);
+                    if level == 0 && theirs == zeroes(node) {
+                        // An update takes its blocks in order.
+                        self.compare(update, level + 1, &std::mem::take(&mut below))?;
+                        self.enter(update, start / BLOCK_BYTES, &block_hashes::of_zeroes(start, length))?;
+                    } else {
+                        push(&mut below, start / smaller..(start + length).div_ceil(*smaller));
                     }
                 }
             }
@@ -113,18 +122,18 @@ impl<'a> Alignment<'a> {
         Ok(answers)
     }
 
-    fn enter(&mut self, update: &mut IndexUpdate<'_>, block: u64, hash: Hash) -> Result<(), Refusal> {
-        self.differing.insert(block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES);
-        update.change(block, hash)
-    }
-
-    fn enter_zeroes(&mut self, update: &mut IndexUpdate<'_>, bytes: &Range<u64>) -> Result<(), Refusal> {
+    /// Enters the holder's `hashes` of the blocks from `first_block` on, which are whole leaves.
+    fn enter(&mut self, update: &mut IndexUpdate<'_>, first_block: u64, hashes: &[Hash]) -> Result<(), Refusal> {
         let index = update.index();
-        let first = bytes.start / BLOCK_BYTES;
-        for (block, own) in (first..).zip(index.read(first, bytes.end.div_ceil(BLOCK_BYTES) - first)?) {
-            let zeroes = zeroes::node(index.disk_bytes(), BLOCK_BYTES, block);
-            if own != zeroes {
-                self.enter(update, block, zeroes)?;
+        let first = first_block / index.node_blocks();
+        let nodes = hashes.chunks(index.node_blocks() as usize);
+        for ((node, own), blocks) in (first..).zip(index.entries(first, nodes.len() as u64)?).zip(nodes) {
+            let theirs = Entry::of(index.disk_bytes(), blocks);
+            let theirs = if self.distrusts_prints { theirs.whole() } else { theirs };
+            if theirs.hash != own.hash {
+                let differing = index.blocks_of(node).enumerate().filter(|(place, _)| own.differs(&theirs, *place));
+                self.differing.extend(differing.map(|(_, block)| block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES));
+                update.change(node, theirs)?;
             }
         }
         Ok(())

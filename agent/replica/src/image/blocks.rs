@@ -7,19 +7,25 @@ use roaring::RoaringBitmap;
 
 use super::tree::{BLOCK_BYTES, MAX_DISK_BYTES};
 
-const _: () = assert!(MAX_DISK_BYTES / BLOCK_BYTES <= u32::MAX as u64, "the number of a block has 32 bits");
+/// The blocks of one bitmap, whose numbers have 32 bits. Roaring's set for 64 bits cannot walk through rows.
+const SHARD_BLOCKS: u64 = 1 << 31;
+const SHARDS: usize = (MAX_DISK_BYTES / BLOCK_BYTES / SHARD_BLOCKS) as usize;
 
 /// The most ranges of a batch: 1 MiB of memory.
 const BATCH_RANGES: usize = 1 << 16;
 
 /// Blocks of a disk, named by the bytes that they cover. A short last block counts as a whole one.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Blocks(RoaringBitmap);
+pub struct Blocks([RoaringBitmap; SHARDS]);
 
-/// The numbers of the blocks that `bytes` touch.
-fn numbers(bytes: &Range<u64>) -> Range<u32> {
-    let number = |block: u64| u32::try_from(block).unwrap_or(u32::MAX);
-    if bytes.is_empty() { 0..0 } else { number(bytes.start / BLOCK_BYTES)..number(bytes.end.div_ceil(BLOCK_BYTES)) }
+/// Each bitmap that `bytes` touch, with the numbers of their blocks in it.
+fn numbers(bytes: Range<u64>) -> impl Iterator<Item = (usize, Range<u32>)> {
+    let first = bytes.start / BLOCK_BYTES;
+    let end = if bytes.is_empty() { 0 } else { bytes.end.min(MAX_DISK_BYTES).div_ceil(BLOCK_BYTES) };
+    (first / SHARD_BLOCKS..end.div_ceil(SHARD_BLOCKS)).map(move |shard| {
+        let within = |block: u64| block.saturating_sub(shard * SHARD_BLOCKS).min(SHARD_BLOCKS) as u32;
+        (shard as usize, within(first)..within(end))
+    })
 }
 
 impl Blocks {
@@ -30,66 +36,89 @@ impl Blocks {
 
     /// Adds the blocks that `bytes` touch.
     pub fn insert(&mut self, bytes: Range<u64>) {
-        self.0.insert_range(numbers(&bytes));
+        numbers(bytes).for_each(|(shard, blocks)| _ = self.0[shard].insert_range(blocks));
     }
 
     /// Adds the blocks of `other`.
     pub fn join(&mut self, other: &Self) {
-        self.0 |= &other.0;
+        self.0.iter_mut().zip(&other.0).for_each(|(own, other)| *own |= other);
     }
 
     /// Removes the blocks that begin before `offset`.
     pub fn remove_before(&mut self, offset: u64) {
-        self.0.remove_range(numbers(&(0..offset)));
+        numbers(0..offset).for_each(|(shard, blocks)| _ = self.0[shard].remove_range(blocks));
     }
 
     /// Whether it has no block.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.0.iter().all(RoaringBitmap::is_empty)
     }
 
     /// The bytes of its blocks.
     pub fn bytes(&self) -> u64 {
-        self.0.len() * BLOCK_BYTES
+        self.0.iter().map(RoaringBitmap::len).sum::<u64>() * BLOCK_BYTES
     }
 
     /// The bytes of its blocks that `other` lacks.
     pub fn bytes_outside(&self, other: &Self) -> u64 {
-        self.0.difference_len(&other.0) * BLOCK_BYTES
+        self.0.iter().zip(&other.0).map(|(own, other)| own.difference_len(other)).sum::<u64>() * BLOCK_BYTES
     }
 
     /// Whether it has every block that `bytes` touch.
     pub fn covers(&self, bytes: Range<u64>) -> bool {
-        self.0.contains_range(numbers(&bytes))
+        numbers(bytes).all(|(shard, blocks)| self.0[shard].contains_range(blocks))
     }
 
-    /// Its first blocks from the one at `offset` on, in order: about `bytes` of them at most, and none only at its end.
-    pub fn batch(&self, offset: u64, bytes: u64) -> Vec<Range<u64>> {
-        let mut left = (bytes / BLOCK_BYTES).max(1);
+    /// The first nodes of `node_bytes` that have one of its blocks, from `offset` on and in order: about `bytes` of them at
+    /// most, and none only at its end.
+    pub fn batch(&self, mut offset: u64, bytes: u64, node_bytes: u64) -> Vec<Range<u64>> {
+        let mut left = (bytes.min(MAX_DISK_BYTES) / node_bytes).max(1) * node_bytes;
         let mut batch: Vec<Range<u64>> = Vec::new();
-        let mut from = numbers(&(offset..u64::MAX)).start;
         while left > 0
             && batch.len() < BATCH_RANGES
-            && let Some(first) = self.0.range(from..).next()
+            && let Some(row) = self.next_row(offset, left)
         {
-            let end = u32::try_from(u64::from(first) + left).unwrap_or(u32::MAX);
-            // The bound keeps a short batch from walking through a row of terabytes.
-            let last = self.0.range(first..end).next_range().map_or(first, |row| *row.end());
-            batch.push(u64::from(first) * BLOCK_BYTES..(u64::from(last) + 1) * BLOCK_BYTES);
-            left -= u64::from(last - first) + 1;
-            from = last.saturating_add(1);
+            let start = row.start - row.start % node_bytes;
+            offset = row.end.next_multiple_of(node_bytes).min(start + left);
+            left -= offset - start;
+            match batch.last_mut().filter(|last| last.end == start) {
+                Some(last) => last.end = offset,
+                None => batch.push(start..offset),
+            }
         }
         batch
     }
 
+    /// The bytes of the nodes of `node_bytes` that have one of its blocks.
+    pub fn bytes_in(&self, node_bytes: u64) -> u64 {
+        let from = |offset| self.batch(offset, u64::MAX, node_bytes);
+        let batches = std::iter::successors(Some(from(0)), |batch| batch.last().map(|last| from(last.end)));
+        batches.flatten().map(|row| row.end - row.start).sum()
+    }
+
+    /// The bound of `most` bytes keeps a short batch from walking through a row of terabytes.
+    fn next_row(&self, offset: u64, most: u64) -> Option<Range<u64>> {
+        numbers(offset..MAX_DISK_BYTES).find_map(|(shard, blocks)| {
+            let first = self.0[shard].range(blocks.start..).next()?;
+            let end = SHARD_BLOCKS.min(u64::from(first) + most / BLOCK_BYTES) as u32;
+            let last = self.0[shard].range(first..end).next_range().map_or(first, |row| *row.end());
+            let place = |block: u32| (shard as u64 * SHARD_BLOCKS + u64::from(block)) * BLOCK_BYTES;
+            Some(place(first)..place(last + 1))
+        })
+    }
+
     /// Writes it in Roaring's portable format.
-    pub fn write(&self, to: impl Write) -> io::Result<()> {
-        self.0.serialize_into(to)
+    pub fn write(&self, mut to: impl Write) -> io::Result<()> {
+        self.0.iter().try_for_each(|shard| shard.serialize_into(&mut to))
     }
 
     /// Reads what [`Blocks::write`] wrote, and nothing behind it.
-    pub fn read(from: impl Read) -> io::Result<Self> {
-        RoaringBitmap::deserialize_from(from).map(Self)
+    pub fn read(mut from: impl Read) -> io::Result<Self> {
+        let mut blocks = Self::default();
+        for shard in &mut blocks.0 {
+            *shard = RoaringBitmap::deserialize_from(&mut from)?;
+        }
+        Ok(blocks)
     }
 }
 
@@ -119,7 +148,7 @@ mod tests {
     fn in_batches(blocks: &Blocks, most: u64) -> Vec<u64> {
         let mut found: Vec<u64> = Vec::new();
         loop {
-            let batch = blocks.batch(found.last().map_or(0, |last| (last + 1) * BLOCK_BYTES), most);
+            let batch = blocks.batch(found.last().map_or(0, |last| (last + 1) * BLOCK_BYTES), most, BLOCK_BYTES);
             if batch.is_empty() {
                 return found;
             }
@@ -147,16 +176,21 @@ mod tests {
             rows in vec((0..200_000u64, prop_oneof![8 => 1..100u64, 1 => 1..70_000u64]), 0..30),
             comb in 0..9000u64,
             done in 0..100_000u64,
+            base in prop::sample::select(vec![0, SHARD_BLOCKS - 70_000, 8 * SHARD_BLOCKS - 270_000]),
             most in 1..80_000u64,
         ) {
             let teeth = (0..comb).map(|tooth| (60_000 + 3 * tooth, 2));
             let mut blocks = Blocks::default();
             let mut model = BTreeSet::new();
+            let done = base + done;
             for half in [teeth.collect(), rows] {
+                let half: Vec<_> = half.into_iter().map(|(at, count)| (base + at, count)).collect();
                 blocks.join(&half.iter().map(|(at, count)| at * BLOCK_BYTES..(at + count) * BLOCK_BYTES - 1).collect());
                 model.extend(half.into_iter().flat_map(|(at, count)| at..at + count));
             }
             blocks.remove_before(done * BLOCK_BYTES);
+            let leaves: BTreeSet<u64> = model.range(done..).map(|block| block / 16).collect();
+            prop_assert_eq!(blocks.bytes_in(65_536), leaves.len() as u64 * 65_536);
             let mut file = Vec::new();
             blocks.write(&mut file).unwrap();
             let found = in_batches(&Blocks::read(&file[..]).unwrap(), most * BLOCK_BYTES);

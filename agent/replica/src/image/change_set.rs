@@ -6,25 +6,27 @@
 //!   ...    one trailer record with the counts
 //! ```
 //!
-//! Each head has a check over its own number and fields, and names the BLAKE3 of its payload; so whatever a crash or a
+//! Each head has a check over its own number and fields, and names the hash of its extent; so whatever a crash or a
 //! power cut left at the end is recognised, and everything before it is usable: "durable up to extent N". Everything
 //! here blocks.
 
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use landfall_proto::message::data::{ChangeSet, Content, EXTENT_MAX, Extent};
+use landfall_proto::Refusal;
+use landfall_proto::message::data::{ChangeSet, Content, EXTENT_MAX, Extent, Packed};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::refusal::{Class, quoted};
-use landfall_proto::{Code, Refusal};
 
 use super::durable::{self, WriteBack, fault};
 use super::extent::Order;
-use crate::codes;
+use crate::pack::Carried;
+use reader::inspect_up_to;
+pub use reader::{ChangeSetReader, inspect};
 use spare::Spare;
 
+mod reader;
 mod spare;
 
 /// Where the records begin; the description of 256 disks fits before it.
@@ -42,6 +44,8 @@ const BUFFER_BYTES: usize = 128 << 10;
 const DATA: u8 = 1;
 const ZERO: u8 = 2;
 const TRAILER: u8 = 3;
+/// Data as it travels, compressed. Only a spool has it.
+const PACKED: u8 = 4;
 
 /// The counts of a change set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -102,7 +106,7 @@ impl Head {
         let long = |at: usize| bytes[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
         let payload = bytes[4..8].try_into().map_or(0, u32::from_le_bytes);
         let kind = bytes[0];
-        let sound = matches!(kind, DATA | ZERO | TRAILER) && payload as usize <= EXTENT_MAX;
+        let sound = matches!(kind, DATA | ZERO | TRAILER | PACKED) && payload as usize <= EXTENT_MAX;
         sound.then(|| Self {
             kind,
             disk: u16::from_le_bytes([bytes[2], bytes[3]]),
@@ -239,12 +243,27 @@ impl ChangeSetWriter {
 
     /// Appends an extent, whose hash the caller has checked or made. It is durable only once the file is sealed.
     pub fn append(&mut self, extent: &Extent) -> Result<(), Refusal> {
+        self.append_record(&Head::of(extent), if let Content::Data(data, _) = &extent.content { data } else { &[] })
+    }
+
+    /// The same for an extent as it travels.
+    pub fn append_carried(&mut self, carried: &Carried) -> Result<(), Refusal> {
+        match carried {
+            Carried::Plain(extent) => self.append(extent),
+            &Carried::Packed(Packed { disk, offset, length, hash, ref frame }) => self.append_record(
+                &Head { kind: PACKED, disk, payload: frame.len() as u32, offset, length: length.into(), hash },
+                frame,
+            ),
+        }
+    }
+
+    fn append_record(&mut self, head: &Head, payload: &[u8]) -> Result<(), Refusal> {
         if self.sealed {
             return Err(fault("write", &self.path, &io::Error::other("it is sealed")));
         }
-        let head = Head::of(extent);
+
         let bytes = head.encode(self.counts.extents);
-        let payload: &[u8] = if let Content::Data(data, _) = &extent.content { data } else { &[] };
+
         if self.spare.ends(&self.path, self.end)? {
             self.give_back()?;
         }
@@ -288,158 +307,5 @@ impl ChangeSetWriter {
         self.spare.release();
         self.sealed = true;
         Ok(())
-    }
-}
-
-/// Reads a change set's file.
-pub struct ChangeSetReader {
-    file: BufReader<File>,
-    path: PathBuf,
-    change_set: Option<ChangeSet>,
-    next: u64,
-    /// Whether anything but a trailer at the end is damage.
-    whole: bool,
-    /// Whether each payload is checked against its hash.
-    hashes: bool,
-}
-
-impl ChangeSetReader {
-    /// Opens the file at `path`; refuses one whose header is torn.
-    pub fn open(path: &Path) -> Result<Self, Refusal> {
-        let mut file = File::open(path).map_err(|error| fault("open", path, &error))?;
-        let mut head = Vec::new();
-        let failed = |error: io::Error| fault("read", path, &error);
-        Read::by_ref(&mut file).take(HEADER_BYTES).read_to_end(&mut head).map_err(failed)?;
-        let Some(change_set) = decode_header(&head) else {
-            let message =
-                format!("{} is not a change set, or its header is incomplete", quoted(&path.to_string_lossy()));
-            return Err(Refusal::new(Class::Failed, codes::BAD_CHANGE_SET, message).field("path"));
-        };
-        file.seek(SeekFrom::Start(HEADER_BYTES)).map_err(failed)?;
-        let file = BufReader::with_capacity(BUFFER_BYTES, file);
-        Ok(Self { file, path: path.to_owned(), change_set, next: 0, whole: false, hashes: true })
-    }
-
-    /// Opens a file that was sealed: where it ends without its trailer, or a record is not what was written, reading it
-    /// is an error instead of an early end.
-    pub fn open_sealed(path: &Path) -> Result<Self, Refusal> {
-        Self::open(path).map(|reader| Self { whole: true, ..reader })
-    }
-
-    /// The same without hashing payloads, for a caller that has them checked in another way.
-    pub fn unhashed(self) -> Self {
-        Self { hashes: false, ..self }
-    }
-
-    /// A record that is torn or damaged: the end, or an error in a file that was sealed.
-    fn broken<T>(&self) -> Result<Option<T>, Refusal> {
-        if self.whole { Err(self.damage()) } else { Ok(None) }
-    }
-
-    pub(super) fn damage(&self) -> Refusal {
-        let shown = quoted(&self.path.to_string_lossy());
-        Refusal::new(Class::Failed, Code::Damaged.word(), format!("{shown} is damaged at extent {}", self.next))
-            .field("path")
-            .remedy("restore the replica from another copy")
-    }
-
-    /// What it makes, where the writer knew.
-    pub fn change_set(&self) -> Option<&ChangeSet> {
-        self.change_set.as_ref()
-    }
-
-    /// Passes over the extents before number `first`, unread and unchecked.
-    pub fn skip_to(&mut self, first: u64) -> Result<(), Refusal> {
-        while self.next < first {
-            let Some(head) = self.head()?.filter(|head| head.kind != TRAILER) else { return Ok(()) };
-            self.pass(&head)?;
-        }
-        Ok(())
-    }
-
-    /// Passes over the extents before those of disk `disk`, and returns the first of it; `None` where it has none.
-    pub fn first_of(&mut self, disk: u16) -> Result<Option<Extent>, Refusal> {
-        loop {
-            let Some(head) = self.head()?.filter(|head| head.kind != TRAILER) else { return Ok(None) };
-            if head.disk >= disk {
-                return self.body(&head);
-            }
-            self.pass(&head)?;
-        }
-    }
-
-    /// The next extent, checked against its hash; `None` past the last whole one.
-    pub fn next_extent(&mut self) -> Result<Option<Extent>, Refusal> {
-        match self.head()? {
-            Some(head) if head.kind != TRAILER => self.body(&head),
-            _ => Ok(None),
-        }
-    }
-
-    fn head(&mut self) -> Result<Option<Head>, Refusal> {
-        let mut bytes = [0; HEAD_BYTES];
-        match self.file.read_exact(&mut bytes) {
-            Ok(()) => match Head::decode(&bytes, self.next) {
-                Some(head) => Ok(Some(head)),
-                None => self.broken(),
-            },
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => self.broken(),
-            Err(error) => Err(fault("read", &self.path, &error)),
-        }
-    }
-
-    fn pass(&mut self, head: &Head) -> Result<(), Refusal> {
-        self.next += 1;
-        self.file.seek_relative(i64::from(head.payload)).map_err(|error| fault("read", &self.path, &error))
-    }
-
-    fn body(&mut self, head: &Head) -> Result<Option<Extent>, Refusal> {
-        let content = if head.kind == ZERO {
-            Content::Zero(head.length)
-        } else {
-            let mut data = vec![0; head.payload as usize];
-            match self.file.read_exact(&mut data) {
-                Ok(()) => {}
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return self.broken(),
-                Err(error) => return Err(fault("read", &self.path, &error)),
-            }
-            if self.hashes && *blake3::hash(&data).as_bytes() != head.hash {
-                return self.broken();
-            }
-            Content::Data(data, head.hash)
-        };
-        self.next += 1;
-        Ok(Some(Extent { disk: head.disk, offset: head.offset, content }))
-    }
-}
-
-/// Reads a change set's file through and says how far it can be used. Blocks.
-pub fn inspect(path: &Path) -> Result<Inspection, Refusal> {
-    inspect_up_to(path, u64::MAX, &|| ())
-}
-
-fn inspect_up_to(path: &Path, keep: u64, beat: &dyn Fn()) -> Result<Inspection, Refusal> {
-    let mut reader = ChangeSetReader::open(path)?;
-    let mut found = Inspection {
-        change_set: reader.change_set.clone(),
-        counts: Counts::default(),
-        complete: false,
-        order: Order::default(),
-        end: HEADER_BYTES,
-    };
-    loop {
-        let Some(head) = reader.head()? else { return Ok(found) };
-        if head.kind == TRAILER {
-            found.complete = head.offset == found.counts.extents && head.length == found.counts.bytes;
-            return Ok(found);
-        }
-        if found.counts.extents == keep || reader.body(&head)?.is_none() {
-            return Ok(found);
-        }
-        beat();
-        found.counts.extents += 1;
-        found.counts.bytes += head.length;
-        found.order.passed(head.disk, head.offset.saturating_add(head.length));
-        found.end += HEAD_BYTES as u64 + u64::from(head.payload);
     }
 }

@@ -5,11 +5,13 @@ use std::path::Path;
 use landfall_proto::id::{Root, UnixMillis};
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::data::{ChangeSet, Content, Extent, Tip};
+use landfall_proto::model::Compression;
 use landfall_proto::model::DiskSpec;
 use proptest::prelude::*;
 
 use super::change_set::*;
 use crate::image::extent;
+use crate::pack::Packer;
 use landfall_kit::content::random_bytes;
 
 fn change_set() -> ChangeSet {
@@ -131,5 +133,32 @@ proptest! {
         let read = std::iter::from_fn(|| sealed.next_extent().transpose()).collect::<Result<Vec<_>, _>>();
         prop_assert_eq!(read.unwrap_err().code, "damaged");
         prop_assert_eq!(&read_from(&path, 0)[..], &extents[..found.counts.extents as usize]);
+    }
+}
+
+#[test]
+fn a_spool_gives_back_what_travels_and_either_proof_finds_damage() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("spool");
+    for data in [b"text ".repeat(4096), random_bytes(20_480, 1)] {
+        let by_bytes = extent::data(0, 8192, data.clone());
+        let by_blocks =
+            Extent { content: Content::Data(data, extent::proof_of_blocks(&extent::hashes(&by_bytes))), ..by_bytes };
+        assert!(extent::check(&Extent { offset: 0, ..by_blocks.clone() }, &[1 << 20]).is_err(), "at another place");
+        for extent in [by_bytes, by_blocks] {
+            extent::check(&extent, &[1 << 20]).unwrap();
+            let carried = Packer::new(Compression::Auto).pack(extent.clone());
+            let mut writer = ChangeSetWriter::create(&path, None).unwrap();
+            writer.append_carried(&carried).unwrap();
+            writer.seal(Some(&change_set())).unwrap();
+            assert!(inspect(&path).unwrap().complete);
+            assert_eq!(ChangeSetReader::open(&path).unwrap().next_carried(), Ok(Some(carried)));
+            assert_eq!(ChangeSetReader::open(&path).unwrap().next_extent(), Ok(Some(extent)));
+
+            let mut bytes = std::fs::read(&path).unwrap();
+            bytes[HEADER_BYTES as usize + HEAD_BYTES + 13] ^= 1;
+            std::fs::write(&path, bytes).unwrap();
+            assert!(!inspect(&path).unwrap().complete);
+        }
     }
 }

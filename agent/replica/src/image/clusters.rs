@@ -17,7 +17,10 @@ use super::durable::fault;
 use super::qcow2::{self, Layer, OFFSET_BITS};
 use super::unpack::unpack;
 
-/// Second-level tables that are held: one for each thread that reads, and as many just left.
+/// What is read of a second-level table at a time. One of a large base has 2 MiB.
+const SLICE_BYTES: u64 = 4096;
+
+/// Slices of tables that are held: one for each thread that reads, and as many just left.
 const TABLES_HELD: usize = 4;
 /// An entry of a compressed cluster.
 const PACKED: u64 = 1 << 62;
@@ -25,7 +28,7 @@ const PACKED: u64 = 1 << 62;
 const ZERO: u64 = 1;
 /// The parts of a cluster that have a state of their own, where they have.
 const PARTS: u64 = 32;
-/// The most parts of one answer from a table: a caller may need only the first, and a table has up to 262,144.
+/// The most parts of one answer from a table: a caller may need only the first.
 const RUN_PARTS: u64 = 2048;
 /// What the length of a compressed cluster is counted in.
 const SECTOR: u64 = 512;
@@ -55,6 +58,7 @@ impl Place {
 }
 
 /// One qcow2 file, open.
+#[derive(Debug)]
 pub(crate) struct Clusters {
     pub(crate) layer: Layer,
     pub(super) file: File,
@@ -93,7 +97,9 @@ impl Clusters {
             end += rest.iter().take(max.div_ceil(reach) as usize).take_while(|at| **at == 0).count() as u64 * reach;
             return Ok((Place::Below, max.min(end - offset)));
         };
-        let table = self.second(at)?;
+        let slice_reach = cluster * (self.slice_bytes() / self.layer.entry_bytes());
+        let table = self.second(at + offset % reach / slice_reach * self.slice_bytes())?;
+        let end = (offset + 1).next_multiple_of(slice_reach);
         let part = if self.layer.extended { cluster / PARTS } else { cluster };
         let place = self.place(&table, offset);
         let step = if matches!(place, Place::Packed(_)) { cluster } else { part };
@@ -104,9 +110,19 @@ impl Clusters {
         Ok((place, length.min(most)))
     }
 
+    /// Whether every part of the disk has a second-level table.
+    pub(crate) fn has_all_tables(&self) -> bool {
+        let reach = self.layer.cluster_bytes * (self.layer.cluster_bytes / self.layer.entry_bytes());
+        self.first.iter().take(self.layer.bytes.div_ceil(reach) as usize).all(|at| *at != 0)
+    }
+
+    fn slice_bytes(&self) -> u64 {
+        self.layer.cluster_bytes.min(SLICE_BYTES)
+    }
+
     fn place(&self, table: &[u64], offset: u64) -> Place {
         let (cluster, words) = (self.layer.cluster_bytes, self.layer.entry_bytes() / 8);
-        let slot = (offset / cluster % (cluster / self.layer.entry_bytes()) * words) as usize;
+        let slot = (offset / cluster % (self.slice_bytes() / self.layer.entry_bytes()) * words) as usize;
         let entry = table.get(slot).copied().unwrap_or_default();
         if entry & PACKED != 0 {
             return Place::Packed(entry);
@@ -131,7 +147,7 @@ impl Clusters {
         if let Some((_, table)) = self.held.lock().iter().find(|(held, _)| *held == at) {
             return Ok(Arc::clone(table));
         }
-        let table = Arc::new(qcow2::words(&self.file, &self.layer.path, at, self.layer.cluster_bytes)?);
+        let table = Arc::new(qcow2::words(&self.file, &self.layer.path, at, self.slice_bytes())?);
         let mut held = self.held.lock();
         held.truncate(TABLES_HELD - 1);
         held.push_front((at, Arc::clone(&table)));

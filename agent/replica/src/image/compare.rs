@@ -152,7 +152,7 @@ fn wrong(message: String) -> Refusal {
 }
 
 /// Rounds ranges outwards to `unit`, and joins those that touch.
-fn joined(mut ranges: Vec<Range<u64>>, unit: u64, bytes: u64) -> Vec<Range<u64>> {
+pub(super) fn joined(mut ranges: Vec<Range<u64>>, unit: u64, bytes: u64) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|range| range.start);
     let mut out: Vec<Range<u64>> = Vec::new();
     for range in ranges {

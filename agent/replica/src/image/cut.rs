@@ -8,12 +8,10 @@ use std::ops::Range;
 use landfall_proto::Refusal;
 
 use super::blocks::Blocks;
-use super::hashes::REGIONS_AHEAD;
-use super::index::{HashIndex, UNKNOWN};
+use super::index::HashIndex;
 use super::regions::REGION_BLOCKS;
 use super::source::Readable;
-use super::tree::{self, BLOCK_BYTES, Hash};
-use super::zeroes;
+use super::tree::{self, BLOCK_BYTES};
 
 /// The end of `content` that must be compared with `index`, although only `written` was reported; `None` if nothing is
 /// lost. `written` is in order and in whole blocks. Reads one block, and some dozen if there is such an end.
@@ -33,12 +31,12 @@ pub fn cut_end_outside(
 ) -> Result<Option<Range<u64>>, Refusal> {
     let bytes = index.disk_bytes();
     let is_intact_before = |end: u64| -> Result<bool, Refusal> {
-        let Some((block, hash)) = last_data(index, written, end)? else { return Ok(true) };
+        let Some(block) = last_data(index, written, end)? else { return Ok(true) };
         let mut data = vec![0; tree::node_length(bytes, BLOCK_BYTES, block) as usize];
         content.read_at(block * BLOCK_BYTES, &mut data)?;
-        Ok(tree::data_hash(bytes, block * BLOCK_BYTES, &data) == hash)
+        index.has_print(block, &tree::data_hash(bytes, block * BLOCK_BYTES, &data))
     };
-    let (mut intact, mut cut) = (0, index.count());
+    let (mut intact, mut cut) = (0, bytes.div_ceil(BLOCK_BYTES));
     if is_intact_before(cut)? {
         return Ok(None);
     }
@@ -49,28 +47,18 @@ pub fn cut_end_outside(
     Ok(Some(intact * BLOCK_BYTES..bytes))
 }
 
-/// The last block before the block `end` that is not zero in `index` and lies outside of `written`, with its hash.
-fn last_data(index: &HashIndex, written: &Blocks, end: u64) -> Result<Option<(u64, Hash)>, Refusal> {
+/// The last block before the block `end` that is not zero in `index` and lies outside of `written`.
+fn last_data(index: &HashIndex, written: &Blocks, mut end: u64) -> Result<Option<u64>, Refusal> {
     let are_written = |first: u64, end: u64| written.covers(first * BLOCK_BYTES..end * BLOCK_BYTES);
-    let regions = end.div_ceil(REGION_BLOCKS);
-    for part in (0..regions.div_ceil(REGIONS_AHEAD)).rev() {
-        let from = part * REGIONS_AHEAD;
-        let table = index.regions(from, REGIONS_AHEAD)?;
-        for number in (from..regions.min(from + REGIONS_AHEAD)).rev() {
-            let (first, end) = (number * REGION_BLOCKS, end.min((number + 1) * REGION_BLOCKS));
-            let region = table.get((number - from) as usize).copied().unwrap_or_default();
-            let is_zero = |hash| region.hole_hash().is_some() || hash == zeroes::region(number);
-            if are_written(first, end) || region.hash().is_some_and(is_zero) {
-                continue;
-            }
-            let has_data = |(block, hash): &(u64, Hash)| {
-                !are_written(*block, block + 1) && *hash != UNKNOWN && !index.agrees(*block, *hash, None)
-            };
-            let mut blocks = (first..end).rev().zip(index.read(first, end - first)?.into_iter().rev());
-            if let Some(found) = blocks.find(has_data) {
-                return Ok(Some(found));
-            }
+    while let Some(region) = index.last_data_region(end.div_ceil(REGION_BLOCKS))? {
+        let first = region * REGION_BLOCKS;
+        if !are_written(first, end.min(first + REGION_BLOCKS))
+            && let Some(found) =
+                index.data_blocks(region)?.rfind(|block| *block < end && !are_written(*block, block + 1))
+        {
+            return Ok(Some(found));
         }
+        end = first;
     }
     Ok(None)
 }
@@ -81,7 +69,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::test_disk::MemoryDisk;
-    use super::super::{Baseline, IndexFolder, Ranges, scan};
+    use super::super::{Baseline, IndexFolder, IndexForm, Ranges, scan};
     use super::*;
 
     /// Three regions and a short block.
@@ -96,6 +84,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
         fn all_that_a_shrink_has_cleared_is_compared_and_nothing_without_one(
+            form in prop::sample::select(vec![IndexForm::Blocks, IndexForm::Leaves]),
             data in places(),
             later in places(),
             size in prop::option::weighted(0.8, 0..BYTES / 512),
@@ -103,7 +92,7 @@ mod tests {
             let mut before = vec![0; BYTES];
             data.into_iter().for_each(|place| before[place].fill(1));
             let folder = tempfile::tempdir().unwrap();
-            let (indexes, vda) = (IndexFolder::open(folder.path()).unwrap(), "vda".parse().unwrap());
+            let (indexes, vda) = (IndexFolder::open(folder.path()).unwrap().with_form(form), "vda".parse().unwrap());
             let writer = indexes.begin(&vda, BYTES as u64).unwrap();
             scan(&MemoryDisk(before.clone()), 0, Baseline::None, writer, &StepClock::default(), &mut |_| Ok(())).unwrap();
             let index = HashIndex::open(&indexes.fuzzy_path(&vda)).unwrap().unwrap();

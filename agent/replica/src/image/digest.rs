@@ -29,12 +29,10 @@ pub struct Change {
 }
 
 impl Change {
-    /// That of a checked extent of a disk of `disk_bytes`.
-    pub fn of(extent: &Extent, disk_bytes: u64) -> Self {
+    /// That of an extent whose place is checked.
+    pub fn of(extent: &Extent) -> Self {
         let (first, end) = extent::block_range(extent);
-        let with_data = first..if extent::data_length(extent) > 0 { end } else { first };
-        let hashes = with_data.map(|block| extent::block_hash(extent, disk_bytes, block)).collect();
-        Self { blocks: first..end, hashes, checksum: checksum(extent) }
+        Self { blocks: first..end, hashes: extent::hashes(extent), checksum: checksum(extent) }
     }
 
     /// The hash of one of its blocks, [`UNKNOWN`] for zeroes.
@@ -65,9 +63,9 @@ impl DigestWriter {
         Ok(Self { file: BufWriter::new(file), folder, disks: Vec::new(), counts: Counts::default() })
     }
 
-    /// Takes the next checked extent, of a disk of `disk_bytes`.
-    pub fn push(&mut self, extent: &Extent, disk_bytes: u64) -> Result<(), Refusal> {
-        let Change { blocks, hashes, checksum } = Change::of(extent, disk_bytes);
+    /// Takes the next checked extent, with its `change`.
+    pub fn push(&mut self, extent: &Extent, change: &Change) -> Result<(), Refusal> {
+        let Change { ref blocks, ref hashes, checksum } = *change;
         let head = [blocks.start, blocks.end, hashes.len() as u64, checksum.into()].map(u64::to_le_bytes);
         let parts = [head.as_flattened(), hashes.as_flattened()];
         let written = parts.iter().try_for_each(|part| self.file.write_all(part));
@@ -104,7 +102,7 @@ impl Digest {
         let mut writer = DigestWriter::create(log)?;
         while let Some(extent) = reader.next_extent()? {
             extent::check_place(&extent, sizes)?;
-            writer.push(&extent, sizes[usize::from(extent.disk)])?;
+            writer.push(&extent, &Change::of(&extent))?;
             beat();
         }
         writer.finish()
@@ -133,7 +131,7 @@ impl Digest {
             let (change, extent) =
                 (change?, if number == 0 { reader.first_of(disk as u16)? } else { reader.next_extent()? });
             match extent.filter(|extent| checksum(extent) == change.checksum) {
-                Some(extent) => each(&extent)?,
+                Some(extent) => each(&extent).map(|()| reader.reuse(extent))?,
                 None => return Err(reader.damage()),
             }
         }

@@ -20,6 +20,9 @@ use rustix::fs::{Advice, fadvise};
 /// The end of the name of a file that is not complete yet; such files are removed when their folder is opened.
 pub const TEMPORARY: &str = ".tmp";
 
+/// The largest spool or overlay that stays in the page cache.
+const CACHED_MOST: u64 = 512 << 20;
+
 /// Nobody writes a file with this mode, root excepted.
 const READ_ONLY: u32 = 0o444;
 /// The owner writes it again.
@@ -36,6 +39,7 @@ pub fn fault(action: &str, path: &Path, error: &io::Error) -> Refusal {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
             (Code::DiskFull, "free space on its file system, or use a storage location with more room")
         }
+        ErrorKind::FileTooLarge => (Code::IoError, "use a file system that takes larger files, such as XFS"),
         ErrorKind::ReadOnlyFilesystem => (Code::ReadOnly, "mount its file system for writing"),
         _ => (Code::IoError, "check the kernel's log for errors of its disk"),
     };
@@ -130,7 +134,11 @@ pub fn sync(file: &File, path: &Path) -> Result<(), Refusal> {
 
 /// Has the kernel begin to write long runs to the disk, so that the sync at their end has little left to do.
 #[derive(Debug, Default)]
-pub(crate) struct WriteBack(Mutex<Range<u64>>);
+pub(crate) struct WriteBack {
+    run: Mutex<Range<u64>>,
+    /// From the first to the last of the long runs.
+    bulk: Mutex<Option<Range<u64>>>,
+}
 
 impl WriteBack {
     /// A run that is worth a request to the disk.
@@ -138,13 +146,29 @@ impl WriteBack {
 
     /// `length` bytes were written at `offset` of `file`.
     pub(crate) fn written(&self, file: &File, offset: u64, length: u64) {
-        let mut run = self.0.lock();
+        let mut run = self.run.lock();
         *run = if run.end == offset { run.start } else { offset }..offset + length;
         if run.end - run.start >= Self::BYTES {
             // Only advice. It starts writing the dirty pages, and drops none of them from the cache.
             _ = fadvise(file, run.start, NonZeroU64::new(run.end - run.start), Advice::DontNeed);
+            let mut bulk = self.bulk.lock();
+            *bulk = Some(bulk.as_ref().map_or(run.clone(), |bulk| bulk.start.min(run.start)..bulk.end.max(run.end)));
             run.start = run.end;
         }
+    }
+
+    /// Leaves the page cache that the long runs take to the guests. `file` is synced.
+    pub(crate) fn uncache(&self, file: &File) {
+        if let Some(bulk) = self.bulk.lock().take() {
+            _ = fadvise(file, bulk.start, NonZeroU64::new(bulk.end - bulk.start), Advice::DontNeed);
+        }
+    }
+}
+
+/// Takes a synced `file` out of the page cache if it is large. A smaller one is soon read again, or removed.
+pub(crate) fn uncache_if_large(file: &File) {
+    if file.metadata().is_ok_and(|found| found.len() > CACHED_MOST) {
+        _ = fadvise(file, 0, None, Advice::DontNeed);
     }
 }
 

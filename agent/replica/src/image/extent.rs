@@ -4,10 +4,52 @@ use landfall_proto::message::data::{Content, EXTENT_MAX, Extent};
 use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
+use super::block_hashes;
 use super::tree::{self, BLOCK_BYTES, Hash};
 
 /// The most blocks of an extent of data.
 pub const BLOCKS_MAX: u64 = EXTENT_MAX as u64 / BLOCK_BYTES;
+
+/// How a proof by blocks begins. BLAKE3 of an extent's bytes does so once in 2^96 times.
+const BY_BLOCKS: &[u8; 12] = b"LF7 blocks\0\0";
+
+/// What the hash of an extent is made of. The hash itself says which, so messages and logs take either.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Proof {
+    /// Of its bytes.
+    #[default]
+    Bytes,
+    /// Of the hashes of its blocks, which both sides need for the disk's tree anyway. Since level 7.
+    Blocks,
+}
+
+/// The hash of an extent whose blocks have these `hashes`.
+pub(super) fn proof_of_blocks(hashes: &[Hash]) -> Hash {
+    let mut proof = *blake3::hash(hashes.as_flattened()).as_bytes();
+    proof[..BY_BLOCKS.len()].copy_from_slice(BY_BLOCKS);
+    proof
+}
+
+/// The hashes of the blocks of an extent whose place is checked; none for zeroes.
+pub(crate) fn hashes(extent: &Extent) -> Vec<Hash> {
+    match &extent.content {
+        Content::Data(data, _) => block_hashes::of_data(extent.offset, data),
+        Content::Zero(_) => Vec::new(),
+    }
+}
+
+/// Whether the bytes of `extent` are what its hash says. The hashes of its blocks may be `known`.
+pub(super) fn is_proven(extent: &Extent, known: Option<&[Hash]>) -> bool {
+    match (&extent.content, known) {
+        (Content::Zero(_), _) => true,
+        (Content::Data(data, hash), _) if !hash.starts_with(BY_BLOCKS) => blake3::hash(data) == *hash,
+        (Content::Data(_, hash), Some(known)) => proof_of_blocks(known) == *hash,
+        (Content::Data(_, hash), None) => {
+            let has_blocks = extent.offset.is_multiple_of(BLOCK_BYTES) && extent.offset < tree::MAX_DISK_BYTES;
+            has_blocks && proof_of_blocks(&hashes(extent)) == *hash
+        }
+    }
+}
 
 /// The bytes that an extent covers.
 pub fn length(extent: &Extent) -> u64 {
@@ -48,6 +90,13 @@ impl Order {
         Ok(())
     }
 
+    /// How many units of `unit_bytes` the next `extent` touches that no earlier one has.
+    pub(crate) fn new_units(&self, extent: &Extent, unit_bytes: u64) -> u64 {
+        let touched = self.next.filter(|(disk, _)| *disk == extent.disk).map_or(0, |(_, end)| end.div_ceil(unit_bytes));
+        let end = extent.offset.saturating_add(length(extent)).div_ceil(unit_bytes);
+        end.saturating_sub(touched.max(extent.offset / unit_bytes))
+    }
+
     /// Notes that everything before `end` of `disk` has come.
     pub fn passed(&mut self, disk: u16, end: u64) {
         self.next = Some((disk, end));
@@ -65,12 +114,12 @@ fn bad(extent: &Extent, why: &str) -> Refusal {
 /// says. `sizes` are the disks' bytes, by index.
 pub fn check(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
     check_place(extent, sizes)?;
-    match &extent.content {
-        Content::Data(data, hash) if blake3::hash(data).as_bytes() != hash => {
-            Err(bad(extent, "does not have the hash that it names"))
-        }
-        _ => Ok(()),
-    }
+    check_proof(extent, None)
+}
+
+/// Refuses an extent unless it [`is_proven`].
+pub(crate) fn check_proof(extent: &Extent, known: Option<&[Hash]>) -> Result<(), Refusal> {
+    if is_proven(extent, known) { Ok(()) } else { Err(bad(extent, "does not have the hash that it names")) }
 }
 
 /// As [`check`], without hashing.

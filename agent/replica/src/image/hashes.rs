@@ -5,7 +5,7 @@ use std::vec::IntoIter;
 use landfall_proto::Refusal;
 
 use super::index::HashIndex;
-use super::regions::{REGION_BYTES, Region};
+use super::regions::{Region, SECTION_BYTES, SECTION_REGIONS};
 use super::tree::{Hash, Merger};
 use super::zeroes;
 
@@ -29,11 +29,6 @@ impl Hashes {
         Self { index, next: first, held: Vec::new().into_iter(), table: (0, Vec::new()), zero_until: 0 }
     }
 
-    /// The nodes of a region.
-    fn nodes(&self) -> u64 {
-        (REGION_BYTES / self.index.node_bytes()).max(1)
-    }
-
     /// The node that comes next.
     fn at(&self) -> u64 {
         self.next - self.held.len() as u64
@@ -43,7 +38,10 @@ impl Hashes {
     pub fn next_hash(&mut self) -> Result<Option<Hash>, Refusal> {
         if self.held.len() == 0 {
             // Not into the next region: that may be a hole, whose hashes are rarely needed one by one.
-            self.held = self.index.read(self.next, self.nodes() - self.next % self.nodes())?.into_iter();
+            self.held = self
+                .index
+                .read(self.next, self.index.region_nodes() - self.next % self.index.region_nodes())?
+                .into_iter();
             self.next += self.held.len() as u64;
         }
         Ok(self.held.next())
@@ -60,7 +58,7 @@ impl Hashes {
 
     /// How many of the next nodes are whole regions of zeroes, as far as a sparse file says so.
     pub(crate) fn zeroes_ahead(&mut self) -> Result<u64, Refusal> {
-        let (number, nodes) = (self.at() / self.nodes(), self.nodes());
+        let (number, nodes) = (self.at() / self.index.region_nodes(), self.index.region_nodes());
         if !self.at().is_multiple_of(nodes) {
             return Ok(0);
         }
@@ -72,7 +70,7 @@ impl Hashes {
 
     /// The hash of the region that comes next, if it is known without those of its nodes.
     fn region_hash(&mut self) -> Result<Option<Hash>, Refusal> {
-        let number = self.at() / self.nodes();
+        let number = self.at() / self.index.region_nodes();
         if !self.index.has_table() {
             return Ok((self.zeroes_ahead()? > 0).then(|| zeroes::region(number)));
         }
@@ -84,8 +82,18 @@ impl Hashes {
 
     /// Merges those before node `end`, of which one comes next.
     pub(super) fn merge(&mut self, end: u64) -> Result<Merger, Refusal> {
-        let (mut merger, nodes) = (Merger::default(), self.nodes());
+        let (mut merger, nodes) = (Merger::default(), self.index.region_nodes());
+        let section_nodes = SECTION_REGIONS * nodes;
         while self.at() < end {
+            // The hash of a whole disk is finished differently.
+            let is_section = self.at().is_multiple_of(section_nodes)
+                && self.at() + section_nodes <= end
+                && self.index.disk_bytes() > SECTION_BYTES;
+            if is_section && self.zeroes_ahead()? >= section_nodes {
+                merger.push_subtree(zeroes::section(self.at() / section_nodes), section_nodes);
+                self.skip(section_nodes);
+                continue;
+            }
             if self.at().is_multiple_of(nodes)
                 && self.at() + nodes <= end
                 && let Some(hash) = self.region_hash()?

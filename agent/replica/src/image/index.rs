@@ -7,7 +7,8 @@
 //! ```
 //!
 //! That of a sender (version 3) has a table of regions before the hashes, and none of what is a hole. In version 2 the
-//! table has the hashes of holes only. Those of a holder (version 4) are sparse files: 32 zero bytes stand for the hash
+//! table has the hashes of holes only. Version 5 has a table of sections too, and an entry of 112 bytes for each leaf (`entry.rs`).
+//! Those of a holder (version 4) are sparse files: 32 zero bytes stand for the hash
 //! of a node of zeroes, so a hole of the disk is a hole of the file. Version 1 has every hash.
 //!
 //! A file is either written in order to a temporary name and renamed when its root is in it ([`IndexWriter`]), or kept
@@ -26,6 +27,7 @@ use landfall_proto::id::Root;
 use landfall_proto::message::data::COMPARE_MAX;
 
 use super::durable::{self, fault};
+use super::entry::{IndexForm, LEAF_ENTRY_BYTES};
 pub use super::hashes::Hashes;
 pub use super::index_writer::IndexWriter;
 use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
@@ -47,6 +49,8 @@ pub(super) const SPARSE: u32 = 2;
 pub(super) const SUMMED: u32 = 3;
 /// What has [`UNKNOWN`] for zeroes, and no table.
 pub(super) const THIN: u32 = 4;
+/// What has entries of leaves, and the hashes of all regions and sections.
+pub(super) const COMPACT: u32 = 5;
 pub(super) const HASH_BYTES: u64 = 32;
 /// The largest node that hashes are asked for.
 const NODE_BYTES_MAX: u64 = 1 << 30;
@@ -67,7 +71,16 @@ pub(super) fn header(version: u32, node_bytes: u64, disk_bytes: u64, root: Optio
 
 /// Where the hashes of an index begin.
 pub(super) fn hashes_at(version: u32, disk_bytes: u64) -> u64 {
-    TABLE_AT + if matches!(version, SPARSE | SUMMED) { regions::table_bytes(disk_bytes) } else { 0 }
+    match version {
+        SPARSE | SUMMED => TABLE_AT + regions::table_bytes(disk_bytes),
+        COMPACT => TABLE_AT + regions::entries_bytes(regions::count(disk_bytes) + regions::sections(disk_bytes)),
+        _ => TABLE_AT,
+    }
+}
+
+/// What an index stores for each node.
+pub(super) fn entry_bytes(version: u32) -> u64 {
+    if version == COMPACT { LEAF_ENTRY_BYTES } else { HASH_BYTES }
 }
 
 /// An index, open.
@@ -110,6 +123,7 @@ impl HashIndex {
         let root = (root.0 != [0; 32]).then_some(root);
         let version = match (u32::from(bytes[8]), node_bytes) {
             (version @ (SPARSE | SUMMED), BLOCK_BYTES) | (version @ THIN, BLOCK_BYTES | LEAF_BYTES) => version,
+            (COMPACT, LEAF_BYTES) => COMPACT,
             _ => PLAIN,
         };
         let sound = node_bytes.is_power_of_two() && node_bytes >= BLOCK_BYTES && disk_bytes <= tree::MAX_DISK_BYTES;
@@ -117,7 +131,7 @@ impl HashIndex {
             return Ok(None);
         }
         let length = file.metadata().map_err(|error| fault("inspect", path, &error))?.len();
-        let wanted = hashes_at(version, disk_bytes) + tree::node_count(disk_bytes, node_bytes) * HASH_BYTES;
+        let wanted = hashes_at(version, disk_bytes) + tree::node_count(disk_bytes, node_bytes) * entry_bytes(version);
         Ok((length >= wanted).then(|| Self { file, path: path.to_owned(), version, node_bytes, disk_bytes, root }))
     }
 
@@ -155,28 +169,34 @@ impl HashIndex {
 
     /// The hashes of nodes `first` and after, at most `count` of them.
     pub fn read(&self, first: u64, count: u64) -> Result<Vec<Hash>, Refusal> {
-        let end = first.saturating_add(count).min(self.count());
-        let (mut at, mut hashes) = (first, Vec::with_capacity(end.saturating_sub(first) as usize));
-        while at < end {
-            let (stop, region) = match self.has_table() {
-                true => (end.min((at / REGION_BLOCKS + 1) * REGION_BLOCKS), self.region(at / REGION_BLOCKS)?),
-                false => (end, Region::default()),
-            };
-            match region.hole_hash() {
-                Some(_) => hashes.extend((at..stop).map(|block| self.zeroes(block))),
-                None => hashes.extend((at..).zip(self.stored(at, stop - at)?).map(|(at, hash)| self.resolve(at, hash))),
-            }
-            at = stop;
+        if self.version == COMPACT {
+            return Ok(self.entries(first, count)?.iter().map(|entry| entry.hash).collect());
         }
-        Ok(hashes)
+        let stored = |first: u64, count| {
+            Ok((first..).zip(self.stored(first, count)?).map(|(at, hash)| self.resolve(at, hash)).collect())
+        };
+        self.by_regions(first, count, stored, |node| self.zeroes(node))
+    }
+
+    /// Fills `bytes` with what is stored for `node` and after.
+    pub(super) fn read_from(&self, node: u64, bytes: &mut [u8]) -> Result<(), Refusal> {
+        self.file.read_exact_at(bytes, self.place(node)).map_err(|error| fault("read", &self.path, &error))
+    }
+
+    /// What its nodes are, if it is a sender's.
+    pub fn form(&self) -> IndexForm {
+        if self.version == COMPACT { IndexForm::Leaves } else { IndexForm::Blocks }
+    }
+
+    /// What it stores for each node.
+    pub(super) fn entry_bytes(&self) -> u64 {
+        entry_bytes(self.version)
     }
 
     /// As [`HashIndex::read`] for a holder's file, but a node of zeroes may have [`UNKNOWN`]: its hash costs time.
     pub(crate) fn stored(&self, first: u64, count: u64) -> Result<Vec<Hash>, Refusal> {
         let mut hashes = vec![UNKNOWN; count.min(self.count().saturating_sub(first)) as usize];
-        self.file
-            .read_exact_at(hashes.as_flattened_mut(), self.place(first))
-            .map_err(|error| fault("read", &self.path, &error))?;
+        self.read_from(first, hashes.as_flattened_mut())?;
         Ok(hashes)
     }
 
@@ -212,30 +232,28 @@ impl HashIndex {
         }
     }
 
+    /// Whether a sparse file knows that `nodes`, which begin with a region, are all zeroes.
+    pub(crate) fn has_only_zeroes(&self, nodes: Range<u64>) -> Result<bool, Refusal> {
+        Ok(nodes.start + self.zero_regions(nodes.start / self.region_nodes())? * self.region_nodes() >= nodes.end)
+    }
+
     /// Where the hash of a node is in the file.
     pub(super) fn place(&self, node: u64) -> u64 {
-        hashes_at(self.version, self.disk_bytes) + node * HASH_BYTES
+        hashes_at(self.version, self.disk_bytes) + node * self.entry_bytes()
     }
 
     fn zeroes(&self, node: u64) -> Hash {
         zeroes::node(self.disk_bytes, self.node_bytes, node)
     }
 
-    /// What is remembered of region `number`: nothing where there is no table, or that has no entry for it.
-    pub(super) fn region(&self, number: u64) -> Result<Region, Refusal> {
-        Ok(self.regions(number, 1)?.pop().unwrap_or_default())
-    }
-
-    /// What is remembered of regions `first` and after, `count` of them or as many as have an entry.
-    pub(super) fn regions(&self, first: u64, count: u64) -> Result<Vec<Region>, Refusal> {
-        let there = if self.has_table() { regions::count(self.disk_bytes) } else { 0 };
-        let count = count.min(there.saturating_sub(first));
+    /// Entries `first` and after of its tables.
+    pub(super) fn table(&self, first: u64, count: u64) -> Result<Vec<Region>, Refusal> {
         Region::read(&self.file, first, count).map_err(|error| fault("read", &self.path, &error))
     }
 
     /// Whether it has a table of regions, and so can be made the index of another content in place.
     pub(super) fn has_table(&self) -> bool {
-        matches!(self.version, SPARSE | SUMMED)
+        matches!(self.version, SPARSE | SUMMED | COMPACT)
     }
 
     /// Its file.
@@ -254,7 +272,7 @@ impl HashIndex {
 
     /// Says which root it has after everything was overwritten, and syncs all of it.
     pub(super) fn complete(&mut self, root: Root) -> Result<(), Refusal> {
-        self.version = SUMMED;
+        self.version = self.version.max(SUMMED);
         self.set_root(Some(root))?;
         self.sync()
     }
@@ -287,6 +305,9 @@ impl HashIndex {
 
     /// Overwrites the hashes of nodes `first` and after, in place.
     pub fn patch(&mut self, first: u64, hashes: &[Hash]) -> Result<(), Refusal> {
+        if self.version == COMPACT {
+            return Err(fault("patch", &self.path, &io::Error::other("it has no hashes of blocks")));
+        }
         if self.has_table() {
             for number in first / REGION_BLOCKS..(first + hashes.len() as u64).div_ceil(REGION_BLOCKS) {
                 self.open_region(number)?;

@@ -15,6 +15,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
 
 use super::durable::{self, fault};
+use super::entry::IndexForm;
 use super::index::{HashIndex, IndexWriter};
 use super::index_update::{IndexUpdate, carry_out, read_log};
 use super::regions::{self, REGION_BLOCKS};
@@ -25,6 +26,7 @@ use super::zeroes;
 #[derive(Clone, Debug)]
 pub struct IndexFolder {
     folder: PathBuf,
+    form: IndexForm,
 }
 
 const INDEX_SUFFIX: &str = ".index";
@@ -37,9 +39,14 @@ impl IndexFolder {
     /// The indexes in `folder`, which is made where it is missing; what a crash left half written is removed.
     pub fn open(folder: &Path) -> Result<Self, Refusal> {
         std::fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
-        let this = Self { folder: folder.to_owned() };
+        let this = Self { folder: folder.to_owned(), form: IndexForm::default() };
         this.remove_where(|name| name.ends_with(durable::TEMPORARY))?;
         Ok(this)
+    }
+
+    /// The same folder, whose new indexes have this `form`.
+    pub fn with_form(self, form: IndexForm) -> Self {
+        Self { form, ..self }
     }
 
     fn path(&self, target: &DiskTarget, root: &Root) -> PathBuf {
@@ -84,15 +91,25 @@ impl IndexFolder {
         let Some(index) = self.find(target, root)?.filter(|index| !index.has_table()) else {
             return self.find(target, root);
         };
+        self.convert(target, &index)?;
+        self.find(target, root)
+    }
+
+    /// Writes an `index` of the blocks of `target` anew, in this folder's form. No disk is read. Updates of it that were not
+    /// carried out are given up, and so is an index that turns out to be damaged.
+    pub fn convert(&self, target: &DiskTarget, index: &HashIndex) -> Result<(), Refusal> {
         let mut writer = self.begin(target, index.disk_bytes())?;
-        let mut hashes = index.hashes_from(0)?;
-        while let Some(hash) = hashes.next_hash()? {
-            writer.push(hash)?;
+        let written = writer.push_index(index).and_then(|()| writer.finish());
+        let root = written.inspect_err(|_| _ = durable::remove(&durable::temporary(&self.fuzzy_path(target))))?;
+        // A log names places in the file, which are other ones from now on.
+        self.remove_where(|name| {
+            name.ends_with(LOG_SUFFIX) && name.rsplit_once('-').is_some_and(|(disk, _)| disk == target.as_str())
+        })?;
+        durable::sync_folder(&self.folder)?;
+        match index.root() == Some(root) {
+            true => self.keep(target, &root),
+            false => durable::remove(&self.fuzzy_path(target)).and_then(|()| durable::remove(index.path())),
         }
-        if writer.finish()? == *root {
-            self.keep(target, root)?;
-        }
-        Ok(self.find(target, root)?.filter(HashIndex::has_table))
     }
 
     /// Begins to note what changes on `target` against `index`.
@@ -149,7 +166,7 @@ impl IndexFolder {
 
     /// Begins an index of `target`, to be given its name by [`IndexFolder::keep`].
     pub fn begin(&self, target: &DiskTarget, disk_bytes: u64) -> Result<IndexWriter, Refusal> {
-        IndexWriter::create_sparse(&self.fuzzy_path(target), disk_bytes)
+        IndexWriter::of_sender(&self.fuzzy_path(target), disk_bytes, self.form)
     }
 
     /// Keeps an index of `target` as a disk of zeroes, and returns its root.

@@ -3,7 +3,10 @@
 use landfall_proto::Refusal;
 use landfall_proto::message::index::IndexPart;
 
+use super::entry::{Entry, LEAF_ENTRY_BYTES};
+use super::index::HASH_BYTES;
 use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
+use super::tree::{self, BLOCK_BYTES, LEAF_BYTES};
 use super::{HashIndex, IndexWriter, zeroes};
 
 /// The most holes in one part: with the blocks of one region that is 48 KiB.
@@ -12,22 +15,25 @@ const HOLES_MAX: u64 = 512;
 impl HashIndex {
     /// The part that begins with region `first`. Blocks.
     pub fn part(&self, first: u64) -> Result<IndexPart, Refusal> {
-        let first = first.min(self.count().div_ceil(REGION_BLOCKS));
+        let first = first.min(self.disk_bytes().div_ceil(REGION_BYTES));
         let holes: Vec<_> = self.regions(first, HOLES_MAX)?.iter().map_while(Region::hole_hash).collect();
         let blocks = match holes.len() as u64 {
             HOLES_MAX => Vec::new(),
-            count => self.read((first + count) * REGION_BLOCKS, REGION_BLOCKS)?.into_flattened(),
+            count => Entry::to_bytes(
+                &self.entries((first + count) * self.region_nodes(), self.region_nodes())?,
+                self.entry_bytes(),
+            ),
         };
         Ok(IndexPart { holes, blocks })
     }
 }
 
 impl IndexWriter {
-    /// Takes all hashes of a holder's index. Its regions of zeroes become holes. Blocks.
+    /// Takes all hashes of an index of blocks. Its regions of zeroes become holes. Blocks.
     pub(crate) fn push_index(&mut self, index: &HashIndex) -> Result<(), Refusal> {
         let mut region = 0;
         while region * REGION_BLOCKS < index.count() {
-            let zeroes = index.zero_regions(region)?;
+            let zeroes = index.zero_regions(region)?.max(index.region(region)?.hole_hash().is_some().into());
             (region..region + zeroes).try_for_each(|number| self.push_hole(zeroes::region(number)))?;
             if zeroes == 0 {
                 index.read(region * REGION_BLOCKS, REGION_BLOCKS)?.into_iter().try_for_each(|hash| self.push(hash))?;
@@ -40,16 +46,22 @@ impl IndexWriter {
     /// Takes the part that begins with region `first`. Returns where the next one begins, unless this was the last.
     /// Only the root that [`IndexWriter::finish`] computes shows whether the hashes were right. Blocks.
     pub fn push_part(&mut self, first: u64, part: &IndexPart) -> Result<Option<u64>, Refusal> {
-        let (blocks, _) = part.blocks.as_chunks();
         let after_holes = first + part.holes.len() as u64;
-        let next = after_holes + u64::from(!blocks.is_empty());
+        let next = after_holes + u64::from(!part.blocks.is_empty());
         let is_last = next >= self.disk_bytes().div_ceil(REGION_BYTES);
-        let is_whole = blocks.is_empty() || is_last || blocks.len() as u64 == REGION_BLOCKS;
+        let length = tree::node_length(self.disk_bytes(), REGION_BYTES, after_holes);
+        // No region takes the same in both forms.
+        let has_leaves = part.blocks.len() as u64 == length.div_ceil(LEAF_BYTES) * LEAF_ENTRY_BYTES;
+        let has_blocks = part.blocks.len() as u64 == length.div_ceil(BLOCK_BYTES) * HASH_BYTES;
+        let is_whole = part.blocks.is_empty() || has_leaves || has_blocks;
         if next == first || after_holes > regions::count(self.disk_bytes()) || !is_whole {
             return Err(Refusal::invalid("region", &first.to_string(), "send whole regions within the disk"));
         }
         part.holes.iter().try_for_each(|hash| self.push_hole(*hash))?;
-        blocks.iter().try_for_each(|hash| self.push(*hash))?;
+        match has_leaves {
+            true => part.blocks.as_chunks().0.iter().try_for_each(|leaf| self.push_leaf(Entry::from_bytes(leaf)))?,
+            false => part.blocks.as_chunks().0.iter().try_for_each(|hash| self.push(*hash))?,
+        }
         Ok((!is_last).then_some(next))
     }
 }
@@ -57,7 +69,6 @@ impl IndexWriter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::image::BLOCK_BYTES;
 
     #[test]
     fn an_index_that_is_put_together_from_its_parts_has_the_same_root() {

@@ -1,7 +1,7 @@
 //! What makes the index of a disk that of its next content, at the cost of what has changed.
 //!
-//! The index has the hash of each region of 4 MiB, so the root of the disk follows from those and from the blocks that
-//! changed: for 100 GiB that is one megabyte. Nothing is written into the index meanwhile. What is to be overwritten in it
+//! The index has the hashes of regions and sections, so the root of the disk follows from those and from the nodes that
+//! changed. Nothing is written into the index meanwhile. What is to be overwritten in it
 //! goes into a log, which is carried out once the new content is the one that counts:
 //!
 //! ```text
@@ -13,6 +13,7 @@
 //! Each overwrite is complete in itself: a log that was carried out in part is carried out once more, and the result is
 //! the same.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
@@ -23,10 +24,11 @@ use landfall_proto::id::Root;
 use landfall_proto::refusal::Class;
 
 use super::durable::{self, fault};
+use super::entry::Entry;
 use super::hashes::REGIONS_AHEAD;
 use super::index::{BUFFER_BYTES, HASH_BYTES, HashIndex, UNKNOWN};
-use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
-use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
+use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region, SECTION_BYTES, SECTION_REGIONS};
+use super::tree::{self, Hash, Merger};
 use super::zeroes;
 use crate::codes;
 
@@ -41,20 +43,29 @@ pub struct IndexUpdate<'a> {
     path: PathBuf,
     log: BufWriter<File>,
     check: blake3::Hasher,
+    /// Has the sections that are done.
     merger: Merger,
-    /// The next region that is not merged yet, and the entries from there on.
-    next: u64,
+    /// The entries of the sections after those.
     ahead: IntoIter<Region>,
-    changing: Option<Changing>,
+    section: Option<OpenSection>,
+    region: Option<OpenRegion>,
+}
+
+/// The section that changes come for now.
+struct OpenSection {
+    /// Its entry, if it has one.
+    stored: Option<Region>,
+    /// Its regions before the update, as far as they have entries.
+    before: Vec<Region>,
+    /// All its regions, with the changes so far.
+    regions: Vec<Region>,
 }
 
 /// The region that changes come for now.
-struct Changing {
+struct OpenRegion {
     number: u64,
-    region: Region,
-    hashes: Vec<Hash>,
-    /// Those of its blocks that have changed, in order.
-    blocks: Vec<usize>,
+    /// The nodes that have changed, by their places in it.
+    changed: BTreeMap<usize, Entry>,
 }
 
 impl<'a> IndexUpdate<'a> {
@@ -70,9 +81,10 @@ impl<'a> IndexUpdate<'a> {
             log,
             check: blake3::Hasher::new(),
             merger: Merger::default(),
-            next: 0,
+
             ahead: Vec::new().into_iter(),
-            changing: None,
+            section: None,
+            region: None,
         };
         this.write(&MAGIC)?;
         this.write(&index.root().map_or([0; 32], |root| root.0))?;
@@ -100,92 +112,126 @@ impl<'a> IndexUpdate<'a> {
         self.write(bytes)
     }
 
-    /// Takes the new hash of `block`; blocks come in order.
-    pub(super) fn change(&mut self, block: u64, hash: Hash) -> Result<(), Refusal> {
-        let (number, at) = (block / REGION_BLOCKS, (block % REGION_BLOCKS) as usize);
-        if self.changing.as_ref().is_none_or(|changing| changing.number != number) {
-            self.merge_changing()?;
-            self.merge_until(number)?;
-            let region = self.next_region()?;
-            let hashes = match region.hole_hash() {
-                // Only the blocks that stay zeroes are hashed, once the region is done.
-                Some(_) => vec![UNKNOWN; REGION_BLOCKS as usize],
-                None => self.index.read(number * REGION_BLOCKS, REGION_BLOCKS)?,
-            };
-            self.changing = Some(Changing { number, region, hashes, blocks: Vec::new() });
+    /// Takes the new `entry` of `node`; nodes come in order.
+    pub(super) fn change(&mut self, node: u64, entry: Entry) -> Result<(), Refusal> {
+        let number = node / self.index.region_nodes();
+        if self.region.as_ref().is_some_and(|open| open.number != number) {
+            self.close_region()?;
         }
-        if let Some(changing) = &mut self.changing {
-            changing.hashes[at] = hash;
-            changing.blocks.push(at);
-        }
+        let open = self.region.get_or_insert_with(|| OpenRegion { number, changed: BTreeMap::new() });
+        open.changed.insert((node % self.index.region_nodes()) as usize, entry);
         Ok(())
     }
 
-    fn next_region(&mut self) -> Result<Region, Refusal> {
-        if self.ahead.len() == 0 {
-            self.ahead = self.index.regions(self.next, REGIONS_AHEAD)?.into_iter();
-        }
-        self.next += 1;
-        Ok(self.ahead.next().unwrap_or_default())
-    }
-
-    /// Merges the regions before `number`, in which nothing has changed.
-    fn merge_until(&mut self, number: u64) -> Result<(), Refusal> {
-        while self.next < number {
-            let at = self.next;
-            let region = self.next_region()?;
-            match region.hash() {
-                Some(hash) => self.merger.push_subtree(hash, REGION_BLOCKS),
-                None => {
-                    let hashes = self.index.read(at * REGION_BLOCKS, REGION_BLOCKS)?;
-                    self.merge_blocks(at, &hashes, region.holes)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn merge_changing(&mut self) -> Result<(), Refusal> {
-        let Some(Changing { number, region, mut hashes, blocks }) = self.changing.take() else { return Ok(()) };
-        let (first, mut holes) = (number * REGION_BLOCKS, region.holes);
-        for block in &blocks {
-            holes &= !(1 << (*block as u64 * BLOCK_BYTES / LEAF_BYTES));
-        }
-        if region.hole_hash().is_some() {
-            // The index has no hashes of its blocks yet.
-            for (block, hash) in (first..).zip(&mut hashes).filter(|(_, hash)| **hash == UNKNOWN) {
-                *hash = zeroes::node(self.index.disk_bytes(), BLOCK_BYTES, block);
-            }
-            self.overwrite(self.index.place(first), hashes.as_flattened())?;
+    fn close_region(&mut self) -> Result<(), Refusal> {
+        let Some(OpenRegion { number, changed }) = self.region.take() else { return Ok(()) };
+        self.merge_sections(number / SECTION_REGIONS)?;
+        let mut section = self.open_section()?;
+        let region = &mut section.regions[(number % SECTION_REGIONS) as usize];
+        let index = self.index;
+        let first = number * index.region_nodes();
+        let was_hole = region.hole_hash().is_some();
+        let mut entries = Vec::new();
+        let mut written: Vec<usize> = changed.keys().copied().collect();
+        if was_hole {
+            // The index has no entries there yet. Only the nodes that stay zeroes are hashed.
+            written = (0..index.region_nodes() as usize).collect();
+            entries.extend(
+                written
+                    .iter()
+                    .map(|at| changed.get(at).copied().unwrap_or_else(|| index.zero_entry(first + *at as u64))),
+            );
         } else {
-            for run in blocks.chunk_by(|one, next| one + 1 == *next) {
-                let (from, to) = (run[0], run[run.len() - 1] + 1);
-                self.overwrite(self.index.place(first + from as u64), hashes[from..to].as_flattened())?;
-            }
+            entries = index.entries(first, index.region_nodes())?;
+            changed.into_iter().for_each(|(at, entry)| entries[at] = entry);
         }
-        self.merge_blocks(number, &hashes, holes)
+        for run in written.chunk_by(|one, next| one + 1 == *next) {
+            let bytes = Entry::to_bytes(&entries[run[0]..run[0] + run.len()], index.entry_bytes());
+            self.overwrite(index.place(first + run[0] as u64), &bytes)?;
+        }
+        let hash = self.region_hash(number, &entries)?;
+        // Cleared data becomes a hole again, or each cycle would search through it for the disk's last data.
+        let is_cleared = !was_hole
+            && number < regions::count(index.disk_bytes())
+            && entries[0] == index.zero_entry(first)
+            && hash == zeroes::region(number);
+        *region = if is_cleared { Region::hole(hash) } else { Region::of(hash) };
+        self.section = Some(section);
+        Ok(())
     }
 
-    /// Merges the blocks of a region whose hash is not known; from now on it is.
-    fn merge_blocks(&mut self, number: u64, hashes: &[Hash], holes: u64) -> Result<(), Refusal> {
+    fn region_hash(&self, number: u64, entries: &[Entry]) -> Result<Hash, Refusal> {
+        let hashes: Vec<Hash> = entries.iter().map(|entry| entry.hash).collect();
         if hashes.contains(&UNKNOWN) {
             let message = format!("the index does not describe the disk at {}", number * REGION_BYTES);
             return Err(Refusal::new(Class::Failed, codes::INDEX_LOST, message)
                 .remedy("the index is rebuilt automatically, by a comparison of both sides"));
         }
-        if number >= regions::count(self.index.disk_bytes()) {
-            hashes.iter().for_each(|hash| self.merger.push(*hash));
-            return Ok(());
+        Ok(tree::above(&hashes, self.index.disk_bytes() <= REGION_BYTES))
+    }
+
+    /// The entry of the first section that is not done, if it has one.
+    fn stored_section(&mut self) -> Result<Option<Region>, Refusal> {
+        if self.ahead.len() == 0 {
+            self.ahead = self.index.sections(self.merger.pushed(), REGIONS_AHEAD)?.into_iter();
         }
-        let hash = tree::merged(hashes);
-        self.merger.push_subtree(hash, REGION_BLOCKS);
-        self.overwrite(regions::place(number), &Region::of(hash, holes).bytes())
+        Ok(self.ahead.as_slice().first().copied())
+    }
+
+    /// Takes the first section that is not done.
+    fn open_section(&mut self) -> Result<OpenSection, Refusal> {
+        if let Some(open) = self.section.take() {
+            return Ok(open);
+        }
+        let number = self.merger.pushed();
+        let before = self.index.regions(number * SECTION_REGIONS, SECTION_REGIONS)?;
+        let count = tree::node_length(self.index.disk_bytes(), SECTION_BYTES, number).div_ceil(REGION_BYTES);
+        let mut regions = before.clone();
+        regions.resize(count as usize, Region::default());
+        Ok(OpenSection { stored: self.stored_section()?, before, regions })
+    }
+
+    /// Completes the sections before the section `end`.
+    fn merge_sections(&mut self, end: u64) -> Result<(), Refusal> {
+        while self.merger.pushed() < end {
+            let hash = match self.stored_section()?.unwrap_or_default().hash() {
+                Some(unchanged) if self.section.is_none() => unchanged,
+                _ => self.close_section()?,
+            };
+            self.merger.push(hash);
+            self.ahead.next();
+        }
+        Ok(())
+    }
+
+    /// Logs what has changed in the tables of the first section that is not done, and returns its hash.
+    fn close_section(&mut self) -> Result<Hash, Refusal> {
+        let OpenSection { stored, before, mut regions } = self.open_section()?;
+        let disk_bytes = self.index.disk_bytes();
+        let nodes = self.index.region_nodes();
+        let was_hole = stored.is_some_and(|section| section.hole_hash().is_some());
+        for (place, region) in regions.iter_mut().enumerate() {
+            let number = self.merger.pushed() * SECTION_REGIONS + place as u64;
+            if region.hash().is_none() {
+                *region = Region::of(self.region_hash(number, &self.index.entries(number * nodes, nodes)?)?);
+            }
+            if before.get(place).is_some_and(|before| was_hole || before != region) {
+                self.overwrite(regions::place(number), &region.bytes())?;
+            }
+        }
+        let hashes: Vec<Hash> = regions.iter().filter_map(Region::hash).collect();
+        let hash = tree::above(&hashes, disk_bytes <= SECTION_BYTES);
+        if stored.is_some() {
+            let place = regions::place(regions::count(disk_bytes) + self.merger.pushed());
+            self.overwrite(place, &Region::above(&regions, hash).bytes())?;
+        }
+        Ok(hash)
     }
 
     /// Completes the log, unsynced; the root that the disk has now.
     pub fn finish(mut self) -> Result<Root, Refusal> {
-        self.merge_changing()?;
-        self.merge_until(self.index.count().div_ceil(REGION_BLOCKS))?;
+        self.close_region()?;
+        self.merge_sections(self.index.disk_bytes().div_ceil(SECTION_BYTES))?;
         let root = std::mem::take(&mut self.merger).finish(true).unwrap_or_default();
         self.write(&END.to_le_bytes())?;
         self.write(&root)?;

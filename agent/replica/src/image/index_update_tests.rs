@@ -46,8 +46,8 @@ fn update(folder: &IndexFolder, index: &HashIndex, disk: &[u8], ranges: &[Range<
     (folder.keep_update(&vda(), update).unwrap(), extents)
 }
 
-fn hashes(index: &HashIndex) -> Vec<Hash> {
-    index.read(0, u64::MAX).unwrap()
+fn hashes(index: &HashIndex) -> Vec<entry::Entry> {
+    index.entries(0, u64::MAX).unwrap()
 }
 
 /// Makes the index at `path` what the version before this one wrote.
@@ -55,19 +55,20 @@ fn as_before(path: &Path, bytes: u64, root: Root) {
     let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
     for (number, region) in (0..).zip(Region::read(&file, 0, regions::count(bytes)).unwrap()) {
         if region.hole_hash().is_none() {
-            Region::of([0; 32], region.holes).write(&file, number).unwrap();
+            Region::of([0; 32]).write(&file, number).unwrap();
         }
     }
     file.write_all_at(&header(SPARSE, BLOCK_BYTES, bytes, Some(root)), 0).unwrap();
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
     fn an_index_that_follows_its_disk_in_place_is_what_a_scan_of_everything_finds(
         size in 65_536_usize..14_000_000,
         hole in any::<(u32, u32)>(),
         stored in 0_u8..3,
+        form in prop::sample::select(vec![IndexForm::Blocks, IndexForm::Leaves, IndexForm::Leaves]),
         rounds in prop::collection::vec(prop::collection::vec((any::<u32>(), 1_usize..200_000, 0_u8..3), 0..5), 1..4),
     ) {
         let temporary = tempfile::tempdir().unwrap();
@@ -85,6 +86,10 @@ proptest! {
                 scan(&content, 0, Baseline::None, writer, &StepClock::default(), &mut |_| Ok(())).unwrap();
             }
             _ => {}
+        }
+        let folder = folder.with_form(form);
+        if form == IndexForm::Leaves {
+            folder.convert(&vda(), &folder.find(&vda(), &now).unwrap().unwrap()).unwrap();
         }
         for writes in rounds {
             let (before, mut ranges) = (disk.clone(), Ranges::new(size as u64));
@@ -116,7 +121,7 @@ proptest! {
             prop_assert_eq!(kept, [temporary.path().join(format!("vda-{found}.index"))]);
             let index = folder.find(&vda(), &found).unwrap().unwrap();
             let elsewhere = tempfile::tempdir().unwrap();
-            let reference = IndexFolder::open(elsewhere.path()).unwrap();
+            let reference = IndexFolder::open(elsewhere.path()).unwrap().with_form(form);
             whole_scan(&reference, &disk);
             let reference = reference.find(&vda(), &found).unwrap().unwrap();
             prop_assert!(hashes(&index) == hashes(&reference));

@@ -10,9 +10,10 @@ use landfall_proto::id::Root;
 use landfall_proto::refusal::Class;
 
 use super::durable::{self, fault};
-use super::index::{BUFFER_BYTES, HASH_BYTES, PLAIN, SUMMED, TABLE_AT, THIN, hashes_at, header};
-use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region, Table};
-use super::tree::{self, BLOCK_BYTES, Hash, Merger};
+use super::entry::{Entry, IndexForm, LEAF_ENTRY_BYTES};
+use super::index::{BUFFER_BYTES, COMPACT, PLAIN, SUMMED, THIN, entry_bytes, hashes_at, header};
+use super::regions::{self, REGION_BYTES, Region, SECTION_BYTES, SECTION_REGIONS};
+use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use crate::codes;
 
 /// Writes an index in order; it exists under its name only once it is finished.
@@ -22,8 +23,10 @@ pub struct IndexWriter {
     node_bytes: u64,
     disk_bytes: u64,
     merger: Merger,
-    /// The table of regions, and which leaves of the region under way are holes.
-    regions: Option<(Table, u64)>,
+    /// The regions of the section under way.
+    regions: Vec<Region>,
+    /// In an index of leaves, the blocks of the leaf under way.
+    blocks: Vec<Hash>,
     version: u32,
     /// Bytes of the file that are passed over before the next hash.
     gap: u64,
@@ -40,6 +43,14 @@ impl IndexWriter {
         Self::begin(path, disk_bytes, BLOCK_BYTES, SUMMED)
     }
 
+    /// Begins a sender's index of this `form`. It takes the hashes of blocks in either.
+    pub(super) fn of_sender(path: &Path, disk_bytes: u64, form: IndexForm) -> Result<Self, Refusal> {
+        match form {
+            IndexForm::Blocks => Self::create_sparse(path, disk_bytes),
+            IndexForm::Leaves => Self::begin(path, disk_bytes, LEAF_BYTES, COMPACT),
+        }
+    }
+
     /// Begins a holder's index of a disk's blocks at `path`, which is a sparse file.
     pub fn create_thin(path: &Path, disk_bytes: u64) -> Result<Self, Refusal> {
         Self::begin(path, disk_bytes, BLOCK_BYTES, THIN)
@@ -48,7 +59,7 @@ impl IndexWriter {
     fn begin(path: &Path, disk_bytes: u64, node_bytes: u64, version: u32) -> Result<Self, Refusal> {
         let temporary = durable::temporary(path);
         let mut file = durable::create(&temporary)?;
-        let regions = (version == SUMMED).then(|| (Table::new(TABLE_AT, disk_bytes), 0));
+
         file.seek(SeekFrom::Start(hashes_at(version, disk_bytes)))
             .map_err(|error| fault("write", &temporary, &error))?;
         let file = BufWriter::with_capacity(BUFFER_BYTES, file);
@@ -58,7 +69,8 @@ impl IndexWriter {
             node_bytes,
             disk_bytes,
             merger: Merger::default(),
-            regions,
+            regions: Vec::new(),
+            blocks: Vec::new(),
             version,
             gap: 0,
         })
@@ -81,37 +93,75 @@ impl IndexWriter {
 
     /// Takes the hashes of all nodes below an aligned one, a power of two of them, whose hash is `above`.
     pub fn push_all(&mut self, hashes: &[Hash], above: Hash) -> Result<(), Refusal> {
-        self.merger.push_subtree(above, hashes.len() as u64);
-        let gap = std::mem::take(&mut self.gap);
-        let passed = if gap > 0 { self.file.seek_relative(gap as i64) } else { Ok(()) };
-        let written = passed.and_then(|()| self.file.write_all(hashes.as_flattened())).and_then(|()| self.end_region());
-        written.map_err(|error| fault("write", &durable::temporary(&self.path), &error))
+        if self.version != COMPACT {
+            return self.append(hashes.as_flattened(), above);
+        }
+        for hash in hashes {
+            self.blocks.push(*hash);
+            let length = tree::node_length(self.disk_bytes, LEAF_BYTES, self.merger.pushed());
+            if self.blocks.len() as u64 * BLOCK_BYTES >= length {
+                self.push_leaf(Entry::of(self.disk_bytes, &self.blocks))?;
+                self.blocks.clear();
+            }
+        }
+        Ok(())
     }
 
-    /// Marks the leaf that comes next as a hole.
-    pub(super) fn mark_hole(&mut self) {
-        if let Some((_, holes)) = &mut self.regions {
-            *holes |= 1 << (self.merger.pushed() * BLOCK_BYTES % REGION_BYTES / tree::LEAF_BYTES);
+    /// Takes the entry of the next leaf.
+    pub(super) fn push_leaf(&mut self, entry: Entry) -> Result<(), Refusal> {
+        if self.version != COMPACT {
+            return Err(self.failed(&io::Error::other("an index of blocks cannot be made of leaves")));
         }
+        self.append(&Entry::to_bytes(&[entry], LEAF_ENTRY_BYTES), entry.hash)
+    }
+
+    fn failed(&self, error: &io::Error) -> Refusal {
+        fault("write", &durable::temporary(&self.path), error)
+    }
+
+    fn append(&mut self, entries: &[u8], above: Hash) -> Result<(), Refusal> {
+        self.merger.push_subtree(above, entries.len() as u64 / entry_bytes(self.version));
+        let gap = std::mem::take(&mut self.gap);
+        let passed = if gap > 0 { self.file.seek_relative(gap as i64) } else { Ok(()) };
+        passed.and_then(|()| self.file.write_all(entries)).map_err(|error| self.failed(&error))?;
+        let nodes = REGION_BYTES / self.node_bytes;
+        if self.merger.pushed().is_multiple_of(nodes) {
+            self.end_region(Region::of(self.merger.last(nodes).unwrap_or_default()))
+                .map_err(|error| self.failed(&error))?;
+        }
+        Ok(())
     }
 
     /// Takes a region that is one hole, whose hash is `hash`.
     pub(super) fn push_hole(&mut self, hash: Hash) -> Result<(), Refusal> {
-        self.merger.push_subtree(hash, REGION_BLOCKS);
-        self.gap += REGION_BLOCKS * HASH_BYTES;
-        let Some((table, _)) = &mut self.regions else { return Ok(()) };
-        table
-            .push(self.file.get_ref(), Region::hole(hash))
-            .map_err(|error| fault("write", &durable::temporary(&self.path), &error))
+        let nodes = REGION_BYTES / self.node_bytes;
+        self.merger.push_subtree(hash, nodes);
+        self.gap += nodes * entry_bytes(self.version);
+        self.end_region(Region::hole(hash)).map_err(|error| self.failed(&error))
     }
 
-    fn end_region(&mut self) -> io::Result<()> {
-        let Some((table, holes)) = &mut self.regions else { return Ok(()) };
-        if !self.merger.pushed().is_multiple_of(REGION_BLOCKS) {
+    /// Enters `region` into the tables, which are written a section at a time.
+    fn end_region(&mut self, region: Region) -> io::Result<()> {
+        let done = self.merger.pushed() * self.node_bytes / REGION_BYTES;
+        let count = regions::count(self.disk_bytes);
+        if !matches!(self.version, SUMMED | COMPACT) || done > count {
             return Ok(());
         }
-        let hash = self.merger.last(REGION_BLOCKS).unwrap_or_default();
-        table.push(self.file.get_ref(), Region::of(hash, std::mem::take(holes)))
+        self.regions.push(region);
+        if done < count && !done.is_multiple_of(SECTION_REGIONS) {
+            return Ok(());
+        }
+        let ended = std::mem::take(&mut self.regions);
+        let number = (done - 1) / SECTION_REGIONS;
+        if self.version == COMPACT && number < regions::sections(self.disk_bytes) {
+            let section = Region::above(&ended, self.merger.last(SECTION_BYTES / LEAF_BYTES).unwrap_or_default());
+            section.write(self.file.get_ref(), count + number)?;
+            if section.hole_hash().is_some() {
+                return Ok(());
+            }
+        }
+        let entries: Vec<u8> = ended.iter().flat_map(Region::bytes).collect();
+        self.file.get_ref().write_all_at(&entries, regions::place(number * SECTION_REGIONS))
     }
 
     /// Completes it: syncs the hashes, then writes the root, then gives the file its name. Returns the disk's root.
@@ -127,7 +177,7 @@ impl IndexWriter {
         let file = self.file.into_inner().map_err(|error| fault("write", &temporary, error.error()))?;
         let version = self.version;
         // What ends in a hole is as long as if it did not.
-        file.set_len(hashes_at(version, self.disk_bytes) + wanted * HASH_BYTES)
+        file.set_len(hashes_at(version, self.disk_bytes) + wanted * entry_bytes(version))
             .map_err(|error| fault("write", &temporary, &error))?;
         publish(&file, &self.path, &header(version, self.node_bytes, self.disk_bytes, Some(root)))?;
         Ok(root)

@@ -5,15 +5,12 @@ use std::ops::Range;
 use landfall_proto::Refusal;
 use landfall_proto::model::Overlap;
 
-use super::index::UNKNOWN;
 use super::regions::REGION_BYTES;
 use super::tree::BLOCK_BYTES;
 use super::{Blocks, HashIndex};
 
-const REGION_BLOCKS: u64 = REGION_BYTES / BLOCK_BYTES;
-
 impl HashIndex {
-    /// Whether enough of the data that this index of blocks describes lies outside the `changed` ranges, which are in
+    /// Whether enough of the data that this index describes lies outside the `changed` ranges, which are in
     /// order. Blocks until it has found enough.
     pub fn keeps_data(&self, changed: &[Range<u64>]) -> Result<bool, Refusal> {
         self.keeps_data_outside(&changed.iter().cloned().collect())
@@ -22,20 +19,15 @@ impl HashIndex {
     /// As [`HashIndex::keeps_data`], for any number of `changed` blocks.
     pub fn keeps_data_outside(&self, changed: &Blocks) -> Result<bool, Refusal> {
         let mut lacking = Overlap::least_kept(changed.bytes());
-        let is_changed = |offset: u64| changed.covers(offset..offset + 1);
-        for region in 0..self.disk_bytes().div_ceil(REGION_BYTES) {
-            if lacking == 0 {
-                break;
-            }
-            if self.region(region)?.hole_hash().is_some() {
-                continue;
-            }
-            let first = region * REGION_BLOCKS;
-            for (block, hash) in (first..).zip(self.read(first, REGION_BLOCKS)?) {
-                if hash != UNKNOWN && !is_changed(block * BLOCK_BYTES) && !self.agrees(block, hash, None) {
-                    lacking = lacking.saturating_sub(BLOCK_BYTES);
-                }
-            }
+        let mut end = self.disk_bytes().div_ceil(REGION_BYTES);
+        while lacking > 0
+            && let Some(region) = self.last_data_region(end)?
+        {
+            let kept = self
+                .data_blocks(region)?
+                .filter(|block| !changed.covers(block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES));
+            lacking = lacking.saturating_sub(kept.count() as u64 * BLOCK_BYTES);
+            end = region;
         }
         Ok(lacking == 0)
     }

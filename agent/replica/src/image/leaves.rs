@@ -1,11 +1,11 @@
 //! Writes the leaf hashes of a point at the cost of what has changed: over those of an earlier point that nobody needs.
 //!
 //! The file is an [`index`](super::index) of leaves. Behind them stands the hash of each whole page of 128 leaves, which
-//! tells the pages that two files have in common. Readers do not need it, and files of earlier versions lack it.
-//! In a sparse file, a region of zeroes has no leaf hashes.
+//! tells the pages that two files have in common, and then that of each section. Readers need neither, and files of earlier
+//! versions lack them. In a sparse file, a region of zeroes has no leaf hashes, and a section of zeroes none of pages.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -21,6 +21,10 @@ use super::{holes, zeroes};
 
 /// The leaves whose hashes fill one page of the file: 8 MiB of disk.
 pub const PAGE_LEAVES: u64 = 128;
+
+/// The leaves of a section, and its pages.
+pub const SECTION_LEAVES: u64 = regions::SECTION_BYTES / LEAF_BYTES;
+pub const SECTION_PAGES: u64 = SECTION_LEAVES / PAGE_LEAVES;
 
 /// The leaves of a region: half a page.
 const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
@@ -53,26 +57,59 @@ const fn place_of_page_hash(disk_bytes: u64, page: u64) -> u64 {
     TABLE_AT + (tree::node_count(disk_bytes, LEAF_BYTES) + page) * HASH_BYTES
 }
 
-/// The hashes of a file's pages, one after the other.
-pub struct PageHashes(BufReader<File>);
+/// Where the hash of a section is in the file.
+const fn place_of_section_hash(disk_bytes: u64, section: u64) -> u64 {
+    place_of_page_hash(disk_bytes, hashed_pages(disk_bytes) + section)
+}
 
-impl PageHashes {
-    /// Those of `leaves`, if it has any.
-    pub fn of(leaves: &HashIndex) -> Option<Self> {
-        let (mut file, bytes) = (File::open(leaves.path()).ok()?, leaves.disk_bytes());
-        file.seek(SeekFrom::Start(place_of_page_hash(bytes, 0))).ok()?;
-        let is_whole = file.metadata().ok()?.len() == place_of_page_hash(bytes, hashed_pages(bytes));
-        (is_whole && hashed_pages(bytes) > 0).then(|| Self(BufReader::with_capacity(BUFFER_BYTES, file)))
+/// The hashes of a file's pages and sections. One that is missing or cannot be read only costs time: it is computed again.
+pub struct Sums {
+    file: File,
+    pages: Table,
+    sections: Table,
+}
+
+/// Hashes in a row, of which one page is held.
+#[derive(Default)]
+struct Table {
+    at: u64,
+    count: u64,
+    first_held: Option<u64>,
+    held: Vec<Hash>,
+}
+
+impl Table {
+    fn get(&mut self, file: &File, number: u64) -> Option<Hash> {
+        let first = number - number % SECTION_PAGES;
+        if self.first_held.replace(first) != Some(first) {
+            self.held = vec![UNKNOWN; self.count.saturating_sub(first).min(SECTION_PAGES) as usize];
+            if file.read_exact_at(self.held.as_flattened_mut(), self.at + first * HASH_BYTES).is_err() {
+                self.held.clear();
+            }
+        }
+        self.held.get((number - first) as usize).copied().filter(|hash| *hash != UNKNOWN)
     }
 }
 
-impl Iterator for PageHashes {
-    type Item = Hash;
+impl Sums {
+    /// Those of `leaves`, if it has any.
+    pub fn of(leaves: &HashIndex) -> Option<Self> {
+        let file = File::open(leaves.path()).ok()?;
+        let bytes = leaves.disk_bytes();
+        let length = file.metadata().ok()?.len();
+        let count =
+            [regions::sections(bytes), 0].into_iter().find(|count| length == place_of_section_hash(bytes, *count))?;
+        let pages = Table { at: place_of_page_hash(bytes, 0), count: hashed_pages(bytes), ..Table::default() };
+        let sections = Table { at: place_of_section_hash(bytes, 0), count, ..Table::default() };
+        (pages.count > 0).then_some(Self { file, pages, sections })
+    }
 
-    /// A hash that cannot be read only costs time: its page is computed again.
-    fn next(&mut self) -> Option<Hash> {
-        let mut hash = Hash::default();
-        self.0.read_exact(&mut hash).ok().map(|()| hash)
+    pub fn page(&mut self, number: u64) -> Option<Hash> {
+        self.pages.get(&self.file, number)
+    }
+
+    pub fn section(&mut self, number: u64) -> Option<Hash> {
+        self.sections.get(&self.file, number)
     }
 }
 
@@ -83,11 +120,11 @@ pub struct LeafWriter {
     disk_bytes: u64,
     thin: bool,
     merger: Merger,
-    /// The hashes of the pages that the file had before, and that of the page which comes next.
-    before: Option<PageHashes>,
-    next_before: Option<Hash>,
+    /// What the file had before.
+    before: Option<Sums>,
     leaves: Pending,
     pages: Pending,
+    sections: Pending,
 }
 
 impl LeafWriter {
@@ -100,7 +137,7 @@ impl LeafWriter {
         let fits = |old: &HashIndex| {
             is_alone && (old.node_bytes(), old.disk_bytes(), old.is_thin()) == (LEAF_BYTES, disk_bytes, thin)
         };
-        let mut before = HashIndex::open(spare).ok().flatten().filter(fits).as_ref().and_then(PageHashes::of);
+        let before = HashIndex::open(spare).ok().flatten().filter(fits).as_ref().and_then(Sums::of);
         let file = if before.is_some() {
             // Durably, or a power cut could leave a spare whose pages are not what their hashes say.
             durable::rename(spare, &temporary)?;
@@ -110,18 +147,43 @@ impl LeafWriter {
         } else {
             durable::create(&temporary)?
         };
-        let next_before = before.as_mut().and_then(Iterator::next);
-        let (merger, leaves, pages) = Default::default();
-        Ok(Self { file, path: path.to_owned(), disk_bytes, thin, merger, before, next_before, leaves, pages })
+        let (merger, leaves, pages, sections) = Default::default();
+        Ok(Self { file, path: path.to_owned(), disk_bytes, thin, merger, before, leaves, pages, sections })
     }
 
     /// Passes over the next page if the file already has one with this hash there; whether it did.
-    pub fn skip_if_same(&mut self, hash: Hash) -> bool {
-        let is_same = self.next_before == Some(hash);
+    pub fn skip_page_if_same(&mut self, hash: Hash) -> Result<bool, Refusal> {
+        let is_same = self.before.as_mut().and_then(|sums| sums.page(self.merger.pushed() / PAGE_LEAVES)) == Some(hash);
         if is_same {
-            self.end_page(hash);
+            self.advance(hash, PAGE_LEAVES).map_err(|error| self.failed(&error))?;
+        }
+        Ok(is_same)
+    }
+
+    /// The same for the next section.
+    pub fn skip_section_if_same(&mut self, hash: Hash) -> bool {
+        let is_same =
+            self.before.as_mut().and_then(|sums| sums.section(self.merger.pushed() / SECTION_LEAVES)) == Some(hash);
+        if is_same {
+            self.merger.push_subtree(hash, SECTION_LEAVES);
         }
         is_same
+    }
+
+    /// Writes the next section as zeroes, if that can be done in one step; whether it did.
+    pub fn write_zero_section(&mut self) -> Result<bool, Refusal> {
+        let first = self.merger.pushed();
+        if !self.thin || first / SECTION_LEAVES >= regions::sections(self.disk_bytes) {
+            return Ok(false);
+        }
+        if self.before.is_some() {
+            let pages_at = place_of_page_hash(self.disk_bytes, first / PAGE_LEAVES);
+            holes::punch(&self.file, TABLE_AT + first * HASH_BYTES, SECTION_LEAVES * HASH_BYTES)
+                .and_then(|()| holes::punch(&self.file, pages_at, SECTION_PAGES * HASH_BYTES))
+                .map_err(|error| self.failed(&error))?;
+        }
+        self.advance(zeroes::section(first / SECTION_LEAVES), SECTION_LEAVES).map_err(|error| self.failed(&error))?;
+        Ok(true)
     }
 
     /// Writes the next page, which is short only at the disk's end; [`UNKNOWN`] stands for zeroes.
@@ -132,8 +194,7 @@ impl LeafWriter {
             merge_page(&mut page, self.disk_bytes, first, leaves, self.thin);
             let (at, hash) =
                 (place_of_page_hash(self.disk_bytes, first / PAGE_LEAVES), page.finish(false).unwrap_or_default());
-            written = self.pages.write(&self.file, at, &hash);
-            self.end_page(hash);
+            written = self.pages.write(&self.file, at, &hash).and_then(|()| self.advance(hash, PAGE_LEAVES));
         } else {
             merge_page(&mut self.merger, self.disk_bytes, first, leaves, self.thin);
         }
@@ -143,12 +204,22 @@ impl LeafWriter {
             (true, Some(_)) => holes::punch(&self.file, at, bytes.len() as u64),
             (false, _) => self.leaves.write(&self.file, at, bytes),
         });
-        written.map_err(|error| fault("write", &durable::temporary(&self.path), &error))
+        written.map_err(|error| self.failed(&error))
     }
 
-    fn end_page(&mut self, hash: Hash) {
-        self.merger.push_subtree(hash, PAGE_LEAVES);
-        self.next_before = self.before.as_mut().and_then(Iterator::next);
+    /// Takes the `hash` of the next `leaves`, which may end a section.
+    fn advance(&mut self, hash: Hash, leaves: u64) -> io::Result<()> {
+        self.merger.push_subtree(hash, leaves);
+        let done = self.merger.pushed();
+        if !done.is_multiple_of(SECTION_LEAVES) || regions::sections(self.disk_bytes) == 0 {
+            return Ok(());
+        }
+        let at = place_of_section_hash(self.disk_bytes, done / SECTION_LEAVES - 1);
+        self.sections.write(&self.file, at, &self.merger.last(SECTION_LEAVES).unwrap_or_default())
+    }
+
+    fn failed(&self, error: &io::Error) -> Refusal {
+        fault("write", &durable::temporary(&self.path), error)
     }
 
     /// Completes the file, durably. Returns the disk's root.
@@ -156,8 +227,11 @@ impl LeafWriter {
         durable::step("write hashes")
             .and_then(|()| self.leaves.flush(&self.file))
             .and_then(|()| self.pages.flush(&self.file))
-            .and_then(|()| self.file.set_len(place_of_page_hash(self.disk_bytes, hashed_pages(self.disk_bytes))))
-            .map_err(|error| fault("write", &durable::temporary(&self.path), &error))?;
+            .and_then(|()| self.sections.flush(&self.file))
+            .and_then(|()| {
+                self.file.set_len(place_of_section_hash(self.disk_bytes, regions::sections(self.disk_bytes)))
+            })
+            .map_err(|error| self.failed(&error))?;
         let root = Root(self.merger.finish(true).unwrap_or_default());
         publish(
             &self.file,

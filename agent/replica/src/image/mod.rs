@@ -1,7 +1,7 @@
 //! A primary's disks: reading them at one instant, finding what changed, and keeping it until it is acknowledged.
 //!
 //! ```text
-//!   Image --open--> Source --scan--> HashIndex (4 KiB block hashes, named by the disk's root)
+//!   Image --open--> Source --scan--> HashIndex (named by the disk's root)
 //!                              |
 //!                              +---> Extents --> ChangeSetWriter (spool) --> the session
 //!   HashIndex + what was written since --scan_ranges--> IndexUpdate, Extents
@@ -12,14 +12,18 @@
 //! allowed. Only [`tree`], [`compare`] and [`skip`] never do. Nothing here knows of sessions, VMs' states or points.
 
 pub mod align;
+mod baseline;
+pub(crate) mod block_hashes;
 mod blocks;
 pub mod change_set;
 pub(crate) mod clusters;
+mod coalescer;
 pub mod compare;
 mod cut;
 pub(crate) mod digest;
 mod direct;
 pub mod durable;
+mod entry;
 pub mod extent;
 mod file;
 mod hashes;
@@ -77,6 +81,7 @@ pub use change_set::{ChangeSetReader, ChangeSetWriter, Inspection, inspect};
 pub use compare::{Comparison, Question, Ranges};
 pub use cut::{cut_end, cut_end_outside};
 pub use direct::DirectFile;
+pub use entry::IndexForm;
 pub use file::{Image, ImageFormat};
 pub use index::{HashIndex, IndexWriter};
 pub use index_folder::IndexFolder;
@@ -84,7 +89,7 @@ pub use index_update::IndexUpdate;
 pub use nbd::Export;
 pub use part::{Budget, scan_part};
 pub use regions::{data_bytes, index_bytes};
-pub use scan::{Baseline, Delta, ExtentSink, ScanReport, scan, scan_ranges, search, search_range, send_ranges};
+pub use scan::{Baseline, Delta, ExtentSink, Proven, ScanReport, scan, scan_ranges, search, search_range, send_ranges};
 pub use skip::{FileStamp, LastScan, may_skip};
 // The name under which it was released.
 #[doc(hidden)]

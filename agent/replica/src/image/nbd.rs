@@ -63,6 +63,8 @@ pub(super) struct Nbd {
     link: Arc<Link>,
     /// The newest answer about holes, for the next questions.
     seen: Mutex<Seen>,
+    /// The buffers of reads that are done.
+    buffers: Mutex<Vec<Vec<u8>>>,
     listener: Option<JoinHandle<()>>,
 }
 
@@ -166,9 +168,13 @@ impl Nbd {
 
     /// The same on a `stream` that is connected already.
     pub(super) fn over(stream: UnixStream, export: &Export, deadline: Duration) -> Result<Self, Refusal> {
+        Self::begin(stream, export, true, deadline)
+    }
+
+    fn begin(stream: UnixStream, export: &Export, wants_holes: bool, deadline: Duration) -> Result<Self, Refusal> {
         let connect = || {
             stream.set_write_timeout(Some(deadline))?;
-            let agreed = shake_hands(&stream, export, deadline)?;
+            let agreed = shake_hands(&stream, export, wants_holes, deadline)?;
             stream.set_read_timeout(None)?;
             let link = Arc::new(Link { stream, next: Mutex::default(), open: Mutex::default() });
             let listening = Arc::clone(&link);
@@ -177,7 +183,7 @@ impl Nbd {
         };
         let (agreed, link, listener) = connect().map_err(|error: io::Error| fault(export, &error.to_string()))?;
         let (export, seen, listener) = (export.clone(), Mutex::default(), Some(listener));
-        Ok(Self { export, agreed, deadline, link, seen, listener })
+        Ok(Self { export, agreed, deadline, link, seen, buffers: Mutex::default(), listener })
     }
 
     /// The size of the disk.
@@ -213,12 +219,16 @@ impl Nbd {
         for part in buffer.chunks_mut(READ_BYTES) {
             while at < end && asked.len() < READS_AHEAD {
                 let length = (end - at).min(READ_BYTES as u64);
-                asked.push_back(self.ask((READ, at, length as u32), &[], Request::read(at, length as u32))?);
+                let request = Request::read(at, length as u32, self.buffers.lock().pop().unwrap_or_default());
+                asked.push_back(self.ask((READ, at, length as u32), &[], request)?);
                 at += length;
             }
             let Some(answer) = asked.pop_front() else { break };
             match self.answer(&answer)? {
-                Found::Bytes(data, _) if data.len() == part.len() => part.copy_from_slice(&data),
+                Found::Bytes(data, _) if data.len() == part.len() => {
+                    part.copy_from_slice(&data);
+                    self.buffers.lock().push(data);
+                }
                 _ => return Err(fault(&self.export, "the server's answer has another length")),
             }
         }
@@ -284,6 +294,14 @@ impl Nbd {
     /// Hands out exactly what the server's bitmap names. Returns whether it has one.
     pub fn each_changed(&self, each: &mut dyn FnMut(Range<u64>)) -> Result<bool, Refusal> {
         let Some(changed) = self.agreed.changed else { return Ok(false) };
+        if self.agreed.allocation.is_some() && self.agreed.is_shared && self.agreed.bytes > STATUS_BYTES {
+            // Each answer has all contexts of its connection, and to find the holes QEMU would read every table of the image.
+            let stream =
+                UnixStream::connect(&self.export.socket).map_err(|error| fault(&self.export, &error.to_string()))?;
+            let mut second = Self::begin(stream, &self.export, false, self.deadline)?;
+            second.agreed.is_shared = false;
+            return second.each_changed(each);
+        }
         let mut at = 0;
         while at < self.agreed.bytes {
             for (length, flags) in self.extents(changed, at)? {

@@ -22,6 +22,8 @@ const UNSUPPORTED: u32 = 0x8000_0001;
 const ANSWER_MAX: u32 = 4096 + 64;
 /// Answers to one option: more than there are kinds of them.
 const ANSWERS_MAX: usize = 64;
+const CAN_MULTI_CONN: u16 = 1 << 8;
+
 const ALLOCATION: &str = "base:allocation";
 
 /// What was agreed on.
@@ -33,6 +35,8 @@ pub(super) struct Agreed {
     pub allocation: Option<u32>,
     /// The number of the context that tells of changes.
     pub changed: Option<u32>,
+    /// Whether the server takes a second connection.
+    pub is_shared: bool,
 }
 
 /// A stream whose reads must all be done at one time: a server that says a byte now and then gains nothing by it.
@@ -60,7 +64,12 @@ fn failed<T>(why: impl Into<String>) -> io::Result<T> {
 }
 
 /// Takes up `export`, with structured replies and the contexts that it names.
-pub(super) fn shake_hands(stream: &UnixStream, export: &Export, deadline: Duration) -> io::Result<Agreed> {
+pub(super) fn shake_hands(
+    stream: &UnixStream,
+    export: &Export,
+    wants_holes: bool,
+    deadline: Duration,
+) -> io::Result<Agreed> {
     let mut from = Timed { stream, until: Instant::now() + deadline };
     if take(&mut from)? != *b"NBDMAGIC" || number64(&mut from)? != OPTION {
         return failed("the server does not speak NBD");
@@ -74,7 +83,7 @@ pub(super) fn shake_hands(stream: &UnixStream, export: &Export, deadline: Durati
         return failed("the server has no structured replies");
     }
     let mut agreed = Agreed::default();
-    let wanted: Vec<&str> = [ALLOCATION].into_iter().chain(export.changed.as_deref()).collect();
+    let wanted: Vec<&str> = wants_holes.then_some(ALLOCATION).into_iter().chain(export.changed.as_deref()).collect();
     let mut question = text(&export.name);
     question.extend((wanted.len() as u32).to_be_bytes());
     wanted.iter().for_each(|context| question.extend(text(context)));
@@ -99,6 +108,7 @@ pub(super) fn shake_hands(stream: &UnixStream, export: &Export, deadline: Durati
     let end = ask(stream, &mut from, GO, &question, &mut |kind, mut body| {
         if kind == INFO && body.len() == 12 && number16(&mut body)? == 0 {
             size = Some(number64(&mut body)?);
+            agreed.is_shared = number16(&mut body)? & CAN_MULTI_CONN != 0;
         }
         Ok(())
     })?;

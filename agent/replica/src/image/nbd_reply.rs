@@ -71,9 +71,10 @@ pub(super) fn number64(stream: &mut impl Read) -> io::Result<u64> {
 }
 
 impl Request {
-    /// For the bytes at `offset`.
-    pub fn read(offset: u64, length: u32) -> Self {
-        Self { offset, length, found: Found::Bytes(vec![0; length as usize], Vec::new()), failed: None }
+    /// For the bytes at `offset`, into a `buffer` that may have served before.
+    pub fn read(offset: u64, length: u32, mut buffer: Vec<u8>) -> Self {
+        buffer.resize(length as usize, 0);
+        Self { offset, length, found: Found::Bytes(buffer, Vec::new()), failed: None }
     }
 
     /// For how the bytes at `offset` are stored.
@@ -97,9 +98,11 @@ impl Request {
                 stream.read_exact(&mut data[part.start as usize..part.end as usize])?;
                 came(come, part)
             }
-            (OFFSET_HOLE, Found::Bytes(_, come)) if length == 12 => {
+            (OFFSET_HOLE, Found::Bytes(data, come)) if length == 12 => {
                 let at = number64(stream)?.checked_sub(self.offset);
-                came(come, within(at, number32(stream)?, self.length)?)
+                let part = within(at, number32(stream)?, self.length)?;
+                data[part.start as usize..part.end as usize].fill(0);
+                came(come, part)
             }
             (BLOCK_STATUS, Found::Status(contexts)) if (12..=STATUS_MAX).contains(&length) && length % 8 == 4 => {
                 let context = number32(stream)?;

@@ -216,7 +216,7 @@ proptest! {
             _ => {}
         }
         chunks.push(chunk(5, 1, 0, &[]));
-        let (mut said, request) = (chunks.concat(), Request::read(4096, length as u32));
+        let (mut said, request) = (chunks.concat(), Request::read(4096, length as u32, vec![7; 9000]));
         match heard(&said, &request) {
             Ok(Ok(Found::Bytes(bytes, _))) => prop_assert!(!(1..3).contains(&fault) && bytes == content),
             other => prop_assert!((1..3).contains(&fault) && other.is_err(), "{other:?}"),

@@ -8,9 +8,8 @@ use super::change_set::HEAD_BYTES;
 use super::extent;
 use super::index_update::IndexUpdate;
 use super::regions::REGION_BYTES;
-use super::scan::{ExtentSink, scan_ranges};
+use super::scan::{ExtentSink, Proven, scan_ranges};
 use super::source::Readable;
-use super::tree::BLOCK_BYTES;
 
 /// A hole costs only the hashes of what it has cleared, so a batch of holes may be so many times longer.
 const HOLES_LONGER: u64 = 64;
@@ -26,7 +25,7 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// For a part that takes about `room` at most, and ends once it has read `reading` bytes.
+    /// For a part that takes `room` and one node at most, and ends once it has read `reading` bytes.
     pub fn new(room: u64, reading: u64) -> Self {
         Self { room, used: 0, reading }
     }
@@ -46,29 +45,32 @@ pub fn scan_part(
     budget: &mut Budget,
     sink: &mut dyn ExtentSink,
 ) -> Result<u64, Refusal> {
+    let node_bytes = update.index().node_bytes();
+    let batch_from = |offset, bytes| blocks.batch(offset, to_region(offset, bytes), node_bytes);
     let mut done = 0;
-    while let Some(next) = blocks.batch(done, BLOCK_BYTES).pop().filter(|next| next.start < content.bytes()) {
+    while let Some(next) = batch_from(done, node_bytes).pop().filter(|next| next.start < content.bytes()) {
         if budget.is_spent() {
             return Ok(done);
         }
         let most = (budget.room - budget.used).min(budget.reading).min(content.bytes());
-        let mut batch = blocks.batch(next.start, to_region(next.start, most));
+        let mut batch = batch_from(next.start, most);
         if let [row] = batch.as_slice()
             && row.end < content.bytes()
             && blocks.covers(row.end..row.end + 1)
         {
             let ahead = content.run_at(row.start, (most * HOLES_LONGER).min(content.bytes() - row.start))?;
             if ahead.hole && ahead.length > most {
-                batch = blocks.batch(next.start, to_region(next.start, ahead.length));
+                batch = batch_from(next.start, ahead.length);
                 batch.truncate(1);
             }
         }
         let logged = update.log_bytes();
-        let mut counting = |extent: Extent| {
+        let proof = sink.proof();
+        let take = |extent: Extent| {
             budget.used += HEAD_BYTES as u64 + extent::data_length(&extent);
             sink.extent(extent)
         };
-        let delta = scan_ranges(content, disk, &batch, update, &mut counting)?;
+        let delta = scan_ranges(content, disk, &batch, update, &mut Proven { proof, take })?;
         budget.used += update.log_bytes() - logged;
         budget.reading = budget.reading.saturating_sub(delta.read_bytes);
         done = batch.last().map_or(next.end, |last| last.end);

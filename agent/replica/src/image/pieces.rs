@@ -12,6 +12,7 @@ use std::thread;
 use landfall_proto::Refusal;
 use parking_lot::Mutex;
 
+use super::block_hashes;
 use super::direct::Aligned;
 use super::regions::REGION_BYTES;
 use super::source::Readable;
@@ -64,19 +65,12 @@ impl<'a> Piece<'a> {
         (offset..end).step_by(length as usize).map(move |offset| Piece { offset, length, data })
     }
 
-    /// Its hash, where it is a whole leaf with the block hashes `old`: hashing it in one go takes a third of the time
-    /// that its blocks take, and most of a disk is as it was. A hole that `was_hole` need not be hashed at all.
-    pub fn unchanged(&self, old: &[Hash], was_hole: bool, disk_bytes: u64) -> Option<Hash> {
-        if self.length != LEAF_BYTES || disk_bytes == LEAF_BYTES || old.len() as u64 != LEAF_BYTES / BLOCK_BYTES {
-            return None;
+    /// The hashes of its blocks.
+    pub fn block_hashes(&self) -> Vec<Hash> {
+        match self.data {
+            Some(data) => block_hashes::of_data(self.offset, data),
+            None => block_hashes::of_zeroes(self.offset, self.length),
         }
-        let before = tree::merged(old);
-        let hash = match self.data {
-            Some(data) => tree::data_hash(disk_bytes, self.offset, data),
-            None if was_hole => return Some(before),
-            None => tree::zero_hash(disk_bytes, self.offset, self.length),
-        };
-        (before == hash).then_some(hash)
     }
 
     /// Its blocks: number, bytes (`None` in a hole) and length.

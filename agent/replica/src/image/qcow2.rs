@@ -7,16 +7,20 @@
 //! only where no guest can have written it: in an image that was declared to be qcow2, and in a base whose format the
 //! image above it states. Source of the layout: QEMU's docs/interop/qcow2.txt.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
+use parking_lot::Mutex;
 
 use super::durable::{fault, folder_of};
 use super::file::ImageFormat;
+use super::skip::FileStamp;
 
 /// The first bytes of every qcow2 file.
 pub const MAGIC: [u8; 4] = *b"QFI\xfb";
@@ -150,6 +154,31 @@ pub fn inspect(path: &Path) -> Result<Layer, Refusal> {
     let file = File::open(path).map_err(|error| fault("open", path, &error))?;
     let layer = header(&file, path)?;
     first_table(&file, &layer).map(|_| layer)
+}
+
+/// The files whose first tables were found whole. A cycle follows each chain many times, and such a table has up to 256 KiB.
+/// Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Inspected(Arc<Mutex<BTreeMap<PathBuf, FileStamp>>>);
+
+impl Inspected {
+    /// With so many files, those are forgotten that are gone.
+    const CROWDED: usize = 2 * CHAIN_MAX;
+
+    /// As [`inspect`], but reads only the header of a file that has not changed since.
+    pub(crate) fn layer(&self, path: &Path) -> Result<Layer, Refusal> {
+        let stamp = FileStamp::of(path).ok().flatten();
+        if stamp.is_some() && stamp.as_ref() == self.0.lock().get(path) {
+            return header(&File::open(path).map_err(|error| fault("open", path, &error))?, path);
+        }
+        let layer = inspect(path)?;
+        let mut known = self.0.lock();
+        if known.len().is_multiple_of(Self::CROWDED) {
+            known.retain(|path, _| path.exists());
+        }
+        known.extend(stamp.map(|stamp| (path.to_owned(), stamp)));
+        Ok(layer)
+    }
 }
 
 /// What the header of `file`, which is at `path`, says: no table is read. Refuses what [`inspect`] does, as far as the

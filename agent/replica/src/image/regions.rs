@@ -1,8 +1,7 @@
-//! The regions of a sender's index: the hash of each, and which parts of it were holes when the index was written.
+//! The two tables of a sender's index: the hash of each region of 4 MiB, and in an index of leaves that of each section
+//! of 1 GiB. So the root of a disk follows from 40 KiB for each TiB.
 //!
-//! With the hashes of regions the root of a disk of 100 GiB follows from one megabyte instead of 800. A region that is
-//! one hole has no hashes of blocks; of any other the holes among its leaves are marked.
-//! Whoever patches the index of a region takes its hash and its marks away.
+//! Nothing is stored below a region or section that is one hole. Whoever patches the index of a region takes its hash away.
 
 use std::fs::File;
 use std::io;
@@ -10,28 +9,34 @@ use std::os::unix::fs::FileExt;
 
 use landfall_proto::Refusal;
 
-use super::index::{HASH_BYTES, TABLE_AT};
+use super::entry::IndexForm;
+use super::index::{HASH_BYTES, HashIndex, TABLE_AT};
 use super::source::Readable;
 use super::tree::{BLOCK_BYTES, Hash, LEAF_BYTES};
+use super::zeroes;
 
 /// The bytes of a region: as many leaves as a word has bits.
 pub(crate) const REGION_BYTES: u64 = LEAF_BYTES * 64;
 /// The blocks of a region.
 pub(super) const REGION_BLOCKS: u64 = REGION_BYTES / BLOCK_BYTES;
+/// The bytes of a section.
+pub(crate) const SECTION_BYTES: u64 = 1 << 30;
+
+/// The regions of a section.
+pub(crate) const SECTION_REGIONS: u64 = SECTION_BYTES / REGION_BYTES;
+
 /// What a region takes in the table: its hash and its marks.
 const ENTRY_BYTES: u64 = 40;
 /// What the table is rounded up to.
 const PAGE: u64 = 4096;
-/// What is written at once of a table.
-const BUFFER_BYTES: usize = 64 << 10;
 
-/// What is remembered of a region.
+/// What is remembered of a region, or of a section.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Region {
     /// Its hash; nothing where that is not known. Before version 3 of the index only that of one hole is.
     hash: Hash,
-    /// A bit for each leaf that was a hole.
-    pub(super) holes: u64,
+    /// All bits are set if it is one hole. Earlier versions set one for each leaf that was a hole.
+    holes: u64,
 }
 
 impl Region {
@@ -41,8 +46,8 @@ impl Region {
     }
 
     /// A region whose blocks have their hashes in the index.
-    pub(super) fn of(hash: Hash, holes: u64) -> Self {
-        Self { hash, holes }
+    pub(super) fn of(hash: Hash) -> Self {
+        Self { hash, holes: 0 }
     }
 
     /// Its hash, where that is known.
@@ -55,9 +60,14 @@ impl Region {
         self.hash().filter(|_| self.holes == u64::MAX)
     }
 
-    /// Whether the leaf that begins at `offset` of the disk was a hole.
-    pub(super) fn has_hole(&self, offset: u64) -> bool {
-        (self.holes >> (offset % REGION_BYTES / LEAF_BYTES)) & 1 == 1
+    /// Its hash, if it is region `number` and all zeroes: a hole, or data that was cleared.
+    pub(super) fn zero_hash(&self, number: u64) -> Option<Hash> {
+        self.hole_hash().or_else(|| self.hash().filter(|hash| *hash == zeroes::region(number)))
+    }
+
+    /// The section of these `regions`, which has this `hash`.
+    pub(super) fn above(regions: &[Self], hash: Hash) -> Self {
+        if regions.iter().all(|region| region.hole_hash().is_some()) { Self::hole(hash) } else { Self::of(hash) }
     }
 
     /// Entries `first` and after of the table in `file`, `count` of them.
@@ -95,12 +105,22 @@ pub(crate) const fn count(disk_bytes: u64) -> u64 {
     if disk_bytes > REGION_BYTES { disk_bytes / REGION_BYTES } else { 0 }
 }
 
-/// What the table of a disk takes.
-pub(super) const fn table_bytes(disk_bytes: u64) -> u64 {
-    (count(disk_bytes) * ENTRY_BYTES).next_multiple_of(PAGE)
+/// The same for its sections. Their entries follow those of the regions.
+pub(crate) const fn sections(disk_bytes: u64) -> u64 {
+    if disk_bytes > SECTION_BYTES { disk_bytes / SECTION_BYTES } else { 0 }
 }
 
-/// What an index of a disk of `disk_bytes` takes, if its data lies in regions of `data_bytes` together.
+/// What so many `entries` take.
+pub(super) const fn entries_bytes(entries: u64) -> u64 {
+    (entries * ENTRY_BYTES).next_multiple_of(PAGE)
+}
+
+/// What the table of a disk's regions takes.
+pub(super) const fn table_bytes(disk_bytes: u64) -> u64 {
+    entries_bytes(count(disk_bytes))
+}
+
+/// What an index of the blocks of a disk of `disk_bytes` takes, if its data lies in regions of `data_bytes` together.
 pub const fn index_bytes(disk_bytes: u64, data_bytes: u64) -> u64 {
     TABLE_AT + table_bytes(disk_bytes) + data_bytes.div_ceil(BLOCK_BYTES) * HASH_BYTES
 }
@@ -118,32 +138,75 @@ pub fn data_bytes(content: &dyn Readable) -> Result<u64, Refusal> {
     Ok(data.min(content.bytes()))
 }
 
-/// Writes a table in order.
-#[derive(Debug)]
-pub(super) struct Table {
-    at: u64,
-    left: u64,
-    buffer: Vec<u8>,
-}
-
-impl Table {
-    /// Begins the table of a disk at `at` of its file.
-    pub(super) fn new(at: u64, disk_bytes: u64) -> Self {
-        Self { at, left: count(disk_bytes), buffer: Vec::with_capacity(BUFFER_BYTES) }
+impl HashIndex {
+    /// The nodes of a region.
+    pub(super) fn region_nodes(&self) -> u64 {
+        (REGION_BYTES / self.node_bytes()).max(1)
     }
 
-    /// Takes the next region; what is past the last one has no entry.
-    pub(super) fn push(&mut self, file: &File, region: Region) -> io::Result<()> {
-        if self.left == 0 {
-            return Ok(());
+    /// What is remembered of region `number`: nothing where there is no table, or that has no entry for it.
+    pub(super) fn region(&self, number: u64) -> Result<Region, Refusal> {
+        Ok(self.regions(number, 1)?.pop().unwrap_or_default())
+    }
+
+    /// What is remembered of regions `first` and after, `wanted` of them or as many as have an entry.
+    pub(super) fn regions(&self, mut first: u64, wanted: u64) -> Result<Vec<Region>, Refusal> {
+        let end = (first + wanted).min(if self.has_table() { count(self.disk_bytes()) } else { 0 });
+        let mut found = Vec::new();
+        while first < end {
+            let stop = end.min((first + 1).next_multiple_of(SECTION_REGIONS));
+            match self.sections(first / SECTION_REGIONS, 1)?.pop().unwrap_or_default().hole_hash() {
+                Some(_) => found.extend((first..stop).map(|number| Region::hole(zeroes::region(number)))),
+                None => found.extend(self.table(first, stop - first)?),
+            }
+            first = stop;
         }
-        self.left -= 1;
-        self.buffer.extend(region.bytes());
-        if self.buffer.len() + ENTRY_BYTES as usize > BUFFER_BYTES || self.left == 0 {
-            file.write_all_at(&self.buffer, self.at)?;
-            self.at += self.buffer.len() as u64;
-            self.buffer.clear();
+        Ok(found)
+    }
+
+    /// The same for sections.
+    pub(super) fn sections(&self, first: u64, wanted: u64) -> Result<Vec<Region>, Refusal> {
+        let there = if self.form() == IndexForm::Leaves { sections(self.disk_bytes()) } else { 0 };
+        self.table(count(self.disk_bytes()) + first, wanted.min(there.saturating_sub(first)))
+    }
+
+    /// Something of nodes `first` and after, at most `wanted` of them: what is `stored`, or in a hole that of `zeroes`.
+    pub(super) fn by_regions<T>(
+        &self,
+        mut first: u64,
+        wanted: u64,
+        stored: impl Fn(u64, u64) -> Result<Vec<T>, Refusal>,
+        zeroes: impl Fn(u64) -> T,
+    ) -> Result<Vec<T>, Refusal> {
+        let end = first.saturating_add(wanted).min(self.count());
+        let mut found = Vec::with_capacity(end.saturating_sub(first) as usize);
+        while first < end {
+            let stop = if self.has_table() { end.min((first + 1).next_multiple_of(self.region_nodes())) } else { end };
+            match self.region(first / self.region_nodes())?.hole_hash() {
+                Some(_) => found.extend((first..stop).map(&zeroes)),
+                None => found.extend(stored(first, stop - first)?),
+            }
+            first = stop;
         }
-        Ok(())
+        Ok(found)
+    }
+
+    /// The last region before the region `end` that may hold data.
+    pub(super) fn last_data_region(&self, mut end: u64) -> Result<Option<u64>, Refusal> {
+        while end > 0 {
+            let section = (end - 1) / SECTION_REGIONS;
+            let first = section * SECTION_REGIONS;
+            if self.sections(section, 1)?.pop().unwrap_or_default().hole_hash().is_none() {
+                let table = self.regions(first, end - first)?;
+                let has_data = |number: &u64| {
+                    table.get((number - first) as usize).is_none_or(|region| region.zero_hash(*number).is_none())
+                };
+                if let Some(found) = (first..end).rfind(has_data) {
+                    return Ok(Some(found));
+                }
+            }
+            end = first;
+        }
+        Ok(None)
     }
 }

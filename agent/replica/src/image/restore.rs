@@ -1,6 +1,6 @@
 //! Writes the differences to an older point into a VM's own images, from a log that has all of them. Everything blocks.
 //!
-//! Only the blocks that change are read. The sender's indexes stand for the others, as they do in every cycle.
+//! Only the nodes that change are read. The sender's indexes stand for the others, as they do in every cycle.
 
 use std::fs::Metadata;
 use std::ops::Range;
@@ -15,12 +15,13 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::change_set::ChangeSetReader;
+use super::entry::Entry;
 use super::indirect::stored_in;
 use super::qemu::Writable;
 use super::regions::REGION_BYTES;
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use super::unchanged::{Volumes, uncache};
-use super::{HashIndex, Image, Readable, extent, links};
+use super::{HashIndex, Image, Readable, block_hashes, extent, links};
 use crate::codes;
 use crate::evidence::{self, Data, ONLY_COPY, Uses};
 
@@ -47,11 +48,33 @@ pub struct RestoredDisk {
 /// The root of the first `bytes` of a disk that has an `index`, with other hashes for some blocks.
 struct Patched<'a> {
     index: &'a HashIndex,
+    disk: &'a Writable,
     bytes: u64,
+    /// Counts in blocks.
     merger: Merger,
+    /// The node that is being patched, and the hashes of its blocks.
+    node: Option<u64>,
+    blocks: Vec<Hash>,
+    /// Whether each node that was read is as the index says.
+    is_kept: bool,
 }
 
 impl Patched<'_> {
+    /// The hash of `block`, whose node is read from the disk. Blocks come in order.
+    fn block(&mut self, block: u64) -> Result<&mut Hash, Refusal> {
+        let node = block / self.index.node_blocks();
+        let first = node * self.index.node_blocks();
+        if self.node.replace(node) != Some(node) {
+            self.blocks.drain(..).for_each(|hash| self.merger.push(hash));
+            self.keep_until(first)?;
+            let start = first * BLOCK_BYTES;
+            let data = read(self.disk, start..self.disk.bytes().min(start + self.index.node_bytes()))?;
+            self.blocks = block_hashes::of_data(start, &data);
+            self.is_kept &= self.index.read(node, 1)? == [Entry::of(self.disk.bytes(), &self.blocks).hash];
+        }
+        Ok(&mut self.blocks[(block - first) as usize])
+    }
+
     /// The blocks before `end` that have no hash yet are as in the index.
     fn keep_until(&mut self, end: u64) -> Result<(), Refusal> {
         while let next = self.merger.pushed()
@@ -63,15 +86,23 @@ impl Patched<'_> {
                 let hashes = self.index.node_hashes(REGION_BYTES, next / REGION_BLOCKS, regions as u32)?;
                 hashes.into_iter().for_each(|hash| self.merger.push_subtree(hash, REGION_BLOCKS));
             } else {
-                let hashes = self.index.read(next, end.min((next + 1).next_multiple_of(REGION_BLOCKS)) - next)?;
-                hashes.into_iter().for_each(|hash| self.merger.push(hash));
+                let step = self.index.node_blocks();
+                let blocks = end.min((next + 1).next_multiple_of(REGION_BLOCKS)) - next;
+                self.index
+                    .read(next / step, blocks / step)?
+                    .into_iter()
+                    .for_each(|hash| self.merger.push_subtree(hash, step));
             }
         }
         Ok(())
     }
 
     fn finish(mut self) -> Result<Option<Hash>, Refusal> {
-        self.keep_until(tree::node_count(self.bytes, BLOCK_BYTES))?;
+        // The disk may have grown from within its last node.
+        let count = tree::node_count(self.bytes, BLOCK_BYTES);
+        self.block(count - 1)?;
+        self.blocks.truncate((count - self.merger.pushed()) as usize);
+        self.blocks.iter().for_each(|hash| self.merger.push(*hash));
         Ok(self.merger.finish(true))
     }
 }
@@ -110,18 +141,21 @@ impl RestoredDisk {
         if index.root() != Some(self.from) || index.disk_bytes() != disk.bytes() || disk.bytes() < self.bytes {
             return Err(changed());
         }
-        let mut result = Patched { index, bytes: self.bytes, merger: Merger::default() };
+        let mut result = Patched {
+            index,
+            bytes: self.bytes,
+            merger: Merger::default(),
+            disk: &disk,
+            node: None,
+            blocks: Vec::new(),
+            is_kept: true,
+        };
         self.each_extent(log, |extent| {
             let (first, end) = extent::block_range(extent);
-            let old = read(&disk, extent.offset..disk.bytes().min(end * BLOCK_BYTES))?;
-            let hash = |(block, data): (u64, &[u8])| tree::data_hash(disk.bytes(), block * BLOCK_BYTES, data);
-            let is_kept = (first..).zip(old.chunks(BLOCK_BYTES as usize)).map(hash).eq(index.read(first, end - first)?);
-            if !is_kept && !planted::is(Bug::RestoredWithoutPoint) {
-                return Err(changed());
+            for block in first..end {
+                *result.block(block)? = extent::block_hash(extent, self.bytes, block);
             }
-            result.keep_until(first)?;
-            (first..end).for_each(|block| result.merger.push(extent::block_hash(extent, self.bytes, block)));
-            Ok(())
+            if result.is_kept || planted::is(Bug::RestoredWithoutPoint) { Ok(()) } else { Err(changed()) }
         })?;
         match result.finish()? == Some(self.to.0) {
             true => Ok(()),

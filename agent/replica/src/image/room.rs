@@ -108,6 +108,13 @@ pub fn balance(folder: &Path) -> Result<Balance, Refusal> {
     Account::of(folder)?.balance(folder)
 }
 
+/// The size of the largest file that `folder` can have, such as 16 TiB on ext4. lseek(2) refuses to go beyond it.
+pub fn largest_file(folder: &Path) -> Result<u64, Refusal> {
+    let file = tempfile::tempfile_in(folder).map_err(|error| fault("create a file in", folder, &error))?;
+    let fits = |bytes: &u64| rustix::fs::seek(&file, rustix::fs::SeekFrom::Start(*bytes)).is_ok();
+    Ok((0..63).rev().fold(0, |known, bit| Some(known | (1 << bit)).filter(fits).unwrap_or(known)))
+}
+
 /// What is free in `folder`, less all reservations and what is kept for the agent's state.
 pub fn available(folder: &Path) -> Result<u64, Refusal> {
     Ok(balance(folder)?.available())

@@ -34,6 +34,19 @@ pub struct Stretch {
     pub length: u64,
 }
 
+impl Stretch {
+    /// The same in whole nodes of `node_bytes`, up to `max`. A node that is a hole only in part counts as data.
+    pub(crate) fn in_nodes(self, node_bytes: u64, max: u64) -> Self {
+        match self {
+            _ if self.length == max => self,
+            Self { hole: true, length } if length >= node_bytes => {
+                Self { hole: true, length: length - length % node_bytes }
+            }
+            Self { length, .. } => Self { hole: false, length: length.next_multiple_of(node_bytes).min(max) },
+        }
+    }
+}
+
 /// Something with the bytes of a disk: an image, or a point of a replica. Everything blocks.
 pub trait Readable: Sync {
     /// The size of the disk.
@@ -45,6 +58,30 @@ pub trait Readable: Sync {
     /// Whether reads go past the page cache. Nothing reads ahead then, so they should be long, and several at a time.
     fn is_direct(&self) -> bool {
         false
+    }
+}
+
+/// A disk whose runs are whole nodes.
+pub(super) struct InNodes<'a> {
+    pub content: &'a dyn Readable,
+    pub node_bytes: u64,
+}
+
+impl Readable for InNodes<'_> {
+    fn bytes(&self) -> u64 {
+        self.content.bytes()
+    }
+
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+        Ok(self.content.run_at(offset, max)?.in_nodes(self.node_bytes, max))
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
+        self.content.read_at(offset, buffer)
+    }
+
+    fn is_direct(&self) -> bool {
+        self.content.is_direct()
     }
 }
 

@@ -22,8 +22,8 @@ pub const BLOCK_BYTES: u64 = 4096;
 pub const LEAF_BYTES: u64 = 65_536;
 /// The smallest disk: one leaf. Below it a block could be the whole tree, whose hash is finished differently.
 pub const MIN_DISK_BYTES: u64 = LEAF_BYTES;
-/// The largest disk: its block hashes take 32 GiB, the tables of a fully mapped qcow2 base 640 MiB.
-pub const MAX_DISK_BYTES: u64 = 4 << 40;
+/// The largest disk, as in Hyper-V.
+pub const MAX_DISK_BYTES: u64 = 64 << 40;
 /// The most disks of one VM: as many as four full SCSI controllers, Hyper-V's own bound.
 pub const MAX_DISKS: usize = 256;
 
@@ -52,7 +52,7 @@ pub fn data_hash(disk_bytes: u64, offset: u64, data: &[u8]) -> Hash {
     blake3::Hasher::new().set_input_offset(offset).update(data).finalize_non_root()
 }
 
-static ZEROES: [u8; LEAF_BYTES as usize] = [0; LEAF_BYTES as usize];
+pub(super) static ZEROES: [u8; LEAF_BYTES as usize] = [0; LEAF_BYTES as usize];
 
 /// Whether `data` is all zeroes. The C library compares with the widest instructions, at any opt-level.
 pub(crate) fn is_zero(data: &[u8]) -> bool {
@@ -66,9 +66,19 @@ pub fn zero_hash(disk_bytes: u64, offset: u64, length: u64) -> Hash {
 
 /// The hash of the node above `hashes`, which is not the whole disk.
 pub(crate) fn merged(hashes: &[Hash]) -> Hash {
-    let mut merger = Merger::default();
-    hashes.iter().for_each(|hash| merger.push(*hash));
-    merger.finish(false).unwrap_or_default()
+    above(hashes, false)
+}
+
+/// The hash of the node above `hashes`, which may be short, and may be the `whole` disk.
+pub(crate) fn above(hashes: &[Hash], whole: bool) -> Hash {
+    if hashes.len() < 2 {
+        return hashes.first().copied().unwrap_or_default();
+    }
+    let (left, right) = hashes.split_at(hashes.len().next_power_of_two() / 2);
+    match whole {
+        true => *merge_subtrees_root(&merged(left), &merged(right), Mode::Hash).as_bytes(),
+        false => merge_subtrees_non_root(&merged(left), &merged(right), Mode::Hash),
+    }
 }
 
 /// Merges the hashes of neighbouring nodes of one size, in order, into the hash of the node above them.
@@ -155,9 +165,20 @@ pub fn check_size(target: &DiskTarget, bytes: u64) -> Result<(), Refusal> {
     if (MIN_DISK_BYTES..=MAX_DISK_BYTES).contains(&bytes) {
         return Ok(());
     }
-    Err(Refusal::new(Class::Refused, codes::DISK_SIZE, format!("disk {target} has {bytes} bytes"))
+    let message = format!("disk {target} has {}, but a replicated disk has 64 KiB to 64 TiB", size_text(bytes));
+    Err(Refusal::new(Class::Refused, codes::DISK_SIZE, message)
         .field("disk.bytes")
-        .remedy(format!("a replicated disk has {MIN_DISK_BYTES} to {MAX_DISK_BYTES} bytes")))
+        .remedy(format!("leave it out: `landfall vm enable VM --to SITE --exclude {target}`")))
+}
+
+/// The size of a disk that is past a limit. It is rounded up, so that it never looks like the limit itself.
+pub fn size_text(bytes: u64) -> String {
+    let rounded = |unit: u64| (bytes as f64 / unit as f64 * 100.0).ceil() / 100.0;
+    match bytes.checked_ilog2().unwrap_or(0) {
+        40.. => format!("{} TiB", rounded(1 << 40)),
+        30.. => format!("{} GiB", rounded(1 << 30)),
+        _ => format!("{bytes} bytes"),
+    }
 }
 
 /// Refuses a list of disks that no VM can have: none, too many, one name twice, or a size out of bounds.

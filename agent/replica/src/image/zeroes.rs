@@ -1,55 +1,100 @@
 //! The table of zeroes: the hash of each region of 4 MiB that holds nothing.
 //!
 //! BLAKE3 mixes a chunk's position into its hash, so a hole has to be hashed like data. But the result is the same for
-//! every disk, so a process computes it once. [`ZeroFile`] keeps the table through restarts, and computes it ahead.
+//! every disk, so a host computes it once, into its [`ZeroFile`]. Only what that file lacks is held in memory.
 //!
 //! ```text
 //!   for each GiB of disk: 256 hashes; BLAKE3 of the GiB's number and these hashes
 //! ```
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::thread;
 
 use blake3::hazmat::HasherExt;
 use landfall_proto::Refusal;
 use parking_lot::{Mutex, RwLock};
 
-use super::durable::fault;
+use super::durable::{fault, folder_of};
 use super::index::{HASH_BYTES, UNKNOWN};
-use super::regions::REGION_BYTES;
+use super::regions::{REGION_BYTES, SECTION_BYTES};
+use super::room;
 use super::tree::{self, Hash, LEAF_BYTES, MAX_DISK_BYTES, Merger};
 
 /// The bytes of disk that one part of the file covers. Less than that is hashed sooner than a user notices.
-pub const PART_BYTES: u64 = 1 << 30;
+pub const PART_BYTES: u64 = SECTION_BYTES;
 const PART_REGIONS: u64 = PART_BYTES / REGION_BYTES;
 const PART_FILE_BYTES: u64 = (PART_REGIONS + 1) * HASH_BYTES;
 /// The lowest priority: guests and cycles come first.
 const NICE: i32 = 19;
 
-/// By region; [`UNKNOWN`] if not computed yet. At most 32 MiB, for the largest disk.
-static TABLE: RwLock<Vec<Hash>> = RwLock::new(Vec::new());
+/// The most parts that are held for lack of a file: 32 MiB.
+const UNSAVED_MOST: usize = 4096;
+
+/// The file that this process has opened last.
+static FILE: RwLock<Option<Arc<File>>> = RwLock::new(None);
+/// The parts that it lacks, with [`UNKNOWN`] for each region that nobody has needed yet.
+static UNSAVED: RwLock<BTreeMap<u64, Vec<Hash>>> = RwLock::new(BTreeMap::new());
+
+thread_local! {
+    /// The part that this thread has read last: a pass asks for one region after the other.
+    static LAST_READ: RefCell<Option<Part>> = const { RefCell::new(None) };
+}
+
+struct Part {
+    number: u64,
+    hashes: Vec<Hash>,
+}
+
+impl Part {
+    /// `None` if `file` lacks it, or has it damaged.
+    fn read(file: &File, number: u64) -> Option<Self> {
+        let mut hashes = vec![UNKNOWN; PART_REGIONS as usize + 1];
+        file.read_exact_at(hashes.as_flattened_mut(), number * PART_FILE_BYTES).ok()?;
+        (hashes.pop()? == check(number, &hashes)).then_some(Self { number, hashes })
+    }
+}
 
 /// The hash of region `number` if it is all zeroes, in a disk of more than one region.
 pub fn region(number: u64) -> Hash {
     // Never written, so it takes no memory.
     static ZEROES: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; REGION_BYTES as usize]);
-    if let Some(hash) = TABLE.read().get(number as usize).filter(|hash| **hash != UNKNOWN) {
-        return *hash;
+    let part = number / PART_REGIONS;
+    let place = (number % PART_REGIONS) as usize;
+    let unsaved = UNSAVED.read().get(&part).map(|hashes| hashes[place]).filter(|hash| *hash != UNKNOWN);
+    if let Some(hash) = unsaved.or_else(|| saved(part, |hashes| hashes[place])) {
+        return hash;
     }
     let hash = blake3::Hasher::new().set_input_offset(number * REGION_BYTES).update(&ZEROES).finalize_non_root();
-    enter(number, &[hash]);
+    let mut unsaved = UNSAVED.write();
+    if unsaved.len() > UNSAVED_MOST {
+        unsaved.pop_first();
+    }
+    unsaved.entry(part).or_insert_with(|| vec![UNKNOWN; PART_REGIONS as usize])[place] = hash;
     hash
 }
 
-fn enter(first: u64, hashes: &[Hash]) {
-    let (mut table, end) = (TABLE.write(), first as usize + hashes.len());
-    if table.len() < end {
-        table.resize(end, UNKNOWN);
-    }
-    table[first as usize..end].copy_from_slice(hashes);
+/// The hash of section `number` if it is all zeroes, in a disk of more than one section.
+pub(crate) fn section(number: u64) -> Hash {
+    saved(number, tree::merged).unwrap_or_else(|| tree::merged(&regions_of(number)))
+}
+
+fn regions_of(part: u64) -> Vec<Hash> {
+    (part * PART_REGIONS..(part + 1) * PART_REGIONS).map(region).collect()
+}
+
+/// What `pick` makes of the hashes of part `number`, if the file has them.
+fn saved(number: u64, pick: impl FnOnce(&[Hash]) -> Hash) -> Option<Hash> {
+    LAST_READ.with_borrow_mut(|last| {
+        if last.as_ref().is_none_or(|last| last.number != number) {
+            *last = Part::read(FILE.read().as_ref()?, number);
+        }
+        last.as_ref().map(|part| pick(&part.hashes))
+    })
 }
 
 /// The hash of node `number` of `node_bytes` if it is all zeroes, in a disk of `disk_bytes`.
@@ -74,28 +119,21 @@ pub fn node(disk_bytes: u64, node_bytes: u64, number: u64) -> Hash {
 /// A node's file of the table. It is only a cache: it is never synced, and a damaged part is computed again.
 #[derive(Debug)]
 pub struct ZeroFile {
-    file: File,
+    file: Arc<File>,
     path: PathBuf,
     /// Which parts it has.
     whole: Vec<bool>,
 }
 
 impl ZeroFile {
-    /// Opens or creates the file at `path`, and loads it into this process. Blocks.
+    /// Opens or creates the file at `path`, from which this process reads from now on. Blocks.
     pub fn open(path: &Path) -> Result<Self, Refusal> {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
-        let file = file.map_err(|error| fault("open", path, &error))?;
-        let mut part = vec![UNKNOWN; PART_REGIONS as usize + 1];
-        let mut load = |number: u64| {
-            let is_read = file.read_exact_at(part.as_flattened_mut(), number * PART_FILE_BYTES).is_ok();
-            let (hashes, checked) = part.split_at(PART_REGIONS as usize);
-            let is_whole = is_read && checked == [check(number, hashes)];
-            if is_whole {
-                enter(number * PART_REGIONS, hashes);
-            }
-            is_whole
-        };
-        let whole = (0..MAX_DISK_BYTES / PART_BYTES).map(&mut load).collect();
+        let file = Arc::new(file.map_err(|error| fault("open", path, &error))?);
+        *FILE.write() = Some(Arc::clone(&file));
+        let parts = file.metadata().map_err(|error| fault("inspect", path, &error))?.len() / PART_FILE_BYTES;
+        let is_whole = |number| number < parts && Part::read(&file, number).is_some();
+        let whole = (0..MAX_DISK_BYTES / PART_BYTES).map(is_whole).collect();
         Ok(Self { file, path: path.to_owned(), whole })
     }
 
@@ -103,6 +141,11 @@ impl ZeroFile {
     fn missing(&self, disk_bytes: u64) -> Vec<u64> {
         let parts = (0..disk_bytes.div_ceil(PART_BYTES)).zip(&self.whole);
         parts.filter(|(_, is_whole)| !**is_whole).map(|(number, _)| number).collect()
+    }
+
+    /// The largest disk for which it has everything.
+    pub fn covered_bytes(&self) -> u64 {
+        self.whole.iter().take_while(|is_whole| **is_whole).count() as u64 * PART_BYTES
     }
 
     /// Whether it has everything for a disk of `disk_bytes`.
@@ -114,6 +157,8 @@ impl ZeroFile {
     /// because a scan that cannot wait begins at the start. Blocks.
     pub fn grow(&mut self, disk_bytes: u64, is_wanted: &(dyn Fn() -> bool + Sync)) -> Result<(), Refusal> {
         let missing = Mutex::new(self.missing(disk_bytes));
+        let bytes = missing.lock().len() as u64 * PART_FILE_BYTES;
+        let _room = room::reserve(folder_of(&self.path), "the table of zeroes", bytes)?;
         let (written, failed) = (Mutex::new(Vec::new()), Mutex::new(None));
         let work = || {
             // On Linux this concerns the calling thread alone.
@@ -136,10 +181,12 @@ impl ZeroFile {
     }
 
     fn write(&self, number: u64) -> Result<(), Refusal> {
-        let mut part: Vec<Hash> = (number * PART_REGIONS..(number + 1) * PART_REGIONS).map(region).collect();
+        let mut part = regions_of(number);
         part.push(check(number, &part));
         let written = self.file.write_all_at(part.as_flattened(), number * PART_FILE_BYTES);
-        written.map_err(|error| fault("write", &self.path, &error))
+        written.map_err(|error| fault("write", &self.path, &error))?;
+        UNSAVED.write().remove(&number);
+        Ok(())
     }
 }
 

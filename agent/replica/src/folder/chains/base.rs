@@ -24,8 +24,7 @@ pub struct Base {
     file: File,
     path: PathBuf,
     bytes: u64,
-    /// Where the guest's bytes are: offset in the disk, offset in the file, length; in order, without gaps.
-    runs: Vec<(u64, u64, u64)>,
+    tables: Clusters,
     write_back: WriteBack,
 }
 
@@ -36,41 +35,36 @@ impl Base {
         if layer.backing.is_some() || layer.bytes != image_bytes(bytes) {
             return Err(damaged(path, &format!("is not a base image for a disk of {bytes} bytes")));
         }
-        let (image, mut runs, mut at) = (Clusters::open(layer)?, Vec::<(u64, u64, u64)>::new(), 0);
-        while at < image.layer.bytes {
-            let (Place::Here(offset), length) = image.find(at, image.layer.bytes - at)? else {
-                return Err(damaged(path, &format!("has no cluster of its own for disk offset {at}")));
-            };
-            match runs.last_mut() {
-                Some((_, host, have)) if *host + *have == offset => *have += length,
-                _ => runs.push((at, offset, length)),
-            }
-            at += length;
+        let tables = Clusters::open(layer)?;
+        if !tables.has_all_tables() {
+            return Err(damaged(path, "lacks a table of its clusters"));
         }
         let file = File::options().read(true).write(true).open(path).map_err(|error| fault("open", path, &error))?;
-        Ok(Self { file, path: path.to_owned(), bytes, runs, write_back: WriteBack::default() })
+        Ok(Self { file, path: path.to_owned(), bytes, tables, write_back: WriteBack::default() })
     }
 
     /// Where the bytes from `offset` of the disk on are in the file, and how many of them, at most `max`.
-    fn part(&self, offset: u64, max: u64) -> io::Result<(u64, u64)> {
-        let before = &self.runs[..self.runs.partition_point(|(start, ..)| *start <= offset)];
-        match before.last().filter(|(start, _, have)| offset < start + have) {
-            Some((start, host, have)) => Ok((host + (offset - start), max.min(start + have - offset))),
-            None => Err(io::ErrorKind::UnexpectedEof.into()),
+    fn part(&self, offset: u64, max: u64) -> Result<(u64, u64), Refusal> {
+        match self.tables.find(offset, max)? {
+            (Place::Here(host), length) if offset < self.tables.layer.bytes => {
+                Ok((host, length.min(self.tables.layer.bytes - offset)))
+            }
+            _ => Err(damaged(&self.path, &format!("has no cluster of its own for disk offset {offset}"))),
         }
     }
 
     /// Calls `each` with the parts of a range: offset in the file, offset in the range, length.
     fn parts(
         &self,
+        action: &str,
         offset: u64,
         length: u64,
         mut each: impl FnMut(u64, usize, u64) -> io::Result<()>,
-    ) -> io::Result<()> {
+    ) -> Result<(), Refusal> {
         let (mut at, end) = (offset, offset + length);
         while at < end {
             let (host, now) = self.part(at, end - at)?;
-            each(host, (at - offset) as usize, now)?;
+            each(host, (at - offset) as usize, now).map_err(|error| fault(action, &self.path, &error))?;
             at += now;
         }
         Ok(())
@@ -78,22 +72,20 @@ impl Base {
 
     /// Writes `data` at `offset` of the disk.
     pub fn write(&self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
-        self.parts(offset, data.len() as u64, |host, from, length| {
+        self.parts("write", offset, data.len() as u64, |host, from, length| {
             durable::step("write base")?;
             self.file.write_all_at(&data[from..from + length as usize], host)?;
             self.write_back.written(&self.file, host, length);
             Ok(())
         })
-        .map_err(|error| fault("write", &self.path, &error))
     }
 
     /// Zeroes `length` bytes from `offset` of the disk, giving the room back where the file system can.
     pub fn zero(&self, offset: u64, length: u64) -> Result<(), Refusal> {
-        self.parts(offset, length, |host, _, length| {
+        self.parts("write", offset, length, |host, _, length| {
             durable::step("zero base")?;
             holes::punch(&self.file, host, length)
         })
-        .map_err(|error| fault("write", &self.path, &error))
     }
 
     /// Writes a checked extent.
@@ -106,11 +98,10 @@ impl Base {
 
     /// Has the file system set room aside for the data of a checked extent. The content stays as it is.
     pub(in crate::folder) fn reserve(&self, extent: &Extent) -> Result<(), Refusal> {
-        self.parts(extent.offset, extent::data_length(extent), |host, _, length| {
+        self.parts("reserve room in", extent.offset, extent::data_length(extent), |host, _, length| {
             durable::step("reserve base")?;
             Ok(fallocate(&self.file, FallocateFlags::KEEP_SIZE, host, length)?)
         })
-        .map_err(|error| fault("reserve room in", &self.path, &error))
     }
 
     /// Bytes of the disk that the file system keeps for it: what was never written, or zeroed, takes no room.
@@ -126,7 +117,7 @@ impl Base {
 
     /// Syncs what was written.
     pub fn sync(&self) -> Result<(), Refusal> {
-        durable::sync(&self.file, &self.path)
+        durable::sync(&self.file, &self.path).map(|()| self.write_back.uncache(&self.file))
     }
 }
 
@@ -136,15 +127,14 @@ impl Readable for Base {
     }
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        let (host, length) = self.part(offset, max).map_err(|error| fault("read", &self.path, &error))?;
+        let (host, length) = self.part(offset, max)?;
         holes::run_at(&self.file, &self.path, host, length)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
         let length = buffer.len() as u64;
-        self.parts(offset, length, |host, from, length| {
+        self.parts("read", offset, length, |host, from, length| {
             self.file.read_exact_at(&mut buffer[from..from + length as usize], host)
         })
-        .map_err(|error| fault("read", &self.path, &error))
     }
 }

@@ -17,6 +17,8 @@ use imago::{
 use landfall_proto::message::data::{Content, Extent};
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
+use parking_lot::Mutex;
+use roaring::RoaringBitmap;
 
 use super::fold::Budget;
 use super::job::{Job, Outcome};
@@ -36,6 +38,9 @@ const TABLE_MOST: u64 = 256 << 10;
 
 /// The clusters that a base should have at most: 2 MiB of tables.
 const BASE_CLUSTERS: u64 = 1 << 18;
+
+/// How much of a base the image library creates. It takes many times longer for each cluster than growing does.
+const CREATED_BYTES: u64 = 2 << 30;
 
 type Imago = imago::file::File;
 
@@ -59,7 +64,7 @@ pub(super) fn image_bytes(bytes: u64) -> u64 {
 /// The clusters of an overlay for a disk of `bytes`: a block where its first-level table then is small enough, which is
 /// so up to 64 GiB, else twice as large until it is. In a larger cluster what is below has to be copied around each
 /// block that changed, again whenever the overlay is folded or merged.
-fn overlay_cluster(bytes: u64) -> u64 {
+pub(in crate::folder) fn overlay_cluster(bytes: u64) -> u64 {
     let mut cluster = BLOCK_BYTES;
     // An entry of eight bytes for each table of as many clusters as fit one.
     while bytes.div_ceil(cluster * cluster / 8) * 8 > TABLE_MOST {
@@ -83,17 +88,21 @@ fn create_file(path: &Path) -> Result<Imago, Refusal> {
 
 fn sync_path(path: &Path) -> Result<(), Refusal> {
     let file = File::open(path).map_err(|error| fault("open", path, &error))?;
-    durable::sync(&file, path)
+    durable::sync(&file, path).map(|()| durable::uncache_if_large(&file))
 }
 
 /// Creates a base of zeroes for a disk of `bytes` at `path`, with all its tables, synced.
 pub fn create_base(path: &Path, bytes: u64) -> Result<(), Refusal> {
     let temporary = durable::temporary(path);
     let file = create_file(&temporary)?;
-    let builder =
-        Qcow2::<Imago>::create_builder(file).size(image_bytes(bytes)).cluster_size(base_cluster(bytes) as usize);
+    let builder = Qcow2::<Imago>::create_builder(file)
+        .size(image_bytes(bytes).min(CREATED_BYTES))
+        .cluster_size(base_cluster(bytes) as usize);
     wait(Box::pin(builder.preallocate(PreallocateMode::FormatAllocate).create()))
         .map_err(|error| fault("create", &temporary, &error))?;
+    if bytes > CREATED_BYTES {
+        super::growth::grow(&temporary, image_bytes(bytes))?;
+    }
     sync_path(&temporary)?;
     durable::rename(&temporary, path)?;
     durable::sync_folder(durable::folder_of(path))
@@ -115,6 +124,11 @@ pub fn create_writable(layout: &Layout, backing: &str, up: &str, path: &Path, by
 pub struct Overlay {
     image: FormatAccess<Imago>,
     path: PathBuf,
+    pub(in crate::folder) cluster_bytes: u64,
+    /// What it is based on, if its clusters are larger than a block.
+    below: Option<Layers>,
+    /// The clusters that it has itself.
+    own: Mutex<RoaringBitmap>,
 }
 
 impl Overlay {
@@ -131,7 +145,27 @@ impl Overlay {
         let opened = builder
             .create_open(PermissiveImplicitOpenGate::default(), |file| Ok(Qcow2::<Imago>::builder(file).write(true)));
         let image = wait(Box::pin(opened)).map_err(|error| fault("create", &temporary, &error))?;
-        Ok(Self { image: FormatAccess::new(image), path })
+        let cluster_bytes = overlay_cluster(bytes);
+        let below = (cluster_bytes > BLOCK_BYTES).then(|| Layers::open(&layout.path(backing))).transpose()?;
+        Ok(Self { image: FormatAccess::new(image), path, cluster_bytes, below, own: Mutex::default() })
+    }
+
+    /// Copies the clusters from below of which `range` covers only a part. The image library would do that too, but it reads
+    /// and holds whole tables of the base for it: 2 MiB for a lone block.
+    fn copy_around(&self, range: Range<u64>) -> Result<(), Refusal> {
+        let Some(below) = &self.below else { return Ok(()) };
+        let number = |offset: u64| (offset / self.cluster_bytes) as u32;
+        let mut own = self.own.lock();
+        for edge in [range.start, range.end] {
+            let start = edge - edge % self.cluster_bytes;
+            if start < edge && own.insert(number(start)) {
+                let mut cluster = vec![0; self.cluster_bytes.min(self.image.size().saturating_sub(start)) as usize];
+                below.read_at(start, &mut cluster)?;
+                self.put(start, &cluster)?;
+            }
+        }
+        own.insert_range(number(range.start)..number(range.end));
+        Ok(())
     }
 
     /// Writes a checked extent.
@@ -144,6 +178,11 @@ impl Overlay {
 
     /// Writes `data` at `offset` of the disk.
     pub fn write(&self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
+        self.copy_around(offset..offset + data.len() as u64)?;
+        self.put(offset, data)
+    }
+
+    fn put(&self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
         durable::step("write overlay")
             .and_then(|()| wait(Box::pin(self.image.write(data, offset))))
             .map_err(|error| fault("write", &durable::temporary(&self.path), &error))
@@ -152,6 +191,7 @@ impl Overlay {
     /// Zeroes `length` bytes from `offset` of the disk, to the end of their last sector.
     pub fn zero(&self, offset: u64, length: u64) -> Result<(), Refusal> {
         let end = (offset + length).next_multiple_of(SECTOR_BYTES);
+        self.copy_around(offset..end)?;
         durable::step("zero overlay")
             .and_then(|()| wait(Box::pin(self.image.write_zeroes(offset, end - offset))))
             .map_err(|error| fault("write", &durable::temporary(&self.path), &error))
@@ -184,7 +224,7 @@ pub fn chain(layout: &Layout, name: &str) -> Result<Vec<String>, Refusal> {
     let mut names = vec![name.to_owned()];
     loop {
         let Some(last) = names.last() else { return Ok(names) };
-        let layer = qcow2::inspect(&layout.path(last))?;
+        let layer = layout.inspected.layer(&layout.path(last))?;
         let Some(backing) = layer.backing else { return Ok(names) };
         if !is_plain(&backing) || names.len() >= qcow2::CHAIN_MAX || names.contains(&backing) {
             return Err(damaged(&layer.path, &format!("is based on {}", quoted(&backing))));
@@ -321,6 +361,7 @@ mod tests {
             (256 << 30, 8 << 10),
             (1 << 40, 16 << 10),
             (4 << 40, 32 << 10),
+            (64 << 40, 128 << 10),
         ] {
             assert_eq!(overlay_cluster(bytes), cluster, "{bytes}");
         }

@@ -16,6 +16,8 @@ pub mod retention;
 #[cfg(test)]
 pub(super) mod chain_tests;
 #[cfg(test)]
+mod huge_tests;
+#[cfg(test)]
 mod merging_tests;
 #[cfg(test)]
 mod removal_tests;

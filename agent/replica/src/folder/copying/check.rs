@@ -19,12 +19,13 @@ use crate::folder::layout::{Layout, spare_name};
 use crate::folder::manifest::{DiskEntry, Manifest, PointEntry};
 use crate::folder::reading::read_back::sound_leaves;
 use crate::folder::receiving::fill::make_index;
+use crate::image::block_hashes;
 use crate::image::durable;
 use crate::image::index::{HashIndex, UNKNOWN};
 use crate::image::leaves::{LeafWriter, PAGE_LEAVES};
 use crate::image::regions::REGION_BYTES;
 use crate::image::source::Readable;
-use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
+use crate::image::tree::{self, BLOCK_BYTES, LEAF_BYTES};
 
 /// What was read so far. It holds only as long as no file of the copy changes or goes.
 #[derive(Debug, Default)]
@@ -199,9 +200,7 @@ fn check_overlays(
         if read.is_err() || wanted != Some(tree::data_hash(disk.bytes, start, data)) {
             push(&mut damage, disk, range);
         } else if was_damaged || wanted != old {
-            let blocks = (start..).step_by(BLOCK_BYTES as usize).zip(data.chunks(BLOCK_BYTES as usize));
-            let hashes: Vec<Hash> = blocks.map(|(at, block)| tree::data_hash(disk.bytes, at, block)).collect();
-            index.patch(start / BLOCK_BYTES, &hashes)?;
+            index.patch(start / BLOCK_BYTES, &block_hashes::of_data(start, data))?;
         }
     }
     Ok(damage)

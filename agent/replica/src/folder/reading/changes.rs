@@ -61,6 +61,11 @@ pub fn changes(from: &PinnedPoint, to: &PinnedPoint, disks: &[SameDisk], sink: S
         }
         let count = tree::node_count(new.entry.bytes, LEAF_BYTES);
         for first in (0..count).step_by(LEAVES_AT_ONCE as usize) {
+            sink(None)?;
+            let leaves = first..first + LEAVES_AT_ONCE;
+            if old.leaves.has_only_zeroes(leaves.clone())? && new.leaves.has_only_zeroes(leaves)? {
+                continue;
+            }
             let [before, after] = [&old, &new].map(|side| side.leaves.stored(first, LEAVES_AT_ONCE.min(count - first)));
             for ((leaf, before), after) in (first..).zip(before?).zip(after?) {
                 // Zeroes have the same stored hash at any length.
@@ -69,7 +74,6 @@ pub fn changes(from: &PinnedPoint, to: &PinnedPoint, disks: &[SameDisk], sink: S
                     extents.into_iter().try_for_each(|extent| sink(Some(extent)))?;
                 }
             }
-            sink(None)?;
         }
     }
     Ok(())

@@ -35,6 +35,10 @@ impl PointsDisk<'_> {
         let old = replaced.leaves()?;
         let mut overlap = Overlap::default();
         for first in (0..new.count()).step_by(LEAVES_AT_ONCE as usize) {
+            let leaves = first..first + LEAVES_AT_ONCE;
+            if old.has_only_zeroes(leaves.clone())? && new.has_only_zeroes(leaves)? {
+                continue;
+            }
             let before = data_hashes(&old, first)?;
             for (at, after) in data_hashes(&new, first)?.into_iter().enumerate() {
                 let bytes = tree::node_length(new.disk_bytes(), LEAF_BYTES, first + at as u64);

@@ -127,13 +127,7 @@ impl Readable for ByLeaves<'_> {
     }
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        Ok(match self.content.run_at(offset, max).unwrap_or(Stretch { hole: false, length: 1 }) {
-            run if run.length == max => run,
-            Stretch { hole: true, length: length @ LEAF_BYTES.. } => {
-                Stretch { hole: true, length: length - length % LEAF_BYTES }
-            }
-            run => Stretch { hole: false, length: run.length.next_multiple_of(LEAF_BYTES).min(max) },
-        })
+        Ok(self.content.run_at(offset, max).unwrap_or(Stretch { hole: false, length: 1 }).in_nodes(LEAF_BYTES, max))
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {

@@ -231,7 +231,7 @@ impl ReplicaStore {
         extent::check(extent, &sizes)?;
         let disk = self.manifest.filling[usize::from(extent.disk)].clone();
         let filling = self.filling_of(&disk)?;
-        let done = fill_one(filling, disk.bytes, extent);
+        let done = fill_one(filling, extent);
         if done.is_err() {
             // What is there and what the index says may differ now: the next use reads it through.
             self.filling.remove(&disk.target);
@@ -241,12 +241,12 @@ impl ReplicaStore {
     }
 }
 
-pub(super) fn fill_one(filling: &mut Filling, disk_bytes: u64, extent: &Extent) -> Result<(), Refusal> {
+pub(super) fn fill_one(filling: &mut Filling, extent: &Extent) -> Result<(), Refusal> {
     if filling.index.root().is_some() {
         filling.index.set_root(None)?;
     }
     filling.base.apply(extent)?;
-    patch(&mut filling.index, &Change::of(extent, disk_bytes))
+    patch(&mut filling.index, &Change::of(extent))
 }
 
 /// Brings an index to the content that a change makes.

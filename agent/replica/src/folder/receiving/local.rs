@@ -107,8 +107,7 @@ impl ReplicaStore {
         let writer = self.scratch(spec)?;
         let mut room = Allowance::new(self.folder(), "a replica")?;
         let filling = self.filling_of(spec)?;
-        let extent =
-            |extent: Extent| room.take(data_length(&extent)).and_then(|()| fill_one(filling, spec.bytes, &extent));
+        let extent = |extent: Extent| room.take(data_length(&extent)).and_then(|()| fill_one(filling, &extent));
         let report =
             scan(content, number, Baseline::Zeroes, writer, clock, &mut Taking { extent, before: 0, progress })?;
         self.filling_of(spec)?.base.sync()?;

@@ -27,6 +27,8 @@ mod rehash_tests;
 #[cfg(test)]
 mod rewrite_tests;
 #[cfg(test)]
+mod section_tests;
+#[cfg(test)]
 mod session_tests;
 #[cfg(test)]
 mod thin_tests;

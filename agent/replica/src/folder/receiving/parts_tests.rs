@@ -13,13 +13,14 @@ use crate::folder::ReplicaStore;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, setup, stage};
 use crate::image::align::{Alignment, Holder};
 use crate::image::durable::faults;
+use crate::image::extent::Proof;
 use crate::image::test_disk::MemoryDisk;
 use crate::image::tree::content_root_of;
-use crate::image::{Blocks, Budget, Hash, IndexFolder, Question, scan_part};
+use crate::image::{Blocks, Budget, Hash, IndexFolder, IndexForm, LEAF_BYTES, Proven, Question, scan_part};
 
-struct Asked<'a> {
-    store: &'a mut ReplicaStore,
-    disk: &'a DiskTarget,
+pub(super) struct Asked<'a> {
+    pub store: &'a mut ReplicaStore,
+    pub disk: &'a DiskTarget,
 }
 
 impl Holder for Asked<'_> {
@@ -68,17 +69,25 @@ impl Sender {
             let index = self.indexes.find(&spec.target, &self.aligned(store, &spec)).unwrap().unwrap();
             let mut update = self.indexes.begin_update(&spec.target, &index).unwrap();
             let content = MemoryDisk(primary.disks[place].1.clone());
-            let mut sink = |extent| {
+            let take = |extent| {
                 extents.push(extent);
                 Ok(())
             };
-            scan_part(&content, place as u16, &Blocks::all(spec.bytes), &mut update, &mut budget, &mut sink).unwrap();
+            scan_part(
+                &content,
+                place as u16,
+                &Blocks::all(spec.bytes),
+                &mut update,
+                &mut budget,
+                &mut Proven { proof: Proof::Blocks, take },
+            )
+            .unwrap();
             let root = self.indexes.keep_update(&spec.target, update).unwrap();
             disks.push((spec, root));
         }
         self.known.clone_from(&disks);
         let Some(room) = room else { return (primary.set_with(base), extents) };
-        assert!(extents.iter().map(crate::image::extent::data_length).sum::<u64>() <= room);
+        assert!(extents.iter().map(crate::image::extent::data_length).sum::<u64>() <= room.max(room / 2 + LEAF_BYTES));
         let tip = Tip { sequence: next_number(primary.sequence + 1, base), root: content_root_of(&disks) };
         let consistency = Consistency::Crash;
         (ChangeSet { base, tip, disks, taken_at: UnixMillis(0), consistency, stays: false, resume_at: 0 }, extents)
@@ -109,7 +118,11 @@ fn history(seed: u64, sizes: &[usize], steps: u32) {
     let mut random = StdRng::seed_from_u64(seed);
     let (folder, mut primary, mut store) = setup(sizes, seed % 2);
     store.set_recovery_points((seed % 3) as u8).unwrap();
-    let mut sender = Sender { indexes: IndexFolder::open(&folder.path().join("sender")).unwrap(), known: Vec::new() };
+    let form = if seed % 5 == 4 { IndexForm::Blocks } else { IndexForm::Leaves };
+    let mut sender = Sender {
+        indexes: IndexFolder::open(&folder.path().join("sender")).unwrap().with_form(form),
+        known: Vec::new(),
+    };
     for step in 0..=steps {
         let drawn = if step == steps { 6 } else { random.random_range(0..20) };
         println!("seed {seed}, step {step}: {drawn}");

@@ -2,7 +2,7 @@
 //!
 //! The block hashes of the newest content and those of the changed blocks give the leaves of the new point, and these
 //! its root. Leaves that no change touches are taken from the newest point's. They are written over those of an earlier
-//! point ([`LeafWriter`]), so that the cost is that of the changes since then, and reading 8 KiB for each GiB of disk.
+//! point ([`LeafWriter`]), so that the cost is that of the changes since then, and reading 64 bytes for each GiB of disk.
 //! [`UNKNOWN`] stands for zeroes here, whose hashes are computed only beside data. Blocks on disk IO.
 
 use std::ops::Range;
@@ -18,7 +18,7 @@ use crate::folder::reading::read_back::sound_leaves;
 use crate::folder::store::ReplicaStore;
 use crate::image::digest::{Change, Digest};
 use crate::image::index::{HashIndex, UNKNOWN, is_unknown};
-use crate::image::leaves::{LeafWriter, PAGE_LEAVES, PageHashes, merge_page};
+use crate::image::leaves::{LeafWriter, PAGE_LEAVES, SECTION_LEAVES, SECTION_PAGES, Sums, merge_page};
 use crate::image::regions::REGION_BYTES;
 use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use crate::image::zeroes;
@@ -28,6 +28,13 @@ const LEAF_BLOCKS: u64 = LEAF_BYTES / BLOCK_BYTES;
 /// Once in so many points a page is written although it has not changed, so that damage in a spare does not last. A prime,
 /// so that it comes to each of the files that take turns.
 pub(super) const REFRESH_EVERY: u64 = 251;
+
+/// The pages that the point `sequence` writes anew. They are a section at most, so a huge disk takes more turns.
+fn refreshed(pages: u64, sequence: u64) -> Range<u64> {
+    let at_once = pages.div_ceil(REFRESH_EVERY).min(SECTION_PAGES);
+    let turn = sequence % (pages.div_ceil(at_once) | 1).max(REFRESH_EVERY);
+    turn * at_once..(turn + 1) * at_once
+}
 
 impl ReplicaStore {
     /// Writes the leaf hashes that a disk has after a change set, and returns its root. A disk that the set does not
@@ -49,35 +56,35 @@ impl ReplicaStore {
         let thin = self.shared.has_new_forms() || old.leaves.as_ref().is_some_and(HashIndex::is_thin);
         let mut writer = LeafWriter::create(&path, spec.bytes, thin, &self.layout().path(&spare_name(&spec.target)))?;
         let count = tree::node_count(spec.bytes, LEAF_BYTES);
-        for page in 0..count.div_ceil(PAGE_LEAVES) {
-            let leaves = page * PAGE_LEAVES..count.min((page + 1) * PAGE_LEAVES);
-            let before = old.pages.as_mut().and_then(Iterator::next);
-            let is_due =
-                changes.touches(leaves.end * LEAF_BLOCKS) || page % REFRESH_EVERY == set.tip.sequence % REFRESH_EVERY;
-            if !is_due && before.is_some_and(|hash| writer.skip_if_same(hash)) {
-                continue;
-            }
-            let blocks = leaves.start * LEAF_BLOCKS..leaves.end * LEAF_BLOCKS;
-            if changes.zeroes(&blocks)? || (!changes.touches(blocks.end) && old.is_zero(&leaves)?) {
-                writer.write(&mut [UNKNOWN; PAGE_LEAVES as usize][..leaves.count()])?;
-            } else {
-                let mut known = old.leaves(&leaves, before)?.into_iter();
-                let hashes = leaves.map(|leaf| changes.leaf(leaf, known.next(), &old));
-                writer.write(&mut hashes.collect::<Result<Vec<_>, _>>()?)?;
-            }
+        let refreshed = refreshed(count.div_ceil(PAGE_LEAVES), set.tip.sequence);
+        for section in 0..count.div_ceil(SECTION_LEAVES) {
             self.layout().pulse.beat();
+            let leaves = section * SECTION_LEAVES..count.min((section + 1) * SECTION_LEAVES);
+            let pages = section * SECTION_PAGES..leaves.end.div_ceil(PAGE_LEAVES);
+            if !changes.touches(leaves.end * LEAF_BLOCKS) {
+                let is_due = refreshed.start < pages.end && pages.start < refreshed.end;
+                let before = old.sums.as_mut().and_then(|sums| sums.section(section)).filter(|_| !is_due);
+                if before.is_some_and(|hash| writer.skip_section_if_same(hash))
+                    || (old.is_zero(&leaves)? && writer.write_zero_section()?)
+                {
+                    continue;
+                }
+            }
+            for page in pages {
+                changes.write_page(page, refreshed.contains(&page), &mut old, &mut writer)?;
+            }
         }
         writer.finish()
     }
 
     /// The leaves of the newest listed point, where they can stand in for blocks that did not change.
-    fn old_leaves(&self, spec: &DiskSpec) -> Result<Option<(HashIndex, Option<PageHashes>)>, Refusal> {
+    fn old_leaves(&self, spec: &DiskSpec) -> Result<Option<(HashIndex, Option<Sums>)>, Refusal> {
         let Some(Present::Point(entry)) = self.present(&spec.target).filter(|_| !self.is_top_doubted()) else {
             return Ok(None);
         };
         let leaves = HashIndex::open(&self.layout().path(&entry.leaves))?;
         let leaves = leaves.filter(|leaves| leaves.root() == Some(entry.root) && leaves.node_bytes() == LEAF_BYTES);
-        let pages = leaves.as_ref().and_then(PageHashes::of);
+        let pages = leaves.as_ref().and_then(Sums::of);
         // Without the hashes of its pages it can only be checked as a whole.
         let leaves = if pages.is_some() { leaves } else { sound_leaves(self.layout(), &entry) };
         Ok(leaves.map(|leaves| (leaves, pages)))
@@ -93,6 +100,29 @@ struct Changes<I> {
 impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
     fn of(mut left: I) -> Result<Self, Refusal> {
         Ok(Self { next: left.next().transpose()?, left })
+    }
+
+    /// Writes the leaves of `page`, unless the file has them and they are not `due`. Pages come in order.
+    fn write_page(
+        &mut self,
+        page: u64,
+        due: bool,
+        old: &mut OldHashes<'_>,
+        writer: &mut LeafWriter,
+    ) -> Result<(), Refusal> {
+        let leaves = page * PAGE_LEAVES..tree::node_count(old.bytes, LEAF_BYTES).min((page + 1) * PAGE_LEAVES);
+        let blocks = leaves.start * LEAF_BLOCKS..leaves.end * LEAF_BLOCKS;
+        let before = old.sums.as_mut().and_then(|sums| sums.page(page));
+        if let Some(hash) = before.filter(|_| !due && !self.touches(blocks.end))
+            && writer.skip_page_if_same(hash)?
+        {
+            return Ok(());
+        }
+        if self.zeroes(&blocks)? || (!self.touches(blocks.end) && old.is_zero(&leaves)?) {
+            return writer.write(&mut [UNKNOWN; PAGE_LEAVES as usize][..leaves.count()]);
+        }
+        let mut known = old.leaves(&leaves, before)?.into_iter();
+        writer.write(&mut leaves.map(|leaf| self.leaf(leaf, known.next(), old)).collect::<Result<Vec<_>, _>>()?)
     }
 
     /// Whether a block before `end` changed, of those not asked for yet.
@@ -117,7 +147,10 @@ impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
         if let Some(hash) = known.filter(|_| !self.touches(end)) {
             return Ok(hash);
         }
-        let mut hashes = old.blocks(first, end)?;
+        let is_replaced =
+            self.next.as_ref().is_some_and(|change| change.blocks.start <= first && end <= change.blocks.end);
+        let mut hashes = old.blocks(first, if is_replaced { first } else { end })?;
+        hashes.resize((end - first) as usize, UNKNOWN);
         for (block, hash) in (first..).zip(&mut hashes) {
             *hash = self.block(block)?.unwrap_or(*hash);
         }
@@ -146,7 +179,7 @@ impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
 struct OldHashes<'a> {
     index: &'a HashIndex,
     leaves: Option<HashIndex>,
-    pages: Option<PageHashes>,
+    sums: Option<Sums>,
     bytes: u64,
     /// Whole leaves and whole blocks that mean the same in the new disk.
     whole_leaves: u64,
@@ -156,14 +189,14 @@ struct OldHashes<'a> {
 }
 
 impl<'a> OldHashes<'a> {
-    fn new(index: &'a HashIndex, leaves: Option<(HashIndex, Option<PageHashes>)>, bytes: u64) -> Self {
+    fn new(index: &'a HashIndex, leaves: Option<(HashIndex, Option<Sums>)>, bytes: u64) -> Self {
         let old = index.disk_bytes();
         let same = old == bytes;
-        let (leaves, pages) = leaves.filter(|(leaves, _)| leaves.disk_bytes() == old).unzip();
+        let (leaves, sums) = leaves.filter(|(leaves, _)| leaves.disk_bytes() == old).unzip();
         Self {
             index,
             leaves,
-            pages: pages.flatten(),
+            sums: sums.flatten(),
             bytes,
             // The hash of a disk of one leaf is its root, which a larger disk does not contain.
             whole_leaves: match (same, old <= LEAF_BYTES) {
@@ -176,7 +209,7 @@ impl<'a> OldHashes<'a> {
         }
     }
 
-    /// Whether a page was all zeroes, as far as that is quickly known. Pages are asked for in order.
+    /// Whether a page or section was all zeroes, as far as that is quickly known. They are asked for in order.
     fn is_zero(&mut self, page: &Range<u64>) -> Result<bool, Refusal> {
         let (first, end) = (page.start * LEAF_BYTES / REGION_BYTES, (page.end * LEAF_BYTES).div_ceil(REGION_BYTES));
         if self.zero_until < end {
@@ -191,7 +224,7 @@ impl<'a> OldHashes<'a> {
         let mut found = leaves.stored(page.start, page.end.min(self.whole_leaves).saturating_sub(page.start))?;
         let mut merger = Merger::default();
         merge_page(&mut merger, leaves.disk_bytes(), page.start, &mut found, true);
-        Ok(if self.pages.is_none() || hash == merger.finish(false) { found } else { Vec::new() })
+        Ok(if self.sums.is_none() || hash == merger.finish(false) { found } else { Vec::new() })
     }
 
     fn blocks(&self, first: u64, end: u64) -> Result<Vec<Hash>, Refusal> {

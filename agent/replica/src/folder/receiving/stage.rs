@@ -15,11 +15,12 @@ use landfall_proto::{Code, Refusal};
 use super::fill::Present;
 use super::parts::follows_part;
 use crate::codes;
+use crate::folder::chain;
 use crate::folder::layout::{Layout, STAGED, point_name};
 use crate::folder::manifest::Manifest;
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::change_set::{ChangeSetReader, ChangeSetWriter};
-use crate::image::digest::{Digest, DigestWriter};
+use crate::image::digest::{Change, Digest, DigestWriter};
 use crate::image::durable;
 use crate::image::extent::{self, Order};
 use crate::image::tree;
@@ -48,6 +49,8 @@ pub(in crate::folder) struct Staging {
     digest: Option<DigestWriter>,
     order: Order,
     whole: bool,
+    /// See [`ReplicaStore::staged_padding`].
+    padding: u64,
 }
 
 impl Staging {
@@ -73,7 +76,7 @@ impl Staging {
             return Ok(None);
         };
         let (writer, found) = ChangeSetWriter::resume_beating(&path, u64::MAX, &|| layout.pulse.beat())?;
-        Ok(Some(Self { set, writer, digest: None, order: found.order, whole: found.complete }))
+        Ok(Some(Self { set, writer, digest: None, order: found.order, whole: found.complete, padding: 0 }))
     }
 }
 
@@ -137,8 +140,14 @@ impl ReplicaStore {
                 drop(writer);
                 let (writer, found) =
                     ChangeSetWriter::resume_beating(&path, set.resume_at, &|| self.layout().pulse.beat())?;
-                self.staging =
-                    Some(Staging { set: set.clone(), writer, digest: None, order: found.order, whole: false });
+                self.staging = Some(Staging {
+                    set: set.clone(),
+                    writer,
+                    digest: None,
+                    order: found.order,
+                    whole: false,
+                    padding: 0,
+                });
                 return Ok(Begun::Staging(set.resume_at));
             }
             _ => {}
@@ -154,7 +163,8 @@ impl ReplicaStore {
         }
         let writer = ChangeSetWriter::create(&path, Some(set))?;
         let digest = Some(DigestWriter::create(&path)?);
-        self.staging = Some(Staging { set: set.clone(), writer, digest, order: Order::default(), whole: false });
+        self.staging =
+            Some(Staging { set: set.clone(), writer, digest, order: Order::default(), whole: false, padding: 0 });
         Ok(Begun::Staging(0))
     }
 
@@ -221,22 +231,49 @@ impl ReplicaStore {
             .ok_or_else(|| refused(codes::NOTHING_STAGED, "no change set has started".to_owned(), "begin one"))
     }
 
+    /// What applying the next `extent` takes beside its data: in the overlay of a large disk, a lone block takes a whole
+    /// cluster, and another for its table.
+    pub fn padding_of(&self, extent: &Extent) -> u64 {
+        let Some(staging) = &self.staging else { return 0 };
+        let Some((disk, _)) = staging.set.disks.get(usize::from(extent.disk)) else { return 0 };
+        let cluster = chain::overlay_cluster(disk.bytes);
+        if cluster == tree::BLOCK_BYTES || self.manifest.points.is_empty() {
+            return 0;
+        }
+        let data = extent::data_length(extent);
+        let ends = [extent.offset, extent.offset.saturating_add(extent::length(extent))];
+        // Zeroes take only the clusters that they cover in part.
+        let most =
+            if data > 0 { u64::MAX } else { ends.iter().filter(|end| !end.is_multiple_of(cluster)).count() as u64 };
+        let clusters = staging.order.new_units(extent, cluster).min(most);
+        let tables = staging.order.new_units(extent, cluster * cluster / 8);
+        ((clusters + tables).saturating_mul(cluster)).saturating_sub(data)
+    }
+
+    /// The same of all that this process has staged of the present change set.
+    pub fn staged_padding(&self) -> u64 {
+        self.staging.as_ref().map_or(0, |staging| staging.padding)
+    }
+
     /// Takes the next extent. It is durable only once [`ReplicaStore::finish`] has returned.
     pub fn append(&mut self, epochs: &Epochs, extent: &Extent) -> Result<(), Refusal> {
         self.check_session(epochs)?;
         self.check_frozen()?;
+        let padding = self.padding_of(extent);
         let staging = self.staging_mut()?;
         let Some((disk, _)) = staging.set.disks.get(usize::from(extent.disk)) else {
             return extent::check(extent, &[]);
         };
         let mut sizes = vec![0; usize::from(extent.disk)];
-        let bytes = disk.bytes;
-        sizes.push(bytes);
-        extent::check(extent, &sizes)?;
+        sizes.push(disk.bytes);
+        extent::check_place(extent, &sizes)?;
+        let change = Change::of(extent);
+        extent::check_proof(extent, Some(&change.hashes))?;
         staging.order.check(extent)?;
+        staging.padding += padding;
         let appended = staging.writer.append(extent);
         let appended =
-            appended.and_then(|()| staging.digest.iter_mut().try_for_each(|digest| digest.push(extent, bytes)));
+            appended.and_then(|()| staging.digest.iter_mut().try_for_each(|digest| digest.push(extent, &change)));
         if appended.is_err() {
             // Half a record may be in the file: what is whole is found again, or nothing is kept.
             self.staging = None;

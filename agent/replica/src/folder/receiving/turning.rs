@@ -8,8 +8,9 @@ use crate::folder::damage::verify::range_of;
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::read_back::sound_leaves;
 use crate::folder::store::ReplicaStore;
+use crate::image::block_hashes;
 use crate::image::regions::REGION_BYTES;
-use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
+use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
 use crate::image::{HashIndex, Readable};
 
 const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
@@ -62,7 +63,5 @@ fn index_leaf(index: &mut HashIndex, content: &PointDisk, disk: &DiskEntry, leaf
     let range = range_of(disk, leaf);
     let mut data = vec![0; (range.end - range.start) as usize];
     content.read_at(range.start, &mut data)?;
-    let blocks = (range.start..).step_by(BLOCK_BYTES as usize).zip(data.chunks(BLOCK_BYTES as usize));
-    let hashes: Vec<Hash> = blocks.map(|(at, block)| tree::data_hash(disk.bytes, at, block)).collect();
-    index.patch(range.start / BLOCK_BYTES, &hashes)
+    index.patch(range.start / BLOCK_BYTES, &block_hashes::of_data(range.start, &data))
 }

@@ -21,7 +21,7 @@ use crate::folder::reading::export::PinnedPoint;
 use crate::folder::reading::read_back::sound_leaves;
 use crate::folder::store::ReplicaStore;
 use crate::image::index::UNKNOWN;
-use crate::image::leaves::{LeafWriter, PAGE_LEAVES};
+use crate::image::leaves::{LeafWriter, PAGE_LEAVES, SECTION_LEAVES};
 use crate::image::room::Allowance;
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 use crate::image::{Ranges, Readable, durable, extent};
@@ -206,7 +206,7 @@ impl Replay {
         while let Some(extent) = log.next_extent().map_err(lost)? {
             extent::check_place(&extent, &sizes).map_err(lost)?;
             if let Some((overlay, written)) = overlays.get_mut(&disks[usize::from(extent.disk)].0.target) {
-                room.take(extent::data_length(&extent))?;
+                room.take(extent::data_length(&extent).next_multiple_of(overlay.cluster_bytes))?;
                 overlay.apply(&extent)?;
                 written.push(extent.offset..extent.offset + extent::length(&extent));
             }
@@ -224,7 +224,18 @@ impl Replay {
         let path = layout.path(&disk.leaves);
         let mut writer = LeafWriter::create(&path, disk.bytes, true, &path.with_extension("none"))?;
         let (mut written, mut buffer) = (written.iter().peekable(), vec![0; LEAF_BYTES as usize]);
-        for first in (0..count).step_by(PAGE_LEAVES as usize) {
+        let mut first = 0;
+        while first < count {
+            let section = first..first + SECTION_LEAVES;
+            while written.next_if(|part| part.end <= first * LEAF_BYTES).is_some() {}
+            let is_unwritten = written.peek().is_none_or(|part| section.end * LEAF_BYTES <= part.start);
+            if let Some(old) = old.as_ref().filter(|_| is_unwritten && first.is_multiple_of(SECTION_LEAVES))
+                && old.has_only_zeroes(section)?
+                && writer.write_zero_section()?
+            {
+                first += SECTION_LEAVES;
+                continue;
+            }
             let end = count.min(first + PAGE_LEAVES);
             let known = old.as_ref().filter(|_| first < same).map(|old| old.stored(first, end.min(same) - first));
             let mut known = known.transpose()?.unwrap_or_default().into_iter();
@@ -237,6 +248,7 @@ impl Replay {
                 }
             };
             writer.write(&mut (first..end).map(hash).collect::<Result<Vec<_>, _>>()?)?;
+            first = end;
         }
         writer.finish()
     }

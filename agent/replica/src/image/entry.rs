@@ -1,0 +1,137 @@
+//! What a sender's index has of one node: its hash, and for a leaf a short print of each of its blocks.
+//!
+//! The hash alone decides whether a leaf has changed. The prints only tell which blocks to send. If two contents of a block
+//! have one print, which happens to one change in 2^40, the holder finds another root and refuses the change set.
+
+use std::ops::Range;
+
+use landfall_proto::Refusal;
+
+use super::block_hashes;
+use super::index::{HASH_BYTES, HashIndex, TABLE_AT, UNKNOWN};
+use super::regions::{self, REGION_BYTES};
+use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
+
+const PRINT_BYTES: usize = 5;
+const LEAF_BLOCKS: usize = (LEAF_BYTES / BLOCK_BYTES) as usize;
+/// What the entry of a leaf takes. That of a block is its hash alone.
+pub(super) const LEAF_ENTRY_BYTES: u64 = HASH_BYTES + (LEAF_BLOCKS * PRINT_BYTES) as u64;
+
+/// What the nodes of a sender's index are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum IndexForm {
+    /// Blocks: 8 GiB for each TiB of data. Hosts below level 7 can borrow no other.
+    #[default]
+    Blocks,
+    /// Leaves: 1.76 GiB for each TiB. A change is read in whole leaves.
+    Leaves,
+}
+
+impl IndexForm {
+    /// What an index of a disk of `disk_bytes` takes, if its data lies in regions of `data_bytes` together.
+    pub const fn bytes(self, disk_bytes: u64, data_bytes: u64) -> u64 {
+        let tables = regions::entries_bytes(regions::sections(disk_bytes) + data_bytes.div_ceil(REGION_BYTES));
+        match self {
+            Self::Blocks => regions::index_bytes(disk_bytes, data_bytes),
+            Self::Leaves => TABLE_AT + tables + data_bytes.div_ceil(LEAF_BYTES) * LEAF_ENTRY_BYTES,
+        }
+    }
+}
+
+/// The entry of a block or a leaf.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub hash: Hash,
+    prints: [[u8; PRINT_BYTES]; LEAF_BLOCKS],
+}
+
+impl Entry {
+    /// That of the node whose blocks have these `hashes`, in a disk of `disk_bytes`.
+    pub fn of(disk_bytes: u64, hashes: &[Hash]) -> Self {
+        let mut entry = Self { hash: tree::above(hashes, disk_bytes <= LEAF_BYTES), ..Self::default() };
+        entry.prints.iter_mut().zip(hashes).for_each(|(print, hash)| print.copy_from_slice(&hash[..PRINT_BYTES]));
+        entry
+    }
+
+    /// The same without prints, so that all its blocks differ if one does.
+    pub fn whole(self) -> Self {
+        Self { hash: self.hash, ..Self::default() }
+    }
+
+    /// Reads the stored entry of a leaf.
+    pub fn from_bytes(bytes: &[u8; LEAF_ENTRY_BYTES as usize]) -> Self {
+        let mut entry = Self::default();
+        let (hash, prints) = bytes.split_at(HASH_BYTES as usize);
+        entry.hash.copy_from_slice(hash);
+        entry.prints.as_flattened_mut().copy_from_slice(prints);
+        entry
+    }
+
+    /// `entries` as they are stored, with `entry_bytes` for each.
+    pub fn to_bytes(entries: &[Self], entry_bytes: u64) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(entries.len() * entry_bytes as usize);
+        for entry in entries {
+            bytes.extend_from_slice(&entry.hash);
+            bytes.extend_from_slice(&entry.prints.as_flattened()[..(entry_bytes - HASH_BYTES) as usize]);
+        }
+        bytes
+    }
+
+    /// Whether the block at `place` of the node is not what `other` has. If no print tells, all blocks count.
+    pub fn differs(&self, other: &Self, place: usize) -> bool {
+        self.hash != other.hash && (self.prints[place] != other.prints[place] || self.prints == other.prints)
+    }
+}
+
+impl HashIndex {
+    /// The blocks of a whole node.
+    pub(super) fn node_blocks(&self) -> u64 {
+        self.node_bytes() / BLOCK_BYTES
+    }
+
+    /// The numbers of the blocks of `node`.
+    pub(super) fn blocks_of(&self, node: u64) -> Range<u64> {
+        node * self.node_blocks()..self.disk_bytes().div_ceil(BLOCK_BYTES).min((node + 1) * self.node_blocks())
+    }
+
+    /// The entry of `node` if it is all zeroes.
+    pub(super) fn zero_entry(&self, node: u64) -> Entry {
+        let length = tree::node_length(self.disk_bytes(), self.node_bytes(), node);
+        Entry::of(self.disk_bytes(), &block_hashes::of_zeroes(node * self.node_bytes(), length))
+    }
+
+    /// The entries of nodes `first` and after, at most `count` of them.
+    pub(super) fn entries(&self, first: u64, count: u64) -> Result<Vec<Entry>, Refusal> {
+        if self.form() == IndexForm::Blocks {
+            return Ok(self
+                .read(first, count)?
+                .into_iter()
+                .map(|hash| Entry::of(self.disk_bytes(), &[hash]))
+                .collect());
+        }
+        let stored = |first, count: u64| {
+            let mut bytes = vec![[0; LEAF_ENTRY_BYTES as usize]; count as usize];
+            self.read_from(first, bytes.as_flattened_mut())?;
+            Ok(bytes.iter().map(Entry::from_bytes).collect())
+        };
+        self.by_regions(first, count, stored, |node| self.zero_entry(node))
+    }
+
+    /// Whether `block` has the print of this `hash`.
+    pub(super) fn has_print(&self, block: u64, hash: &Hash) -> Result<bool, Refusal> {
+        let entry = self.entries(block / self.node_blocks(), 1)?.pop().unwrap_or_default();
+        Ok(hash.starts_with(&entry.prints[(block % self.node_blocks()) as usize]))
+    }
+
+    /// The blocks of `region` that are known to hold data, in order.
+    pub(super) fn data_blocks(&self, region: u64) -> Result<impl DoubleEndedIterator<Item = u64>, Refusal> {
+        let first = region * self.region_nodes();
+        let entries = self.entries(first, self.region_nodes())?.into_iter().enumerate();
+        let known = entries.filter(|(_, entry)| entry.hash != UNKNOWN && *entry != entry.whole());
+        Ok(known.flat_map(move |(place, entry)| {
+            let node = first + place as u64;
+            let zeroes = self.zero_entry(node);
+            self.blocks_of(node).filter(move |block| entry.differs(&zeroes, (block % self.node_blocks()) as usize))
+        }))
+    }
+}
