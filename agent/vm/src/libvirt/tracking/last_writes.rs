@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,8 +16,9 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::image::durable::{fault, folder_of};
 use landfall_replica::image::qemu;
+use landfall_replica::image::room;
 use parking_lot::Mutex;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::io::Errno;
 use serde_json::{Value, json};
 
@@ -73,7 +75,14 @@ impl Witness {
     fn create(path: PathBuf, scratch: PathBuf, bytes: u64) -> Result<Self, Refusal> {
         let data = Owned(scratch.with_extension("data"));
         let (draft, mut content) = Owned::create(scratch)?;
-        let option = format!("data_file={}", data.0.to_string_lossy().replace(',', ",,"));
+        // qemu-img makes an empty data file of the disk's size, which nothing opens again. Memory takes one that ext4 does not.
+        let memory =
+            memfd_create("data", MemfdFlags::CLOEXEC).map_err(|error| fault("create", &data.0, &error.into()))?;
+        let data_file = match room::largest_file(folder_of(&data.0))? < bytes {
+            true => format!("/proc/{}/fd/{}", std::process::id(), memory.as_raw_fd()),
+            false => data.0.to_string_lossy().into_owned(),
+        };
+        let option = format!("data_file={}", data_file.replace(',', ",,"));
         qemu::change(&["create", "-q", "-f", "qcow2", "-o", &option], &draft.0, &bytes.to_string())?;
         qemu::change(&["bitmap", "--add", "-g", CLUSTER], Path::new(&as_file_name(&draft.0, bytes)), LAST)?;
         let (path, mut file) = Owned::create(path)?;
