@@ -205,6 +205,8 @@ impl Membership {
             heard: Default::default(),
             runs: Arc::default(),
             exports: Default::default(),
+            zeroes: Default::default(),
+            largest_files: Default::default(),
             tasks: tasks.tasks(),
             supervisor: setup.supervisor,
             since: Instant::now(),
@@ -224,6 +226,7 @@ impl Membership {
         node.start_loop("gossip", &node, move |node| gossiping::run(node, gossip.clone(), view.clone()));
         confirmed.start(&node);
         node.start_loop("zeroes", &node, crate::node::zeroes::keep);
+        crate::node::largest_files::start_worker(&node);
         node.tasks.spawn(act_once_caught_up(membership.control.clone(), receiver));
         listen(&node, &services);
         Ok(membership)

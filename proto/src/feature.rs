@@ -72,3 +72,9 @@ pub const SHARED_RULES: Level = Level(6);
 pub const PARTS: Level = Level(7);
 /// Hosts say which room a move or a failback needs.
 pub const ROOM_CHECKS: Level = Level(7);
+/// A disk may have more than 4 TiB.
+pub const HUGE_DISKS: Level = Level(7);
+/// Senders keep indexes of leaves, and lend them to each other.
+pub const LEAF_INDEXES: Level = Level(7);
+/// The hash of an extent may be made of the hashes of its blocks.
+pub const PROOFS_BY_BLOCKS: Level = Level(7);

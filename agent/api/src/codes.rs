@@ -25,4 +25,5 @@ landfall_proto::declare_codes! {
     TIMED_OUT = "timed_out", Stays, "The wait has ended. What was asked stands, and goes on.";
     UNKNOWN_PARAMETER = "unknown_parameter", Stays, "The route has no such parameter.";
     WRONG_METHOD = "wrong_method", Stays, "The path does not take that HTTP method.";
+    ZEROES_PENDING = "zeroes_pending", Passes, "A host is still computing the hashes of empty space for so large a disk.";
 }

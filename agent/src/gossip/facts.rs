@@ -1,5 +1,7 @@
 //! What a node says of itself in gossip: one small JSON text, so that nodes of different versions read each other.
 
+use std::collections::BTreeMap;
+
 use landfall_proto::id::{MemberId, Position, Revision, StorageName};
 use landfall_proto::level::Level;
 use serde::{Deserialize, Serialize};
@@ -51,6 +53,12 @@ pub struct Facts {
     /// What it has for the VMs of other sites.
     #[serde(default)]
     pub offer: Option<Offer>,
+    /// The largest disk that its table of zeroes covers, unless that has failed.
+    #[serde(default)]
+    pub zeroes_bytes: Option<u64>,
+    /// The size of the largest file at each of its storage locations.
+    #[serde(default)]
+    pub largest_files: BTreeMap<StorageName, u64>,
 }
 
 /// What a node says of the CAP's own address.

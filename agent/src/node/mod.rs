@@ -13,6 +13,7 @@ pub mod exports;
 pub mod gate;
 pub(crate) mod half_written;
 pub mod heard;
+pub mod largest_files;
 pub mod lease;
 pub mod levels;
 pub mod no_quorum;
@@ -123,6 +124,10 @@ pub struct Node {
     pub heard: heard::Heard,
     /// The step and fault of each failover that this node has a part in.
     pub runs: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
+    /// How far its table of zeroes is.
+    pub zeroes: zeroes::Coverage,
+    /// The size of the largest file at each of its storage locations.
+    pub largest_files: Arc<Mutex<BTreeMap<landfall_proto::id::StorageName, u64>>>,
     /// Its exports and seeds under way.
     pub exports: exports::Exports,
     /// Its background tasks. They end when this node leaves the cluster or begins anew.

@@ -59,6 +59,7 @@ pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
                     .into_iter()
                     .map(|room| Room {
                         promised_bytes: promised_bytes(state.replicas.values(), vm, member.id, &room.name),
+                        largest_file: facts.largest_files.get(&room.name).copied(),
                         name: room.name,
                         // Gossip has no size. That is at least what is free.
                         free_bytes: room

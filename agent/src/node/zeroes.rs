@@ -1,32 +1,98 @@
 //! Keeps this node's table of zeroes as large as the largest disk that it knows.
 
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use landfall_proto::model::VmSpec;
+use landfall_proto::id::{MemberId, NodeName};
+use landfall_proto::model::DiskSpec;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::MAX_DISK_BYTES;
 use landfall_replica::image::zeroes::{PART_BYTES, ZeroFile};
+use parking_lot::Mutex;
+use tokio::time::sleep;
 
-use super::Node;
-use super::blocking::blocking;
+use crate::codes;
+use crate::decide::keep::placement;
+use crate::decide::send::disk_size::ORDINARY_BYTES;
+use crate::node::Node;
+use crate::node::blocking::blocking;
 
 /// The file in the data folder.
 const FILE: &str = "zeroes";
+/// What is added at a time, so that a small disk does not wait for a large one. Nobody waits for the last step: it takes
+/// seconds.
+const STEP_BYTES: u64 = 32 << 30;
+/// The pause after the file has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
-/// Runs until the task is dropped. If the file fails, the hashes are computed when they are needed.
+/// The largest disk that the table covers, or why it does not grow. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Coverage(Arc<Mutex<Covered>>);
+
+#[derive(Debug, Default)]
+struct Covered {
+    bytes: u64,
+    fault: Option<Refusal>,
+}
+
+impl Coverage {
+    /// `None` while the table cannot grow.
+    pub fn bytes(&self) -> Option<u64> {
+        let covered = self.0.lock();
+        covered.fault.is_none().then_some(covered.bytes)
+    }
+}
+
+/// Refuses to begin `disk` on `node` while the table is far from covering it. Computing the rest on the way would hold a
+/// replica's store or a sender's folder for hours, and a failover would wait.
+pub fn check(node: &Node, disk: &DiskSpec) -> Result<(), Refusal> {
+    let covered = node.zeroes.0.lock();
+    match &covered.fault {
+        // Memory holds as much in the file's place.
+        Some(_) if disk.bytes <= ORDINARY_BYTES.max(covered.bytes) => Ok(()),
+        Some(fault) => Err(Refusal { message: format!("on {}, {}", node.name, fault.message), ..fault.clone() }),
+        None => check_covered(&node.name, covered.bytes, disk),
+    }
+}
+
+/// The same for another `member`, as far as gossip tells. One that is down is not waited for.
+pub fn check_member(node: &Node, member: MemberId, disk: &DiskSpec) -> Result<(), Refusal> {
+    let covered =
+        node.view.borrow().get(&member).filter(|seen| seen.live).and_then(|seen| seen.facts.as_ref()?.zeroes_bytes);
+    node.state()
+        .members
+        .get(&member)
+        .zip(covered)
+        .map_or(Ok(()), |(member, covered)| check_covered(&member.node, covered, disk))
+}
+
+fn check_covered(host: &NodeName, covered: u64, disk: &DiskSpec) -> Result<(), Refusal> {
+    if disk.bytes <= covered.saturating_add(STEP_BYTES) {
+        return Ok(());
+    }
+    let message = format!("{host} is hashing empty space for disk {}: {} %", disk.target, covered * 100 / disk.bytes);
+    Err(Refusal::new(Class::Unreachable, codes::ZEROES_PENDING, message)
+        .remedy("each host does this once, on idle cores; sending then begins automatically"))
+}
+
+/// Runs until the task is dropped.
 pub async fn keep(node: Node) {
     if node.config.witness {
         return;
     }
-    let (mut states, mut reports) = (node.consensus.watch_state(), node.vms.watch());
-    let mut covered = PART_BYTES;
+    let mut states = node.consensus.watch_state();
+    let mut reports = node.vms.watch();
+    let task = Arc::new(node.clone());
     loop {
-        let bytes = largest_disk(&node);
-        if bytes > covered {
-            covered = bytes;
-            let (path, task) = (node.config.data_dir.join(FILE), Arc::new(()));
-            let is_running = Arc::downgrade(&task);
-            let grown = blocking(move || ZeroFile::open(&path)?.grow(bytes, &|| is_running.strong_count() > 0));
-            if let Err(refusal) = grown.await {
-                tracing::warn!(%refusal, "the table of zeroes could not be saved: thin disks are slow after each restart");
+        if largest_disk(&node) > node.zeroes.0.lock().bytes.max(PART_BYTES) {
+            let path = node.config.data_dir.join(FILE);
+            let task = Arc::downgrade(&task);
+            if let Err(refusal) = blocking(move || grow(&path, &task)).await {
+                if node.zeroes.0.lock().fault.replace(refusal.clone()).is_none() {
+                    tracing::warn!(%refusal, "the table of zeroes cannot be saved: thin disks are slow after each restart");
+                }
+                sleep(RETRY_PAUSE).await;
             }
             continue;
         }
@@ -38,11 +104,29 @@ pub async fn keep(node: Node) {
     }
 }
 
-/// Of the VMs here, and of all that are replicated: any node may come to send or hold those.
+/// Grows the file at `path` while a disk needs more and the `task` lives. Blocks.
+fn grow(path: &Path, task: &Weak<Node>) -> Result<(), Refusal> {
+    let mut file = ZeroFile::open(path)?;
+    let Some(coverage) = task.upgrade().map(|node| node.zeroes.clone()) else { return Ok(()) };
+    coverage.0.lock().bytes = file.covered_bytes();
+    let wanted = || task.upgrade().map_or(0, |node| largest_disk(&node));
+    while wanted() > file.covered_bytes() {
+        file.grow(wanted().min(file.covered_bytes() + STEP_BYTES), &|| task.strong_count() > 0)?;
+        *coverage.0.lock() = Covered { bytes: file.covered_bytes(), fault: None };
+    }
+    Ok(())
+}
+
+/// Of all VMs that are replicated, because any node may come to send or hold those, and of the VMs here. A huge disk that
+/// nobody protects is not worth hours.
 fn largest_disk(node: &Node) -> u64 {
-    let (state, here) = (node.state(), node.vms.vms().unwrap_or_default());
-    let sent = state.primaries.values().map(|primary| &primary.vm);
-    let vms =
-        sent.chain(state.replicas.values().map(|replica| &replica.vm)).chain(here.iter().map(|report| &report.vm));
-    vms.flat_map(|vm: &VmSpec| &vm.disks).map(|disk| disk.bytes).max().unwrap_or(0)
+    let state = node.state();
+    let here = node.vms.vms().unwrap_or_default();
+
+    let local = here.iter().flat_map(|report| {
+        let most = if state.makes_own_points(report.vm.id) { MAX_DISK_BYTES } else { ORDINARY_BYTES };
+        report.vm.disks.iter().filter(move |disk| disk.bytes <= most)
+    });
+    let sent = state.primaries.values().flat_map(|primary| &primary.vm.disks);
+    placement::largest_disk(sent.chain(state.replicas.values().flat_map(|replica| &replica.vm.disks)).chain(local))
 }

@@ -16,10 +16,11 @@ use landfall_vm::instant::Mark;
 use serde::{Deserialize, Serialize};
 
 use super::folder::SenderFolder;
+use crate::decide::send::rounds::CYCLE_MOST;
 
 const FILE: &str = "backlog";
 /// How the file begins. BLAKE3 of the rest follows, then the number of disks, the blocks of each, and the other fields.
-const TITLE: &[u8] = b"LFBL1\n";
+const TITLE: &[u8] = b"LFBL2\n";
 
 /// The backlog of one VM.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -62,7 +63,7 @@ pub(super) struct DiskBacklog {
 }
 
 /// What a part takes off its backlog. If a restart has lost this, the part's blocks are read once more.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Portion {
     /// For each disk, the offset before which nothing is left.
     pub ends: Vec<u64>,
@@ -112,6 +113,11 @@ impl Backlog {
     /// The names of its indexes.
     pub fn roots(&self) -> Vec<(DiskTarget, Root)> {
         self.disks.iter().map(|disk| (disk.spec.target.clone(), disk.root)).collect()
+    }
+
+    /// The sizes of its disks together.
+    pub fn vm_bytes(&self) -> u64 {
+        self.disks.iter().map(|disk| disk.spec.bytes).sum()
     }
 
     pub fn left_bytes(&self) -> u64 {
@@ -172,12 +178,13 @@ impl Backlog {
     /// Removes the saved one, if there is one. Blocks.
     pub fn remove(folder: &SenderFolder) -> Result<(), Refusal> {
         let path = folder.folder.join(FILE);
-        folder.has_parts.store(false, Ordering::Relaxed);
+        folder.is_behind.store(false, Ordering::Relaxed);
         if path.exists() { durable::remove(&path).and_then(|()| durable::sync_folder(&folder.folder)) } else { Ok(()) }
     }
 
     fn show(&self, folder: &SenderFolder) {
-        folder.has_parts.store(self.in_round || self.base.is_some_and(|base| base.is_part()), Ordering::Relaxed);
+        let has_parts = self.in_round || self.base.is_some_and(|base| base.is_part());
+        folder.is_behind.store(has_parts || self.unread_bytes() > CYCLE_MOST, Ordering::Relaxed);
     }
 
     fn encode(&self) -> io::Result<Vec<u8>> {

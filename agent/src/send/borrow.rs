@@ -1,6 +1,6 @@
 //! The indexes of a VM follow it when it migrates: the new node fetches them from the one that sent it before.
 //!
-//! They are a 128th of what the disks hold, and stay within the site. Without them the disks would be read whole, with no
+//! They are a small part of what the disks hold, and stay within the site. Without them the disks would be read whole, with no
 //! recovery point meanwhile. They count only if they add up to the content root of the holder's newest point.
 
 use std::time::Duration;
@@ -14,7 +14,7 @@ use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::data::Tip;
 use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 use landfall_proto::model::DiskSpec;
-use landfall_replica::image::tree::{BLOCK_BYTES, content_root_of};
+use landfall_replica::image::tree::content_root_of;
 
 use super::capture::lost_index;
 use super::record::{PointContent, Record};
@@ -119,9 +119,9 @@ impl Sender {
         while let Some(first) = next {
             let asked = IndexRequest::Regions { disk: disk.target.clone(), root, first };
             let IndexAnswer::Regions(part) = self.ask(from, asked).await? else { return Err(unexpected()) };
-            let (folder, target) = (self.sender_folder.folder.clone(), disk.target.clone());
+            let (folder, target) = (self.sender_folder.clone(), disk.target.clone());
             let pushed = blocking(move || {
-                let _room = room::reserve_index(&folder, &target, part.blocks.len() as u64 / 32 * BLOCK_BYTES)?;
+                let _room = folder.reserve_index(&target, part.blocks.len() as u64 * room::DATA_FOR_A_BYTE)?;
                 open.0.push_part(first, &part).map(|next| (open, next))
             });
             (open, next) = pushed.await.map_err(|refusal| refusal.message)?;

@@ -1,24 +1,57 @@
 //! The change set in flight: whether it can still be sent, sending it, and what its acknowledgement means.
 
+use landfall_proto::feature;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::model::Compression;
 use landfall_proto::{Code, Refusal};
+use landfall_replica::image::extent::Proof;
 use landfall_vm::aside::{aside, wait};
 use tokio::sync::mpsc;
 
 use super::backlog::Backlog;
 use super::capture::discard;
-use super::parcel::{Parcel, Purpose, Wrapper};
+use super::parcel::{Packaging, Parcel, Purpose, Wrapper};
 use super::progress::Progress;
 use super::record::PointContent;
 use super::session::{Session, SessionError};
 use super::{EXTENTS_AHEAD, Sender, SenderState};
 use crate::decide::send::flight::{Back, Fate, back, fate};
 use crate::node::blocking::blocking;
+use crate::send::rounds::Part;
 use crate::send::transfers::Turn;
 use landfall_replica::image::ChangeSetReader;
 
+/// After so many extents, 128 MiB at most, a large spool leaves the page cache again.
+const UNCACHE_EVERY: u64 = 256;
+
+/// What has come of sending a change set.
+pub(super) struct Sent {
+    /// See [`Sender::send_flight`].
+    pub answer: Option<(Point, bool)>,
+    /// The part that was read meanwhile.
+    pub next: Option<Part>,
+}
+
 impl Sender {
+    /// Sends the change set in flight. If that is a part, the next one is read meanwhile.
+    pub(super) async fn send_and_read_ahead(
+        &self,
+        line: &SenderState,
+        session: &mut Session,
+        mut turn: Turn,
+    ) -> Result<Sent, SessionError> {
+        let may_read = session.is_prepared && self.takes_parts(session);
+        let sending = async move { self.send_flight(line, session, &mut turn).await };
+        // A reading that fails is repeated in its own turn, which reports the cause.
+        let reading = async { if may_read { self.read_ahead(line).await.ok().flatten() } else { None } };
+        // The reader is awaited after a failure too, so that its spool can be removed.
+        let (answer, next) = tokio::join!(sending, reading);
+        if answer.is_err() && next.is_some() {
+            self.in_folder(|folder| discard(&folder.next_spool())).await?;
+        }
+        Ok(Sent { answer: answer?, next })
+    }
+
     /// Decides what becomes of the change set in flight, by what the holder has.
     pub(super) async fn reconcile_flight(&self, line: &mut SenderState, session: &Session) -> Result<(), SessionError> {
         let Some(flight) = &line.flight else { return Ok(()) };
@@ -48,7 +81,7 @@ impl Sender {
         line.flight = None;
         // They are of the instant that is dropped.
         line.record.scans.clear();
-        Ok(self.in_folder(|folder| discard(&folder.spool())).await?)
+        Ok(self.in_folder(|folder| discard(&folder.next_spool()).and_then(|()| discard(&folder.spool()))).await?)
     }
 
     /// Recovers from a failure to send the change set. A change set that can never be applied is dropped.
@@ -63,6 +96,7 @@ impl Sender {
         }
         tracing::warn!(vm = %self.primary.vm.name, ?back, "the change set that was being sent is dropped");
         if back == Back::Compare {
+            line.wrong_roots += 1;
             line.record.acknowledged = None;
             self.drop_backlog(line).await?;
         }
@@ -71,7 +105,7 @@ impl Sender {
 
     /// Sends the change set in flight, from where the holder already has it. Returns the holder's answer; an older holder
     /// takes a part of a first copy without one.
-    pub(super) async fn send_flight(
+    async fn send_flight(
         &self,
         line: &SenderState,
         session: &mut Session,
@@ -85,7 +119,9 @@ impl Sender {
         let first = change_set.resume_at;
         let fills =
             change_set.tip.is_part() && change_set.base.is_none() && staged.is_none() && !self.takes_parts(session);
-        let mut spool = self.read_spool(first, if fills { Purpose::Fill } else { Purpose::ChangeSet });
+        let compression = if line.is_packed { Compression::Off } else { self.packaging(session).compression };
+        let mut spool =
+            self.read_spool(first, Wrapper::new(if fills { Purpose::Fill } else { Purpose::ChangeSet }, compression));
         if !fills {
             session.begin(change_set).await?;
         }
@@ -96,7 +132,9 @@ impl Sender {
             .then(|| Progress::of(self, total));
         while let Some(extent) = spool.recv().await {
             let parcel = extent.map_err(SessionError::Spoilt)?;
-            progress.iter().chain(&line.progress).for_each(|progress| progress.sent(parcel.content));
+            let spooled = if line.is_packed { parcel.frame.len() as u64 } else { parcel.content };
+            progress.iter().for_each(|progress| progress.sent(spooled));
+            line.progress.iter().for_each(|progress| progress.sent(parcel.content));
             session.carry(parcel, Some(&mut *turn)).await?;
             extents += 1;
         }
@@ -105,26 +143,40 @@ impl Sender {
         Ok(acknowledged)
     }
 
+    /// The form in which extents travel to the holder of `session`.
+    pub(super) fn packaging(&self, session: &Session) -> Packaging {
+        Packaging {
+            proof: if self.level_of(session) >= feature::PROOFS_BY_BLOCKS { Proof::Blocks } else { Proof::Bytes },
+            // The change set of a failed-over VM does not leave this host.
+            compression: if self.is_own() {
+                Compression::Off
+            } else {
+                self.node.state().resolved_settings().compression
+            },
+        }
+    }
+
     /// Reads and packs the spool's extents ahead, from number `first`. If the spool cannot be read, the last item is an
     /// error.
-    fn read_spool(&self, first: u64, purpose: Purpose) -> mpsc::Receiver<Result<Parcel, Refusal>> {
+    fn read_spool(&self, first: u64, mut wrapper: Wrapper) -> mpsc::Receiver<Result<Parcel, Refusal>> {
         let (ahead, extents) = mpsc::channel(EXTENTS_AHEAD);
         let spool = self.sender_folder.spool();
-        // The change set of a failed-over VM does not leave this host.
-        let compression =
-            if self.is_own() { Compression::Off } else { self.node.state().resolved_settings().compression };
-        let mut wrapper = Wrapper::new(purpose, compression);
+
         drop(aside(move || {
             let mut read = || {
                 // The holder checks each extent's hash, and a refusal makes the sender take another instant.
-                let mut reader = ChangeSetReader::open(&spool)?.unhashed();
+                let mut reader = ChangeSetReader::open(&spool)?;
                 reader.skip_to(first)?;
-                while let Some(extent) = reader.next_extent()? {
-                    if wait(ahead.send(Ok(wrapper.wrap(extent)?))).is_err() {
+                for number in 0_u64.. {
+                    if number.is_multiple_of(UNCACHE_EVERY) {
+                        reader.uncache();
+                    }
+                    let Some(parcel) = wrapper.wrap_next(&mut reader)? else { break };
+                    if wait(ahead.send(Ok(parcel))).is_err() {
                         break;
                     }
                 }
-                tracing::debug!(counts = ?wrapper.counts(), "packed");
+
                 Ok(())
             };
             if let Err(refusal) = read() {
@@ -148,6 +200,7 @@ impl Sender {
             point.state = PointState::Unconfirmed;
         }
         line.doubt = !confirmed;
+        line.wrong_roots = 0;
         let disks: Vec<_> = flight.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect();
         line.record.acknowledge(point, flight.base, PointContent { tip: flight.tip, disks: disks.clone() });
         let (sender_folder, record) = (self.sender_folder.clone(), line.record.clone());

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
@@ -12,8 +12,8 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::send::backlog::DiskBacklog;
 use crate::send::capture::{discard, lost_index};
-use crate::send::room::{Room, SPOOL};
-use landfall_replica::image::{HashIndex, IndexFolder};
+use crate::send::room::{DATA_FOR_A_BYTE, NEXT_SPOOL, Room, SPOOL};
+use landfall_replica::image::{HashIndex, IndexFolder, IndexForm};
 
 /// Where the senders of one VM keep its indexes and its spool.
 #[derive(Clone, Debug)]
@@ -27,8 +27,10 @@ pub struct SenderFolder {
     untracked: Arc<parking_lot::Mutex<(u64, BTreeSet<DiskTarget>)>>,
     /// If the VM was off at the last instant: its run, and the first point that was taken while it was off.
     off: Arc<parking_lot::Mutex<Option<(u64, u64)>>>,
-    /// Whether the saved backlog goes in parts.
-    pub(super) has_parts: Arc<AtomicBool>,
+    /// Whether long work comes before the next point: parts, a whole reading, or a conversion.
+    pub(super) is_behind: Arc<AtomicBool>,
+    /// The form of new indexes.
+    pub(super) form: Arc<parking_lot::Mutex<IndexForm>>,
 }
 
 impl SenderFolder {
@@ -40,7 +42,8 @@ impl SenderFolder {
             turn: Arc::default(),
             untracked: Arc::default(),
             off: Arc::default(),
-            has_parts: Arc::default(),
+            is_behind: Arc::default(),
+            form: Arc::default(),
         }
     }
 
@@ -52,7 +55,31 @@ impl SenderFolder {
 
     /// The indexes.
     pub fn indexes(&self) -> Result<IndexFolder, Refusal> {
-        IndexFolder::open(&self.folder.join("index"))
+        Ok(IndexFolder::open(&self.folder.join("index"))?.with_form(self.form()))
+    }
+
+    pub(super) fn form(&self) -> IndexForm {
+        *self.form.lock()
+    }
+
+    /// The index of `disk`, if there is one. One of blocks is converted, as soon as there is room for that.
+    pub(super) fn find_converted(&self, disk: &DiskBacklog) -> Result<Option<HashIndex>, Refusal> {
+        let indexes = self.indexes()?;
+        let target = &disk.spec.target;
+        let Some(index) = indexes.find(target, &disk.root)? else { return Ok(None) };
+        if index.form() == IndexForm::Blocks
+            && self.form() == IndexForm::Leaves
+            && let Ok(_room) = self.reserve_index(target, index.stored_bytes()? * DATA_FOR_A_BYTE)
+        {
+            tracing::info!(index = %index.path().display(), "an index is converted to its smaller form");
+            let was_behind = self.is_behind.swap(true, Ordering::Relaxed);
+            if let Err(refusal) = indexes.convert(target, &index) {
+                tracing::warn!(%refusal, "an index keeps its larger form");
+            }
+            self.is_behind.store(was_behind, Ordering::Relaxed);
+            return indexes.find(target, &disk.root);
+        }
+        Ok(Some(index))
     }
 
     /// The index of `disk`, in a form that can be updated. No update may be open, because its log would be removed.
@@ -63,12 +90,18 @@ impl SenderFolder {
     /// Removes the files of an abandoned capture, except the indexes of `disks`.
     pub(super) fn give_up(&self, disks: &[(DiskTarget, Root)]) -> Result<(), Refusal> {
         discard(&self.spool())?;
+        discard(&self.next_spool())?;
         self.indexes()?.retain(disks)
     }
 
     /// The spool of the change set in flight.
     pub fn spool(&self) -> PathBuf {
         self.folder.join(SPOOL)
+    }
+
+    /// The spool of the part that is read while another is sent.
+    pub(super) fn next_spool(&self) -> PathBuf {
+        self.folder.join(NEXT_SPOOL)
     }
 
     /// Whether the VM service could not report the writes to `disk` since a mark that it had just set. Then it never

@@ -3,7 +3,7 @@
 //! A failed cycle leaves its change set in the spool, and the next try resumes it at the holder's position. The sender
 //! reads its disks again only if the holder's newest content belongs to another history.
 //!
-//! The sender keeps a hash of every 4 KiB block that the holder has, and spools the blocks that differ. If the VM service says
+//! The sender keeps an index of what the holder has, and spools the blocks that differ. If the VM service says
 //! what was written, only that is read, and the index is updated in place. Whatever is too much for one spool becomes a `backlog`, which
 //! goes in `rounds` of parts. Those are read directly (`direct`) or in
 //! slices (`slices`), so that a migration never waits for a copy. The index follows a VM that migrates (`borrow`). Once a week the cycles also
@@ -72,12 +72,14 @@ use landfall_proto::model::Primary;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
+use crate::codes;
 use crate::decide::send::cycle::{self, Cycle, Failure};
 use crate::decide::send::patience::lasting;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::send::capture::SenderFolder;
+use crate::send::flight::Sent;
 use crate::send::limits::Pace;
 use crate::send::moved::unless_moved;
 use crate::send::places::Places;
@@ -219,6 +221,12 @@ impl Sender {
                 SessionError::NotHere => line.at = None,
                 _ => {}
             }
+            if error.refusal().code == codes::ZEROES_PENDING {
+                self.activity(Activity::Queued);
+                self.figures.send_modify(|figures| figures.fault = Some(error.refusal()));
+                sleep(busy::PAUSE).await;
+                continue;
+            }
             let is_early = self.node.outside.clock.now().since(progressed) < self.quiet_while_busy();
             if self.waits_for_shutdown(&error) || (hold::is_busy(&error) && is_early) {
                 self.activity(Activity::Waiting);
@@ -289,22 +297,23 @@ impl Sender {
         line.unadmitted = false;
         if was_unadmitted {
             // That fault is over, and the first copy or comparison that follows can take hours.
-            self.figures.send_modify(|figures| figures.fault = None);
+            self.figures
+                .send_modify(|figures| drop(figures.fault.take_if(|fault| fault.code != codes::ZEROES_PENDING)));
         }
         self.reconcile_flight(line, &session).await?;
         if line.flight.is_none() {
             self.take_flight(line, &mut session).await?;
         }
         self.record_flight(line).await;
-        let mut turn = self.transfers.turn(Arc::clone(&self.node.outside.clock)).await;
+        let turn = self.transfers.turn(Arc::clone(&self.node.outside.clock)).await;
         let is_part = line.flight.as_ref().is_some_and(|flight| flight.tip.is_part());
         self.activity(if is_part && !session.lists_points() { Activity::Copying } else { Activity::Sending });
-        let sent = unless_moved(self.heard.clone(), &at, self.send_flight(line, &mut session, &mut turn)).await;
-        drop(turn);
+        let sent =
+            unless_moved(self.heard.clone(), &at, Box::pin(self.send_and_read_ahead(line, &mut session, turn))).await;
         if let Err(error) = &sent {
             self.fall_back(line, error).await?;
         }
-        let sent = sent?;
+        let Sent { answer: sent, next } = sent?;
         session.newest = sent.as_ref().map(|(point, _)| Tip { sequence: point.sequence, root: point.root });
         match sent {
             Some((point, confirmed)) if !is_part => {
@@ -313,7 +322,10 @@ impl Sender {
             }
             answer => {
                 line.doubt = answer.is_some_and(|(_, confirmed)| !confirmed);
-                self.part_landed(line, session.newest).await?;
+                match next {
+                    Some(next) => self.take_next(line, next).await?,
+                    None => self.part_landed(line, session.newest).await?,
+                }
             }
         }
         if line.doubt {

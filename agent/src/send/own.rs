@@ -3,21 +3,24 @@
 //! Its sender is an ordinary one. Its instructions are not committed: they follow from the replica and from the VM.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 
 use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
 use landfall_proto::id::{SenderEpoch, VmId};
 use landfall_proto::model::Primary;
 use landfall_replica::folder::RunFolder;
 use landfall_store::State;
 use landfall_vm::instant::{Mark, Note};
-use landfall_vm::service::{FreezeMethod, VmRole};
+use landfall_vm::service::{FreezeMethod, VmReport, VmRole};
 use landfall_vm::standstill::Standstill;
 
 use super::backlog::Backlog;
 use super::record::PointContent;
 use super::senders::Senders;
-use super::{Sender, SenderState, left_out, room};
+use super::{Sender, SenderState, left_out};
 use crate::codes;
+use crate::decide::send::disk_size::{ORDINARY_BYTES, check_limits};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 
@@ -56,8 +59,19 @@ pub(super) fn instructions(node: &Node, state: &State, vm: VmId) -> Option<Prima
     if left_out::fault_of_others(&primary, &report).is_some() {
         return Some(primary);
     }
-    let unsent = left_out::unsent(&primary, &report);
+    let mut unsent = left_out::unsent(&primary, &report);
+    unsent.extend(too_large(state, &primary, &report).into_keys());
     Some(Primary { vm: report.vm.without(&unsent), ..primary })
+}
+
+/// The disks that the VM has gained and that are past a limit, each with its refusal.
+pub(super) fn too_large(state: &State, primary: &Primary, report: &VmReport) -> BTreeMap<DiskTarget, Refusal> {
+    let is_known =
+        |disk: &DiskTarget| primary.excluded.contains(disk) || primary.vm.disks.iter().any(|sent| sent.target == *disk);
+    // A disk with a fault has no size.
+    let new = report.vm.disks.iter().filter(|disk| !is_known(&disk.target) && disk.bytes > ORDINARY_BYTES);
+    let refusal = |disk| check_limits(std::slice::from_ref(disk), &primary.to, state.level).err();
+    new.filter_map(|disk| Some((disk.target.clone(), refusal(disk)?))).collect()
 }
 
 /// Has the VM service record the writes of `vm` from its start on, so that the first cycle reads nothing else.
@@ -90,7 +104,7 @@ impl Sender {
             let check_room = |disk: &_, bytes| {
                 // The index before it is written by now.
                 reserved.set(None);
-                room::reserve_index(&sender_folder.folder, disk, bytes).map(|room| reserved.set(Some(room)))
+                sender_folder.reserve_index(disk, bytes).map(|room| reserved.set(Some(room)))
             };
             store.lend_indexes(&sender_folder.indexes()?, &check_room)
         });

@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use landfall_proto::alpn::Alpn;
-use landfall_proto::message::data::{DataRequest, Extent};
+use landfall_proto::message::data::DataRequest;
 use landfall_proto::{Class, Refusal, frame};
+use landfall_replica::image::ChangeSetReader;
 use landfall_store::settings::Compression;
 
-use landfall_replica::image::extent;
-use landfall_replica::pack::{Carried, Counts, Packer};
+use landfall_replica::image::extent::{self, Proof};
+use landfall_replica::pack::{Carried, Packer};
 
 use crate::codes;
 
@@ -21,6 +22,19 @@ pub enum Purpose {
     Fill,
     /// As a part of a change set.
     ChangeSet,
+}
+
+/// The form in which extents travel to one holder.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Packaging {
+    pub proof: Proof,
+    pub compression: Compression,
+}
+
+impl Default for Packaging {
+    fn default() -> Self {
+        Self { proof: Proof::Bytes, compression: Compression::Off }
+    }
 }
 
 /// One frame of content.
@@ -44,16 +58,15 @@ impl Wrapper {
         Self { packer: Packer::new(compression), purpose }
     }
 
-    /// How many extents were packed so far.
-    pub fn counts(&self) -> Counts {
-        self.packer.counts()
-    }
-
-    /// Makes `extent` a frame. Takes a while.
-    pub fn wrap(&mut self, extent: Extent) -> Result<Parcel, Refusal> {
-        let content = extent::data_length(&extent);
-        let carried = self.packer.pack(extent);
-        let expected = if matches!(carried, Carried::Plain(_)) { content as usize + HEAD_BYTES } else { 0 };
+    /// Makes the next extent of `spool` a frame. Blocks.
+    pub fn wrap_next(&mut self, spool: &mut ChangeSetReader) -> Result<Option<Parcel>, Refusal> {
+        let Some(extent) = spool.next_carried()? else { return Ok(None) };
+        let (content, carried) = match extent {
+            Carried::Plain(extent) => (extent::data_length(&extent), self.packer.pack(extent)),
+            Carried::Packed(packed) => (packed.length.into(), Carried::Packed(packed)),
+        };
+        let expected =
+            HEAD_BYTES + if let Carried::Packed(packed) = &carried { packed.frame.len() } else { content as usize };
         let request = match (self.purpose, carried) {
             (Purpose::Fill, Carried::Plain(extent)) => DataRequest::Fill(extent),
             (Purpose::Fill, Carried::Packed(packed)) => DataRequest::FillPacked(packed),
@@ -63,6 +76,9 @@ impl Wrapper {
         let frame = frame::encode_about(expected, &request, Alpn::Data.frame_max()).map_err(|error| {
             Refusal::new(Class::Failed, codes::BAD_EXTENT, format!("an extent cannot be sent: {error}"))
         })?;
-        Ok(Parcel { frame: frame.into(), content })
+        if let DataRequest::Extent(extent) = request {
+            spool.reuse(extent);
+        }
+        Ok(Some(Parcel { frame: frame.into(), content }))
     }
 }

@@ -21,8 +21,10 @@ use super::backlog::{Backlog, DiskBacklog};
 use super::reshape::format_change;
 use super::session::{Session, SessionError};
 use super::{Sender, SenderState, left_out, room};
+use crate::codes;
 use crate::decide::send::resync::Indexes;
 use crate::node::half_written::{half_written, is_half_written};
+use crate::node::zeroes;
 
 /// For each disk that the sender knows, whether it has replaced that of the holder's point. It outlasts the disk's growth.
 type Replaced = BTreeMap<DiskTarget, bool>;
@@ -36,6 +38,7 @@ impl Sender {
     /// The backlog against what the holder of `session` has. It has an index for each disk.
     pub(super) async fn prepare(&self, line: &mut SenderState, session: &mut Session) -> Result<Backlog, SessionError> {
         self.refuse_unsendable()?;
+        *self.sender_folder.form.lock() = room::index_form(self.node.state().level);
         let mut saved = self.saved_backlog().await?;
         let goes_on = saved.as_ref().is_some_and(|saved| session.is_prepared || is_same(saved.base, session.newest));
         line.borrowed |= goes_on;
@@ -57,6 +60,10 @@ impl Sender {
         }
         backlog.base = session.newest;
         if indexes != Indexes::Whole {
+            let mut unindexed =
+                self.primary.vm.disks.iter().filter(|spec| backlog.disks.iter().all(|disk| disk.spec != **spec));
+            unindexed.try_for_each(|spec| zeroes::check(&self.node, spec))?;
+
             self.record_comparison(session, indexes)?;
             backlog = self.with_all_disks(backlog, &replaced, session).await?;
             self.show_source(if is_empty { "initial" } else { "compare" });
@@ -64,6 +71,8 @@ impl Sender {
         } else if !backlog.is_saved {
             self.show_source("index");
         }
+        self.figures
+            .send_if_modified(|figures| figures.fault.take_if(|fault| fault.code == codes::ZEROES_PENDING).is_some());
         session.is_prepared = true;
         Ok(backlog)
     }
@@ -72,7 +81,7 @@ impl Sender {
         self.figures.send_modify(|figures| figures.source = Some(source.to_owned()));
     }
 
-    fn refuse_unsendable(&self) -> Result<(), Refusal> {
+    pub(super) fn refuse_unsendable(&self) -> Result<(), Refusal> {
         let vm = &self.primary.vm;
         if is_half_written(&self.node, vm.id) && !self.is_own() && !planted::is(Bug::HalfRestoredSent) {
             return Err(half_written(vm.id));
@@ -109,14 +118,24 @@ impl Sender {
     /// Retains the disks of `backlog` that the VM still has and whose indexes fit, in the VM's order.
     async fn with_usable_indexes(&self, mut backlog: Backlog) -> Result<(Backlog, Indexes), Refusal> {
         let specs = self.primary.vm.disks.clone();
+        let state = self.node.state();
+        let vm = self.primary.vm.id;
+        // The VM is off then, or is about to be.
+        let is_urgent = state.vm(vm).departure.is_some()
+            || state.planned_restart(vm).is_some()
+            || state.site.restore_of(vm).is_some();
         self.in_folder(move |folder| {
-            let indexes = folder.indexes()?;
             let mut found = Indexes::Whole;
             let mut known = std::mem::take(&mut backlog.disks);
             let has_same_disks = known.iter().map(|disk| &disk.spec).eq(&specs);
             for spec in &specs {
                 let Some(disk) = known.extract_if(.., |disk| disk.spec == *spec).next() else { continue };
-                match indexes.find(&spec.target, &disk.root)? {
+                let index = if is_urgent {
+                    folder.indexes()?.find(&spec.target, &disk.root)?
+                } else {
+                    folder.find_converted(&disk)?
+                };
+                match index {
                     Some(index) if index.disk_bytes() == spec.bytes => backlog.disks.push(disk),
                     Some(_) => {}
                     None => found = Indexes::Lost,
@@ -147,7 +166,7 @@ impl Sender {
             }
             let new = spec.clone();
             let zeroes = self.in_folder(move |folder| {
-                let _room = room::reserve_empty_index(&folder.folder, &new)?;
+                let _room = folder.reserve_empty_index(&new)?;
                 folder.indexes()?.keep_zeroes(&new.target, new.bytes)
             });
             let mut disk = DiskBacklog::sent(spec.clone(), zeroes.await?);

@@ -4,13 +4,16 @@
 //! A grown disk grows the replica; an added one is copied before the next point; a removed one is not in later points.
 //! Older points keep the disks that they had. A disk that shrank changes nothing: its sender says what to do about it.
 
+use landfall_proto::id::Fqdn;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Command, LaunchImage, Primary, VmSpec};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::image::MIN_DISK_BYTES;
 use landfall_store::State;
 
 use crate::codes;
+use crate::decide::send::disk_size;
 use crate::send::senders::Senders;
 use crate::send::{left_out, own};
 use landfall_api::events::Happening;
@@ -36,7 +39,7 @@ impl Senders {
             }
             let (this, primary) = (self.clone(), primary.clone());
             node.tasks.spawn(async move {
-                let ended = this.reshape(&primary, &now).await;
+                let ended = this.reshape_what_fits(&primary, now).await;
                 if this.unfollowed().record(vm, &ended)
                     && let Err(refusal) = ended
                 {
@@ -52,10 +55,34 @@ impl Senders {
     pub(super) fn left_out(&self, vm: VmId) -> Option<Refusal> {
         let (state, report) = (self.node().state(), self.node().vms.vm(vm)?);
         let primary = state.primaries.get(&vm).cloned().or_else(|| own::as_replicated(self.node(), &state, vm))?;
-        left_out::reason(&primary, &report)
+        let is_new = |disk: &DiskTarget| bytes_of(&primary.vm, disk).is_none() && !primary.excluded.contains(disk);
+        let has_new = report.vm.disks.iter().any(|disk| is_new(&disk.target));
+        let too_large = match own::is_own(&state, &primary) {
+            true => own::too_large(&state, &primary, &report).into_values().next(),
+            false => self.unfollowed().for_its_size(vm).filter(|_| has_new),
+        };
+        left_out::reason(&primary, &report).or(too_large)
+    }
+
+    /// A new disk that is too large is left out, and keeps no other change from being followed.
+    async fn reshape_what_fits(&self, primary: &Primary, mut now: VmSpec) -> Result<(), Refusal> {
+        let mut left_out = Ok(());
+        while now != primary.vm && !now.disks.is_empty() {
+            let new = now.disks.iter().filter(|disk| bytes_of(&primary.vm, &disk.target).is_none());
+            let worst = new.max_by_key(|disk| if disk.bytes < MIN_DISK_BYTES { u64::MAX } else { disk.bytes }).cloned();
+            match (self.reshape(primary, &now).await, worst) {
+                (Err(refusal), Some(worst)) if refusal.code == codes::DISK_SIZE => {
+                    now = now.without(&[worst.target]);
+                    left_out = Err(refusal);
+                }
+                (ended, _) => return ended.and(left_out),
+            }
+        }
+        left_out
     }
 
     async fn reshape(&self, primary: &Primary, now: &VmSpec) -> Result<(), Refusal> {
+        check_limits(&self.node().state(), now, &primary.to)?;
         self.place(&primary.to, now, primary.frequency, primary.recovery_points).await?;
         self.node().proposer.commit(Command::Reshape(Box::new(now.clone()))).await?;
         if let Some(phrases) = changes(&primary.vm, now) {
@@ -64,6 +91,12 @@ impl Senders {
         }
         Ok(())
     }
+}
+
+/// Refuses a `vm` with a disk that is too large for this site or for the site `to`.
+pub(crate) fn check_limits(state: &State, vm: &VmSpec, to: &Fqdn) -> Result<(), Refusal> {
+    state.cap().map_or(Ok(()), |here| disk_size::check_limits(&vm.disks, here, state.level))?;
+    state.peers.get(to).map_or(Ok(()), |peer| disk_size::check_limits(&vm.disks, to, peer.list.level.0))
 }
 
 fn bytes_of(vm: &VmSpec, target: &DiskTarget) -> Option<u64> {

@@ -4,16 +4,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Fqdn};
+use landfall_proto::level::Level;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Time;
 use landfall_proto::{Code, Refusal};
 use landfall_replica::image::durable;
 use landfall_replica::image::room::{self, Reservation};
-use landfall_replica::image::{ChangeSetReader, HashIndex, Readable, data_bytes, index_bytes};
+use landfall_replica::image::{ChangeSetReader, HashIndex, IndexForm, Readable, data_bytes};
 use parking_lot::Mutex;
 
 use crate::decide::send::rounds::part_bytes;
+use crate::send::folder::SenderFolder;
 
 /// An estimate that takes less than this share of the available room need not be exact.
 const PLENTY: u64 = 8;
@@ -24,6 +27,10 @@ const LACK_LASTS: Duration = Duration::from_secs(15 * 60);
 
 /// The name of a spool in the folder of its sender.
 pub const SPOOL: &str = "spool";
+pub(super) const NEXT_SPOOL: &str = "spool.next";
+
+/// The data that one byte of an index of blocks describes.
+pub(super) const DATA_FOR_A_BYTE: u64 = 128;
 
 #[derive(Clone, Copy, Debug)]
 struct Lack {
@@ -69,46 +76,51 @@ pub(super) fn reserve_part(folder: &Path, vm_bytes: u64) -> Result<Reservation, 
     room::reserve(folder, "a change set", part_bytes(room::available(folder)?, vm_bytes))
 }
 
-/// Reserves the room for another index of `content`. Only its data counts, but finding that out takes time. Blocks.
-pub(super) fn reserve_index_of(
-    folder: &Path,
-    target: &DiskTarget,
-    content: &dyn Readable,
-) -> Result<Reservation, Refusal> {
-    let bytes = content.bytes();
-    let is_plenty = index_bytes(bytes, bytes) <= room::available(folder)? / PLENTY;
-    reserve(folder, target, index_bytes(bytes, if is_plenty { bytes } else { data_bytes(content)? }))
+/// The form of the indexes at a site of `level`.
+pub(crate) fn index_form(level: Level) -> IndexForm {
+    if level >= feature::LEAF_INDEXES { IndexForm::Leaves } else { IndexForm::Blocks }
 }
 
-/// Refuses to begin a copy of `content` if its `index` could not grow to describe it. The caller has `reserved` some room.
-pub(super) fn check_growth_of(
-    folder: &Path,
-    target: &DiskTarget,
-    index: &HashIndex,
-    content: &dyn Readable,
-    reserved: u64,
-) -> Result<(), Refusal> {
-    let present = index.stored_bytes()?;
-    let needed = |data| index_bytes(content.bytes(), data).saturating_sub(present);
-    let balance = room::balance(folder)?;
-    let available = balance.available() + reserved;
-    if needed(content.bytes()) <= available {
-        return Ok(());
+impl SenderFolder {
+    /// Reserves the room for another index of `content`. Only its data counts, but finding that out takes time. Blocks.
+    pub(super) fn reserve_index_of(&self, target: &DiskTarget, content: &dyn Readable) -> Result<Reservation, Refusal> {
+        let bytes = content.bytes();
+        let is_plenty = self.form().bytes(bytes, bytes) <= room::available(&self.folder)? / PLENTY;
+        reserve(&self.folder, target, self.form().bytes(bytes, if is_plenty { bytes } else { data_bytes(content)? }))
     }
-    match needed(data_bytes(content)?) {
-        needed if needed <= available => Ok(()),
-        needed => Err(durable::no_room(folder, &index_name(target), available + balance.kept, needed, balance.kept)),
+
+    /// Refuses to begin a copy of `content` if its `index` could not grow to describe it. The caller has `reserved` some room.
+    pub(super) fn check_growth_of(
+        &self,
+        target: &DiskTarget,
+        index: &HashIndex,
+        content: &dyn Readable,
+        reserved: u64,
+    ) -> Result<(), Refusal> {
+        let present = index.stored_bytes()?;
+        let needed = |data| index.form().bytes(content.bytes(), data).saturating_sub(present);
+        let balance = room::balance(&self.folder)?;
+        let available = balance.available() + reserved;
+        if needed(content.bytes()) <= available {
+            return Ok(());
+        }
+        match needed(data_bytes(content)?) {
+            needed if needed <= available => Ok(()),
+            needed => {
+                Err(durable::no_room(&self.folder, &index_name(target), available + balance.kept, needed, balance.kept))
+            }
+        }
     }
-}
 
-/// Reserves the room for the index of `disk` while that is all zeroes.
-pub(super) fn reserve_empty_index(folder: &Path, disk: &DiskSpec) -> Result<Reservation, Refusal> {
-    reserve(folder, &disk.target, index_bytes(disk.bytes, 0))
-}
+    /// Reserves the room for the index of `disk` while that is all zeroes.
+    pub(super) fn reserve_empty_index(&self, disk: &DiskSpec) -> Result<Reservation, Refusal> {
+        reserve(&self.folder, &disk.target, self.form().bytes(disk.bytes, 0))
+    }
 
-/// Reserves the room for the hashes of so many `bytes` of the disk `target`.
-pub(super) fn reserve_index(folder: &Path, target: &DiskTarget, bytes: u64) -> Result<Reservation, Refusal> {
-    reserve(folder, target, index_bytes(bytes, bytes))
+    /// Reserves the room for the hashes of so many `bytes` of the disk `target`.
+    pub(super) fn reserve_index(&self, target: &DiskTarget, bytes: u64) -> Result<Reservation, Refusal> {
+        reserve(&self.folder, target, self.form().bytes(bytes, bytes))
+    }
 }
 
 fn reserve(folder: &Path, target: &DiskTarget, needed: u64) -> Result<Reservation, Refusal> {
@@ -130,6 +142,7 @@ pub fn clear_spools(senders: &Path) -> Result<(), Refusal> {
     let mut complete = Vec::new();
     for entry in entries {
         let spool = entry.map_err(failed)?.path().join(SPOOL);
+        durable::remove(&spool.with_file_name(NEXT_SPOOL))?;
         let sealed = ChangeSetReader::open(&spool).is_ok_and(|reader| reader.change_set().is_some());
         if sealed {
             complete.push(spool);
@@ -186,7 +199,7 @@ mod tests {
         room.check(folder.path(), at(LACK_LASTS.as_secs())).unwrap();
         room.lacks(1, at(0));
         room.check(folder.path(), at(1)).unwrap();
-        assert!(reserve_index(folder.path(), &"vda".parse().unwrap(), u64::MAX / 2).is_err());
-        drop(reserve_index(folder.path(), &"vda".parse().unwrap(), 1 << 20).unwrap());
+        assert!(SenderFolder::new(folder.path().into()).reserve_index(&"vda".parse().unwrap(), u64::MAX / 2).is_err());
+        drop(SenderFolder::new(folder.path().into()).reserve_index(&"vda".parse().unwrap(), 1 << 20).unwrap());
     }
 }

@@ -2,20 +2,23 @@
 //!
 //! A part is read into the spool at the disk's speed, and sent once the VM is released. So no job waits for the line.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use landfall_api::shapes::words::Activity;
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
+use landfall_proto::level::Level;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::data::{ChangeSet, Extent, Tip};
 use landfall_proto::message::part::{self};
-use landfall_proto::seam::Clock;
+use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::room::available;
 use landfall_replica::image::tree::content_root_of;
-use landfall_replica::image::{Budget, ChangeSetWriter, extent, scan_part};
+use landfall_replica::image::{Budget, ChangeSetWriter, Proven, durable, extent, scan_part};
+use landfall_replica::pack::Packer;
 
 use super::backlog::{Backlog, Portion};
 use super::capture::discard;
@@ -27,12 +30,17 @@ use super::session::{Session, SessionError};
 use super::sources::DiskSource;
 use super::{Sender, SenderState, room};
 use crate::codes;
-use crate::decide::send::rounds::{CYCLE_MOST, Closing};
+use crate::decide::send::rounds::{CYCLE_MOST, Closing, reads_ahead};
+use crate::send::parcel::Packaging;
 
 impl Senders {
-    /// Why `vm` must not be shut down for its last changes now: it would be off until all parts are sent.
+    /// Why `vm` must not be shut down for its last changes now: it would be off until its sender has caught up.
     pub(crate) fn backlog(&self, vm: VmId) -> Option<Refusal> {
-        self.sender_folder(vm).has_parts.load(Ordering::Relaxed).then(|| {
+        let waits = self
+            .any_figures(vm)
+            .and_then(|figures| figures.fault)
+            .is_some_and(|fault| fault.code == codes::ZEROES_PENDING);
+        (waits || self.sender_folder(vm).is_behind.load(Ordering::Relaxed)).then(|| {
             Refusal::new(
                 Class::Failed,
                 codes::NOT_SENT,
@@ -49,6 +57,7 @@ impl Senders {
 impl Sender {
     /// Spools the next part, or the change set of a point.
     pub(super) async fn take_flight(&self, line: &mut SenderState, session: &mut Session) -> Result<(), SessionError> {
+        line.packaging = self.packaging(session);
         // An older holder takes the pieces of a first copy, too.
         let has_rounds = self.takes_parts(session) || !session.lists_points();
         if !has_rounds {
@@ -91,36 +100,81 @@ impl Sender {
         self.in_folder(|folder| available(&folder.folder)).await
     }
 
-    /// Whether the holder of `session` takes parts, and its copies do.
-    pub(super) fn takes_parts(&self, session: &Session) -> bool {
+    /// What the holder of `session` speaks, and its copies too.
+    pub(super) fn level_of(&self, session: &Session) -> Level {
         let state = self.node.state();
         let of_peer = state.peers.get(&self.primary.to).map(|peer| peer.list.level.0).unwrap_or_default();
-        let of_site = if self.is_own() { state.level } else { of_peer };
-        of_site.min(session.level()) >= feature::PARTS || session.newest.is_some_and(|top| top.is_part())
+        session.level().min(if self.is_own() { state.level } else { of_peer })
+    }
+
+    /// Whether they take parts.
+    pub(super) fn takes_parts(&self, session: &Session) -> bool {
+        self.level_of(session) >= feature::PARTS || session.newest.is_some_and(|top| top.is_part())
     }
 
     /// Reads the next part. It is in flight afterwards, unless none of its blocks differ.
-    async fn take_part(&self, line: &mut SenderState, mut backlog: Backlog) -> Result<Backlog, Refusal> {
+    async fn take_part(&self, line: &mut SenderState, backlog: Backlog) -> Result<Backlog, Refusal> {
         if line.progress.is_none() {
             line.progress = Some(Progress::of_round(self, &backlog).await?);
         }
-        let pass = Pass::begin(self, &self.offered(line).await?, false);
+        self.offered(line).await?;
+        let began = self.node.outside.clock.now();
+        let (backlog, part) = self.read_part(line, backlog, self.sender_folder.spool()).await?;
+        line.put_in_flight(part, began);
+        Ok(backlog)
+    }
+
+    async fn read_part(
+        &self,
+        line: &SenderState,
+        mut backlog: Backlog,
+        path: PathBuf,
+    ) -> Result<(Backlog, Option<Part>), Refusal> {
+        let pass = Pass::begin(self, &line.offered.clone().unwrap_or_default(), false);
         let mut sources = Vec::new();
         for disk in &backlog.disks {
             sources.push(self.disk_source(line, &pass, &disk.spec).await?);
         }
         let clock = Arc::clone(&self.node.outside.clock);
-        let began = clock.now();
         let number = part::next_number(line.next_point(backlog.base), backlog.base);
-        let spooled = self.in_folder(move |folder| {
-            let reader = PartReader { folder, sources, clock, number };
-            let part = reader.spool(&mut backlog).inspect_err(|_| drop(discard(&folder.spool())))?;
+        let packaging = line.packaging;
+        self.in_folder(move |folder| {
+            let reader = PartReader { folder, path: &path, packaging, sources, clock, number };
+            let part = reader.spool(&mut backlog).inspect_err(|_| drop(discard(&path)))?;
             Ok((backlog, part))
+        })
+        .await
+    }
+
+    /// Reads the part after the one in flight, if there is room for both. The saved backlog then counts on the one in flight:
+    /// if that never lands, the indexes are aligned, which puts its blocks back.
+    pub(super) async fn read_ahead(&self, line: &SenderState) -> Result<Option<Part>, Refusal> {
+        let Some((flight, portion)) =
+            line.flight.clone().filter(|flight| flight.tip.is_part()).zip(line.portion.clone())
+        else {
+            return Ok(None);
+        };
+        self.refuse_unsendable()?;
+        let relationship = self.primary.created_at;
+        let ahead = self.in_folder(move |folder| {
+            let Some(mut backlog) = Backlog::load(folder, relationship) else { return Ok(None) };
+            backlog.advance(&flight, &portion);
+            backlog.base = Some(flight.tip);
+            if backlog.left_bytes() == 0 || !reads_ahead(available(&folder.folder)?) {
+                return Ok(None);
+            }
+            backlog.save(folder).map(|()| Some(backlog))
         });
-        let (backlog, part) = spooled.await?;
-        (line.flight, line.portion) = part.unzip();
-        line.rounds.count(line.portion.as_ref().map_or(0, |portion| portion.bytes), began);
-        Ok(backlog)
+        let Some(backlog) = ahead.await? else { return Ok(None) };
+        Ok(self.read_part(line, backlog, self.sender_folder.next_spool()).await?.1)
+    }
+
+    /// Puts the part that was read ahead in the place of the one that has landed.
+    pub(super) async fn take_next(&self, line: &mut SenderState, next: Part) -> Result<(), Refusal> {
+        line.flight = None;
+        self.in_folder(|folder| durable::rename(&folder.next_spool(), &folder.spool())).await?;
+        line.put_in_flight(Some(next), self.node.outside.clock.now());
+        self.show_rounds(line).await
     }
 
     /// Records that the holder has the part in flight, and that its content is `top` now.
@@ -133,34 +187,59 @@ impl Sender {
                 |saved: &Backlog| saved.disks.iter().map(|disk| &disk.spec).eq(part.disks.iter().map(|(spec, _)| spec));
             // First, so that the index can grow into its room. After a crash here, the index is aligned.
             discard(&folder.spool())?;
+            discard(&folder.next_spool())?;
             let Some(mut backlog) = Backlog::load(folder, relationship).filter(is_its) else { return Ok(()) };
+            if backlog.base == Some(part.tip) {
+                return Ok(());
+            }
             backlog.advance(&part, &portion);
             backlog.base = top;
 
             backlog.save(folder)
         })
         .await?;
+        self.show_rounds(line).await
+    }
+
+    async fn show_rounds(&self, line: &SenderState) -> Result<(), Refusal> {
         let fault = line.rounds.fault(self.primary.vm.id, self.available().await?);
         self.figures.send_modify(|figures| figures.fault = fault);
         Ok(())
     }
 }
 
+/// A part in its spool.
+pub(super) struct Part {
+    change_set: ChangeSet,
+    portion: Portion,
+}
+
+impl SenderState {
+    /// Counts a `part` whose reading `began` then. There is none if no block has differed.
+    fn put_in_flight(&mut self, part: Option<Part>, began: Time) {
+        self.rounds.count(part.as_ref().map_or(0, |part| part.portion.bytes), began);
+        (self.flight, self.portion) = part.map(|part| (part.change_set, part.portion)).unzip();
+        self.is_packed = true;
+    }
+}
+
 /// Reads one part. Everything blocks.
 struct PartReader<'a> {
     folder: &'a SenderFolder,
+    path: &'a Path,
+    packaging: Packaging,
     sources: Vec<DiskSource>,
     clock: Arc<dyn Clock>,
     number: u64,
 }
 
 impl PartReader<'_> {
-    fn spool(&self, backlog: &mut Backlog) -> Result<Option<(ChangeSet, Portion)>, Refusal> {
-        let vm_bytes = backlog.disks.iter().map(|disk| disk.spec.bytes).sum();
-        let mut room = room::reserve_part(&self.folder.folder, vm_bytes)?;
+    fn spool(&self, backlog: &mut Backlog) -> Result<Option<Part>, Refusal> {
+        let mut room = room::reserve_part(&self.folder.folder, backlog.vm_bytes())?;
+        let mut packer = Packer::new(self.packaging.compression);
         let mut budget = Budget::new(room.bytes(), CYCLE_MOST);
         let indexes = self.folder.indexes()?;
-        let mut writer = ChangeSetWriter::create(&self.folder.spool(), None)?;
+        let mut writer = ChangeSetWriter::create(self.path, None)?;
         let mut portion = Portion { ends: vec![0; backlog.disks.len()], ..Portion::default() };
         let mut disks: Vec<_> = backlog.disks.iter().map(|disk| (disk.spec.clone(), disk.root)).collect();
         for (place, source) in self.sources.iter().enumerate() {
@@ -171,15 +250,17 @@ impl PartReader<'_> {
             let disk = &mut backlog.disks[place];
             let index = self.folder.index_of(disk)?;
             if disk.is_all_left() {
-                room::check_growth_of(&self.folder.folder, &disk.spec.target, &index, &content, room.bytes())?;
+                self.folder.check_growth_of(&disk.spec.target, &index, &content, room.bytes())?;
                 disk.scan = source.last_scan(&content, self.clock.as_ref())?;
             }
 
             let mut update = indexes.begin_update(&disk.spec.target, &index)?;
-            let mut spool = |extent: Extent| {
-                portion.bytes += extent::data_length(&extent);
-                writer.append(&extent).map(|()| room.written(extent::data_length(&extent)))
+            let take = |extent: Extent| {
+                let bytes = extent::data_length(&extent);
+                portion.bytes += bytes;
+                writer.append_carried(&packer.pack(extent)).map(|()| room.written(bytes))
             };
+            let mut spool = Proven { proof: self.packaging.proof, take };
             let end = scan_part(&content, place as u16, &disk.left, &mut update, &mut budget, &mut spool)?;
             content.close();
             portion.ends[place] = end;
@@ -196,9 +277,9 @@ impl PartReader<'_> {
             resume_at: 0,
         };
         if writer.counts().extents > 0 {
-            return writer.seal(Some(&part)).map(|()| Some((part, portion)));
+            return writer.seal(Some(&part)).map(|()| Some(Part { change_set: part, portion }));
         }
-        discard(&self.folder.spool())?;
+        discard(self.path)?;
         backlog.advance(&part, &portion);
         backlog.save(self.folder).map(|()| None)
     }

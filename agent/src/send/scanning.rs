@@ -11,8 +11,10 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::room::{Reservation, reserve};
 use landfall_replica::image::{
-    Baseline, Blocks, Budget, ChangeSetWriter, LastScan, Source, cut_end_outside, extent, may_skip, scan, scan_part,
+    Baseline, Blocks, Budget, ChangeSetWriter, LastScan, Proven, Source, cut_end_outside, extent, may_skip, scan,
+    scan_part,
 };
+use landfall_replica::pack::Packer;
 use landfall_vm::instant::Instant;
 use landfall_vm::service::FreezeMethod;
 use tokio::sync::OwnedMutexGuard;
@@ -20,9 +22,9 @@ use tokio::sync::OwnedMutexGuard;
 use super::backlog::{Backlog, DiskBacklog};
 use super::capture::{SenderFolder, image_of, nanos};
 use super::check::Slice;
-use super::room::{reserve_index, reserve_index_of};
 use super::slices::{changed, open_at};
 use crate::decide::send::rounds::Closing;
+use crate::send::parcel::Packaging;
 
 pub(super) struct Job {
     pub(super) sender_folder: SenderFolder,
@@ -30,6 +32,7 @@ pub(super) struct Job {
     pub(super) instant: Instant,
     pub(super) backlog: Arc<Backlog>,
     pub(super) closing: Closing,
+    pub(super) packaging: Packaging,
     /// What this cycle reads to check the tracking.
     pub(super) check: Option<Slice>,
     /// Whether a disk that is reported as unchanged keeps its root without being opened.
@@ -82,16 +85,17 @@ struct Spool {
     /// Without it, the writer reserves as it grows, and counts what does not fit, so that its refusal has the figure.
     room: Option<Reservation>,
     is_full: bool,
+    packer: Packer,
 }
 
 impl Spool {
-    fn append(&mut self, extent: &Extent) -> Result<(), Refusal> {
-        let bytes = extent::data_length(extent);
+    fn append(&mut self, extent: Extent) -> Result<(), Refusal> {
+        let bytes = extent::data_length(&extent);
         self.is_full = self.room.as_ref().is_some_and(|room| room.bytes() < bytes);
         if self.is_full {
             return Err(Refusal::new(Class::Failed, Code::DiskFull.word(), "the spool is full"));
         }
-        self.writer.append(extent)?;
+        self.writer.append_carried(&self.packer.pack(extent))?;
         self.room.iter_mut().for_each(|room| room.written(bytes));
         Ok(())
     }
@@ -170,7 +174,7 @@ impl Job {
         };
         let writer = ChangeSetWriter::create(&self.sender_folder.spool(), None)?;
         let writer = if room.is_some() { writer } else { writer.leaving(0) };
-        Ok(Some(Spool { writer, room, is_full: false }))
+        Ok(Some(Spool { writer, room, is_full: false, packer: Packer::new(self.packaging.compression) }))
     }
 
     fn checked(&self, disk: &Disk<'_>) -> Option<&Slice> {
@@ -181,24 +185,28 @@ impl Job {
     fn scan(&self, number: u16, disk: &Disk<'_>, spool: &mut Spool, found: &mut Found) -> Result<(), Refusal> {
         let DiskBacklog { ref spec, mut root, mut is_replaced, .. } = *disk.backlog;
         let target = &spec.target;
+        let mut read_bytes = disk.read_bytes();
         let mut differing = Blocks::default();
         if let Some(source) = disk.source.as_ref().filter(|_| disk.read_bytes() > 0) {
-            let folder = &self.sender_folder.folder;
+            let folder = &self.sender_folder;
             let indexes = self.sender_folder.indexes()?;
             let index = self.sender_folder.index_of(disk.backlog)?;
-            let mut sink = |extent: Extent| {
+            let take = |extent: Extent| {
                 differing.insert(super::extent_range(&extent));
-                spool.append(&extent)
+                spool.append(extent)
             };
+            let mut sink = Proven { proof: self.packaging.proof, take };
             if let Some(to_read) = &disk.to_read {
-                let _room = reserve_index(folder, target, to_read.bytes())
-                    .or_else(|_| reserve_index_of(folder, target, source))?;
+                read_bytes = to_read.bytes_in(index.node_bytes()).min(spec.bytes);
+                let _room =
+                    folder.reserve_index(target, read_bytes).or_else(|_| folder.reserve_index_of(target, source))?;
                 let mut update = indexes.begin_update(target, &index)?;
                 scan_part(source, number, to_read, &mut update, &mut Budget::new(u64::MAX, u64::MAX), &mut sink)?;
-                tracing::debug!(disk = %target, length = disk.read_bytes(), "read what was written");
+
+                tracing::debug!(disk = %target, length = read_bytes, "read what was written");
                 root = indexes.keep_update(target, update)?;
             } else {
-                let _room = reserve_index_of(folder, target, source)?;
+                let _room = folder.reserve_index_of(target, source)?;
                 let new = indexes.begin(target, spec.bytes)?;
                 root = scan(source, number, Baseline::Index(&index), new, self.clock.as_ref(), &mut sink)?.root;
                 indexes.keep(target, &root)?;
@@ -214,7 +222,7 @@ impl Job {
         }
         found.replaced.extend(is_replaced.then(|| target.clone()));
         let tracked = disk.reported.is_some();
-        found.readings.push(DiskReading { target: target.clone(), tracked, read_bytes: disk.read_bytes() });
+        found.readings.push(DiskReading { target: target.clone(), tracked, read_bytes });
         found.scans.extend(disk.scan.map(|scan| (target.clone(), scan)));
         found.disks.push((spec.clone(), root));
         Ok(())

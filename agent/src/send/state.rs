@@ -24,6 +24,7 @@ use crate::decide::send::application::History;
 use crate::decide::send::patience::Patience;
 use crate::decide::send::rounds::Rounds;
 use crate::decide::send::sharing::Sharing;
+use crate::send::parcel::Packaging;
 
 #[derive(Default)]
 pub(super) struct SenderState {
@@ -54,6 +55,12 @@ pub(super) struct SenderState {
     /// What the part in flight takes off the backlog.
     pub portion: Option<Portion>,
     pub rounds: Rounds,
+    /// How extents are spooled for this holder.
+    pub packaging: Packaging,
+    /// Whether the spool has them compressed already.
+    pub is_packed: bool,
+    /// How many change sets the holder has refused for their root since the last point.
+    pub wrong_roots: u32,
     /// The progress of the round under way.
     pub progress: Option<Progress>,
     /// Its place among the first copies of this host.
@@ -97,6 +104,7 @@ pub(super) fn load(
     let _turn = sender_folder.enter();
     std::fs::create_dir_all(folder)
         .map_err(|error| landfall_replica::image::durable::fault("create", folder, &error))?;
+    discard(&sender_folder.next_spool())?;
     let (record, is_new) = Record::load(folder, relationship);
     if is_new {
         discard(&spool)?;

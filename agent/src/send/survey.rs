@@ -8,7 +8,9 @@ use std::time::Duration;
 use landfall_api::shapes::words::Activity;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::image::Proven;
 use landfall_replica::image::align::{Alignment, Holder};
+use landfall_replica::image::extent::Proof;
 use landfall_replica::image::{Blocks, Budget, Hash, Question, Readable, scan_part, search_range};
 use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
@@ -46,7 +48,7 @@ impl Sender {
         }
         while let Some(place) = backlog.disks.iter().position(|disk| !disk.is_aligned) {
             self.activity(Activity::Comparing);
-            backlog = self.align(session, backlog, place).await?;
+            backlog = self.align(line, session, backlog, place).await?;
         }
         Ok(backlog)
     }
@@ -80,12 +82,23 @@ impl Sender {
     }
 
     /// Aligns the index of the disk at `place`. The thread that works on it asks through `session`.
-    async fn align(&self, session: &mut Session, mut backlog: Backlog, place: usize) -> Result<Backlog, SessionError> {
+    async fn align(
+        &self,
+        line: &SenderState,
+        session: &mut Session,
+        mut backlog: Backlog,
+        place: usize,
+    ) -> Result<Backlog, SessionError> {
         let target = backlog.disks[place].spec.target.clone();
         let (ask, mut asked) = mpsc::channel(1);
         let (answer, answers) = mpsc::channel(1);
         let mut holder = Remote { ask, answers, grows_by_zeroes: session.lacks_only_zeroes() };
-        let aligning = self.in_folder(move |folder| align(folder, &mut backlog, place, &mut holder).map(|()| backlog));
+        let distrusts_prints = line.wrong_roots > 1;
+        let aligning = self.in_folder(move |folder| {
+            let mut alignment = Alignment::new(&mut holder);
+            alignment.distrusts_prints = distrusts_prints;
+            align(folder, &mut backlog, place, alignment).map(|()| backlog)
+        });
         let asking = async move {
             while let Some(questions) = asked.recv().await {
                 drop(answer.send(session.compare(&target, &questions).await?).await);
@@ -151,7 +164,14 @@ impl Reader<'_> {
         let index = self.folder.index_of(disk)?;
         let mut update = indexes.begin_update(&disk.spec.target, &index)?;
         let rest: Blocks = std::iter::once(from..disk.spec.bytes).collect();
-        let done = scan_part(self.content, 0, &rest, &mut update, &mut Budget::new(most, most), &mut |_| self.show(0))?;
+        let done = scan_part(
+            self.content,
+            0,
+            &rest,
+            &mut update,
+            &mut Budget::new(most, most),
+            &mut Proven { proof: Proof::Blocks, take: |_| self.show(0) },
+        )?;
         disk.root = indexes.keep_update(&disk.spec.target, update)?;
         self.show(done - from).map(|()| done)
     }
@@ -175,9 +195,14 @@ impl Holder for Remote {
     }
 }
 
-fn align(folder: &SenderFolder, backlog: &mut Backlog, place: usize, holder: &mut Remote) -> Result<(), Refusal> {
+fn align(
+    folder: &SenderFolder,
+    backlog: &mut Backlog,
+    place: usize,
+    mut alignment: Alignment<'_>,
+) -> Result<(), Refusal> {
     let indexes = folder.indexes()?;
-    let mut alignment = Alignment::new(holder);
+
     while !backlog.disks[place].is_aligned {
         let disk = &mut backlog.disks[place];
         let room = room::reserve_part(&folder.folder, disk.spec.bytes)?;

@@ -7,6 +7,8 @@ use landfall_proto::id::VmId;
 use landfall_proto::{Code, Refusal};
 use parking_lot::Mutex;
 
+use crate::codes;
+
 /// For each VM that this node sends, why the last commit of its changed description failed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unfollowed(Arc<Mutex<BTreeMap<VmId, Refusal>>>);
@@ -19,6 +21,11 @@ impl Unfollowed {
             Err(refusal) => self.0.lock().insert(vm, refusal.clone()),
         };
         ended.as_ref().is_err_and(|refusal| before.is_none_or(|before| before.code != refusal.code))
+    }
+
+    /// Why a disk of `vm` is not followed, if it is too large.
+    pub(crate) fn for_its_size(&self, vm: VmId) -> Option<Refusal> {
+        self.0.lock().get(&vm).filter(|refusal| refusal.code == codes::DISK_SIZE).cloned()
     }
 
     /// The real cause behind the sender's `fault`. A grown disk is a problem only if the change cannot be followed.

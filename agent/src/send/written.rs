@@ -26,6 +26,7 @@ use crate::decide::send::patience::has_expired;
 use crate::decide::send::rounds::Closing;
 use crate::node::blocking::blocking;
 use crate::node::{Node, sightings};
+use crate::send::parcel::Packaging;
 
 /// A disk that is read whole in less than a slice, on a worn hard disk: nothing is gained by reading it in several.
 const SMALL_BYTES: u64 = 512 << 20;
@@ -126,6 +127,7 @@ impl Sender {
             backlog: Arc::new(backlog),
             closing,
             check: None,
+            packaging: Packaging::default(),
             skips_unchanged: false,
             identifies: false,
         }
@@ -143,6 +145,10 @@ impl Sender {
         let backlog = Arc::clone(&job.backlog);
         let instant = job.instant.clone();
         let closing = job.closing;
+        // A VM that stands still must not wait for the compression.
+        line.is_packed = instant.frozen.method != FreezeMethod::Stopped;
+        job.packaging =
+            if line.is_packed { line.packaging } else { Packaging { proof: line.packaging.proof, ..job.packaging } };
         let checked = job.check.as_ref().map(|slice| slice.then.clone());
         let sequence = line.next_point(backlog.base);
         let announcement = self.announcement(&mut line.announcement, &instant);

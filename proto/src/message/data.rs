@@ -182,7 +182,7 @@ pub struct Extent {
 /// The content of an extent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Content {
-    /// These bytes, at most [`EXTENT_MAX`], and their BLAKE3.
+    /// These bytes, at most [`EXTENT_MAX`], and their BLAKE3. Since level 7 it may be a tagged hash of their blocks' hashes.
     Data(#[serde(with = "crate::codec::bytes")] Vec<u8>, [u8; 32]),
     /// So many zero bytes.
     Zero(u64),
@@ -197,7 +197,7 @@ pub struct Packed {
     pub offset: u64,
     /// Bytes of the raw content, at most [`EXTENT_MAX`]: checked before room for them is made.
     pub length: u32,
-    /// BLAKE3 of the raw content.
+    /// The hash of the raw content, as in [`Content::Data`].
     pub hash: [u8; 32],
     /// One zstd frame.
     #[serde(with = "crate::codec::bytes")]

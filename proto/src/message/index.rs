@@ -34,7 +34,7 @@ pub enum IndexAnswer {
 pub struct IndexPart {
     /// The hash of each region that is one hole.
     pub holes: Vec<[u8; 32]>,
-    /// The hashes of the next region's blocks.
+    /// The hashes of the next region's blocks; or since level 7 the entries of its leaves, which their length tells.
     #[serde(with = "crate::codec::bytes")]
     pub blocks: Vec<u8>,
 }

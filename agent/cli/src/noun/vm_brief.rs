@@ -6,6 +6,7 @@ use landfall_api::shapes::vm::{Health, ReplicationState, ReplicationStatistics, 
 use landfall_proto::message::control::Consistency;
 
 use crate::amount::{bytes, progress, rate, seconds, whole_units};
+use crate::codes;
 use crate::table::{Facts, joined, word};
 
 /// A phase in a word or two, as it follows a count.
@@ -61,9 +62,14 @@ pub(super) fn copy(vm: &VmStatus) -> Option<String> {
     vm.copy.map(|copy| progress(what, copy))
 }
 
+/// The progress of the table of zeroes for which the VM waits.
+pub(super) fn zeroes(vm: &VmStatus) -> Option<String> {
+    vm.health_details.iter().find(|reason| reason.code == codes::ZEROES_PENDING).map(|reason| reason.message.clone())
+}
+
 /// The progress line of a VM that is being copied.
 pub(super) fn activity(vm: &VmStatus) -> Option<String> {
-    copy(vm).or_else(|| waiting(vm.next.as_ref()))
+    zeroes(vm).or_else(|| copy(vm)).or_else(|| waiting(vm.next.as_ref()))
 }
 
 /// What Landfall is waiting for, if that is the next step.

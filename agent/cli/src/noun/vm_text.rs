@@ -73,7 +73,8 @@ impl ToText for Vec<VmStatus> {
         let remarks = self.iter().filter(|_| style.zone.is_some()).filter_map(|vm| {
             let worst = vm.health_details.first().filter(|reason| reason.severity > Health::Normal);
             let reason = worst.map(|reason| reason.message.clone());
-            let remark = vm_brief::copy(vm).or(reason).or_else(|| vm_brief::waiting(vm.next.as_ref()))?;
+            let progress = vm_brief::zeroes(vm).or_else(|| vm_brief::copy(vm));
+            let remark = progress.or(reason).or_else(|| vm_brief::waiting(vm.next.as_ref()))?;
             let remedy =
                 worst.and_then(|reason| reason.remedy.as_ref()).map(|remedy| style.paragraph("  ", &printable(remedy)));
             Some(format!(

@@ -5,9 +5,11 @@
 
 use landfall_proto::id::{MemberId, NodeName, StorageName, VmId};
 use landfall_proto::message::broker::PassedOver;
+use landfall_proto::model::DiskSpec;
 use landfall_proto::model::Replica;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
+use landfall_replica::image::tree::size_text;
 use rand::Rng;
 use rand::SeedableRng;
 use rand_chacha::ChaCha20Rng;
@@ -34,8 +36,48 @@ pub struct Room {
     pub free_bytes: u64,
     /// Bytes of them that replicas on their way there may still need: see [`promised_bytes`].
     pub promised_bytes: u64,
+    /// The size of the largest file there, if that is known.
+    pub largest_file: Option<u64>,
     /// Why nothing can be stored there.
     pub fault: Option<String>,
+}
+
+impl Room {
+    /// Why no file there can hold a disk of `disk_bytes`, if that is so. A base is as long as its disk and its tables.
+    pub fn too_small_for(&self, disk_bytes: u64) -> Option<String> {
+        let needed = disk_bytes.saturating_add(disk_bytes / 4096 + (16 << 20));
+        let largest = self.largest_file.filter(|largest| *largest < needed)?;
+        Some(format!(
+            "storage '{}' takes files of up to {}, but a disk needs one of {}, which XFS would take",
+            self.name,
+            size_text(largest),
+            size_text(needed)
+        ))
+    }
+}
+
+/// The size of the largest of `disks`.
+pub fn largest_disk<'a>(disks: impl IntoIterator<Item = &'a DiskSpec>) -> u64 {
+    disks.into_iter().map(|disk| disk.bytes).max().unwrap_or(0)
+}
+
+/// Refuses to give `replica` a disk of `disk_bytes` that one of its hosts cannot store.
+pub fn check_growth(replica: &Replica, disk_bytes: u64, candidates: &[Candidate]) -> Result<(), Refusal> {
+    let keeps_it = |one: &&Candidate| one.member == replica.receiver() || replica.in_sync.contains(&one.member);
+    let has_grown = disk_bytes > largest_disk(&replica.vm.disks);
+    candidates.iter().filter(keeps_it).filter(|_| has_grown).try_for_each(|host| {
+    let remedy = format!("at the replica's site, put that storage on XFS, or move its replicas to other hosts: `landfall node drain {}`", host.node);
+    check_storable(host, replica, disk_bytes).map_err(|refusal| refusal.remedy(remedy))
+})
+}
+
+/// Refuses a `host` on which `replica` cannot have a disk of `disk_bytes`.
+pub fn check_storable(host: &Candidate, replica: &Replica, disk_bytes: u64) -> Result<(), Refusal> {
+    let room = host.rooms.iter().find(|room| room.name == replica.storage);
+    let Some(why) = room.and_then(|room| room.too_small_for(disk_bytes)) else { return Ok(()) };
+    Err(Refusal::new(Class::Refused, codes::DISK_SIZE, format!("on {}, {why}", host.node))
+        .field("disk.bytes")
+        .remedy("choose another host"))
 }
 
 /// A member as placement sees it.
@@ -68,7 +110,9 @@ pub struct PlacementRequest {
     pub storage: StorageName,
     /// Bytes of all disks together: what it may grow to.
     pub bytes: u64,
-    /// How much of that the disks hold, if known.
+    /// Bytes of the largest of them.
+    pub largest_disk: u64,
+    /// How much of all that the disks hold, if known.
     pub allocated: Option<u64>,
     /// A node that did not answer the primary, and is not tried again.
     pub except: Option<MemberId>,
@@ -86,7 +130,14 @@ impl PlacementRequest {
     /// What another node needs to keep `replica`, too.
     pub fn of(replica: &Replica, except: Option<MemberId>) -> Self {
         let (bytes, allocated) = size(replica);
-        Self { storage: replica.storage.clone(), bytes, allocated, except, even_quarantined: true }
+        Self {
+            storage: replica.storage.clone(),
+            bytes,
+            largest_disk: largest_disk(&replica.vm.disks),
+            allocated,
+            except,
+            even_quarantined: true,
+        }
     }
 }
 
@@ -199,6 +250,9 @@ pub fn objection(candidate: &Candidate, request: &PlacementRequest) -> Option<St
     if let Some(fault) = &room.fault {
         return Some(format!("storage '{}': {fault}", room.name));
     }
+    if let Some(why) = room.too_small_for(request.largest_disk) {
+        return Some(why);
+    }
     let needed = counted(request.bytes, request.allocated).saturating_add(RESERVE_BYTES);
     let Room { name, free_bytes, promised_bytes, .. } = room;
     (free_bytes.saturating_sub(*promised_bytes) < needed).then(|| {
@@ -243,7 +297,7 @@ mod tests {
 
     use landfall_proto::id::{Position, UnixMillis};
     use landfall_proto::level::Since;
-    use landfall_proto::model::{DiskSpec, Handover, Joiner, VmSpec};
+    use landfall_proto::model::{Handover, Joiner, VmSpec};
     use proptest::prelude::*;
 
     use super::*;
@@ -259,13 +313,26 @@ mod tests {
             kept_out: None,
             quarantine: None,
             vm_service_fault: None,
-            rooms: vec![Room { name: "default".parse().unwrap(), free_bytes: 1 << 40, promised_bytes: 0, fault: None }],
+            rooms: vec![Room {
+                name: "default".parse().unwrap(),
+                free_bytes: 1 << 40,
+                promised_bytes: 0,
+                largest_file: None,
+                fault: None,
+            }],
         }
     }
 
     fn wish() -> PlacementRequest {
         let storage = "default".parse().unwrap();
-        PlacementRequest { storage, bytes: 1 << 30, allocated: None, except: None, even_quarantined: false }
+        PlacementRequest {
+            storage,
+            bytes: 1 << 30,
+            largest_disk: 1 << 30,
+            allocated: None,
+            except: None,
+            even_quarantined: false,
+        }
     }
 
     fn seed(request: u64) -> [u8; 32] {
@@ -394,6 +461,15 @@ mod tests {
         assert_eq!(promised(&Replica { joiner, ..replica(2, other) }), 10);
         let three = [filling, Replica { seeding: Some(here), ..replica(3, other) }, replica(4, here)];
         assert_eq!(promised_bytes(&three, vm(1), here, &storage), 20);
+    }
+
+    #[test]
+    fn a_disk_goes_only_where_one_file_can_hold_it() {
+        let mut ext4 = candidate(1);
+        ext4.rooms[0].largest_file = Some((16 << 40) - 4096);
+        let against = |largest_disk| objection(&ext4, &PlacementRequest { largest_disk, ..wish() });
+        assert_eq!(against(15 << 40), None);
+        assert!(against(16 << 40).unwrap().contains("up to 16 TiB, but a disk needs one of 16.01 TiB"));
     }
 
     /// Pearson's statistic for 3,000 placements on four nodes; 16.27 is the 0.1 % point for three degrees of freedom.

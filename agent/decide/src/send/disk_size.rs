@@ -1,14 +1,37 @@
-//! A disk that has another size than its replica.
+//! A disk that is too large, or has another size than its replica.
 //!
 //! One that has grown is followed automatically: its replica is made larger as soon as both clusters have committed
 //! that (`send/reshape.rs`), and until then there is nothing for anybody to do. One that shrank is a mistake more
 //! often than not, and what is beyond its new end would be lost: an operator decides.
 
-use landfall_proto::id::DiskTarget;
+use landfall_proto::feature;
+use landfall_proto::id::{DiskTarget, Fqdn};
+use landfall_proto::level::Level;
+use landfall_proto::model::DiskSpec;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::SHRUNK_REMEDY;
+use landfall_replica::image::tree::{check_size, size_text};
 
 use crate::codes;
+
+/// The largest disk below [`feature::HUGE_DISKS`].
+pub const ORDINARY_BYTES: u64 = 4 << 40;
+
+/// Refuses `disks` unless `site`, which speaks `level`, can replicate their sizes.
+pub fn check_limits(disks: &[DiskSpec], site: &Fqdn, level: Level) -> Result<(), Refusal> {
+    disks.iter().try_for_each(|disk| check_size(&disk.target, disk.bytes))?;
+    let Some(huge) = disks.iter().find(|disk| disk.bytes > ORDINARY_BYTES && level < feature::HUGE_DISKS) else {
+        return Ok(());
+    };
+    let message = format!(
+        "disk {} has {}, but a host of {site} runs a version that ends at 4 TiB",
+        huge.target,
+        size_text(huge.bytes)
+    );
+    Err(Refusal::new(Class::Refused, codes::DISK_SIZE, message).field("disk.bytes").remedy(format!(
+        "upgrade every host of {site} to Landfall 0.5.0; `landfall cluster status` there shows the older ones"
+    )))
+}
 
 /// Whether a sender's `fault` lasts until a person mends it.
 pub fn needs_a_person(fault: &Refusal) -> bool {
@@ -70,5 +93,16 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_disk_past_a_limit_is_refused_in_tebibytes() {
+        let refused = |bytes, level| {
+            let disks = [DiskSpec { target: "vda".parse().unwrap(), bytes }];
+            check_limits(&disks, &"dr.example.com".parse().unwrap(), Level(level)).err().map(|refusal| refusal.message)
+        };
+        assert_eq!([refused(4 << 40, 6), refused(64 << 40, 7)], [None, None]);
+        assert!(refused(8 << 40, 6).unwrap().starts_with("disk vda has 8 TiB, but a host of dr.example.com"));
+        assert!(refused((64 << 40) + 512, 7).unwrap().starts_with("disk vda has 64.01 TiB, but a replicated disk"));
     }
 }

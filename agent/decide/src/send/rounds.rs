@@ -20,9 +20,14 @@ const PART_SMALL: u64 = 32 << 20;
 /// The smallest spool. With less room than this, nothing is sent.
 const SPOOL_LEAST: u64 = 32 << 10;
 
-/// The room of one part of a VM whose disks have `vm_bytes`.
+/// The room of one part of a VM whose disks have `vm_bytes`. Two fit into its share: one is read while another is sent.
 pub fn part_bytes(available: u64, vm_bytes: u64) -> u64 {
-    share(available).min((vm_bytes / PARTS_OF_VM).clamp(PART_SMALL, PART_MOST))
+    share(available / 2).min((vm_bytes / PARTS_OF_VM).clamp(PART_SMALL, PART_MOST))
+}
+
+/// Whether a second part may be spooled. The smallest spool can be more than a VM's share.
+pub fn reads_ahead(available: u64) -> bool {
+    available >= SHARE * SPOOL_LEAST
 }
 
 fn share(available: u64) -> u64 {
@@ -150,7 +155,8 @@ mod tests {
     #[test]
     fn a_part_follows_the_room_and_not_the_data() {
         assert_eq!(part_bytes(40 * GIB, 3 << 40), GIB);
-        assert_eq!(part_bytes(GIB, 3 << 40), GIB / 4);
+        assert_eq!(part_bytes(GIB, 3 << 40), GIB / 8);
+        assert!(reads_ahead(GIB) && !reads_ahead(2 * SPOOL_LEAST));
         assert_eq!(part_bytes(40 * GIB, GIB), GIB / 8);
     }
 

@@ -84,7 +84,9 @@ fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
 /// receiving node with its data address, if both are known.
 fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Option<ReplicationState> {
     let state = match Code::of(fault) {
-        code if code == Some(Code::DiskGrowing) || fault.code == codes::RETURNING => {
+        code if code == Some(Code::DiskGrowing)
+            || [codes::RETURNING, codes::ZEROES_PENDING].contains(&fault.code.as_str()) =>
+        {
             reasons.warning(&fault.code, fault.message.clone(), "landfall event tail --no-follow");
             reasons.mended_by(fault.remedy.clone());
             return None;

@@ -28,6 +28,8 @@ pub fn own_facts(node: &Node, state: &State) -> Facts {
         cap_address: node.cap_address.as_ref().map(|keeper| keeper.facts()).unwrap_or_default(),
         lost: node.down.borrow().keys().copied().collect(),
         twins: node.twins.borrow().iter().take(TWINS_TOLD).cloned().collect(),
+        largest_files: node.largest_files.lock().clone(),
+        zeroes_bytes: node.zeroes.bytes(),
         offer: *node.vms.offer.lock(),
         rolled_back: node.gate.loss(),
         quarantined: node

@@ -11,7 +11,7 @@ use landfall_proto::model::DiskSpec;
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::indirect::stored_in;
-use landfall_replica::image::{Image, ImageFormat, MAX_DISK_BYTES, index_bytes, room};
+use landfall_replica::image::{Image, ImageFormat, MAX_DISK_BYTES, room};
 use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::VmRole;
@@ -26,6 +26,7 @@ use crate::failover::Failover;
 use crate::keep::replicas::files::allocated;
 use crate::keep::replicas::stored::size_of;
 use crate::node::blocking::blocking;
+use crate::send::room::index_form;
 
 /// The spool with which a sender gets on, if both sites know parts.
 const SPOOL_LEAST: u64 = 16 << 20;
@@ -146,7 +147,9 @@ impl Failover {
     /// The indexes with which this node would send the VM, as far as it does not have them.
     fn need_of_indexes(&self, load: &VmLoad) -> Result<RoomNeed, Refusal> {
         let folder = self.senders.folder(load.vm);
-        let bytes = sum(load, |disk| index_bytes(disk.disk.bytes.min(MAX_DISK_BYTES), disk.data_bytes));
+        let bytes = sum(load, |disk| {
+            index_form(self.node.state().level).bytes(disk.disk.bytes.min(MAX_DISK_BYTES), disk.data_bytes)
+        });
         self.need(folder_of(&folder), bytes.saturating_sub(size_of(&folder)), |_| 0)
     }
 

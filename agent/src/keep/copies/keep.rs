@@ -23,7 +23,6 @@ use crate::keep::replicas::{Replicas, SharedStore};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use landfall_replica::folder::{Epochs, ReplicaStore};
-use landfall_replica::image::extent;
 
 /// How long this node waits for an assignment that the holder has seen already.
 const CATCH_UP: Duration = Duration::from_secs(2);
@@ -197,7 +196,7 @@ impl Kept<'_> {
                     Ok(None)
                 }
                 PassRequest::Extent(extent) => {
-                    meter.lock().stage(extent::data_length(&extent))?;
+                    meter.lock().stage(&guard, &extent)?;
                     guard.append(&epochs, &extent).map(|()| None)
                 }
                 PassRequest::End { extents } => {

@@ -112,7 +112,7 @@ impl Receiver {
                 Ok(Some(DataAnswer::Go))
             }
             DataRequest::Extent(extent) => {
-                if let Err(refusal) = meter.stage(extent::data_length(&extent)) {
+                if let Err(refusal) = meter.stage(&store, &extent) {
                     // It cannot become a point, and its room may be what another VM needs.
                     if store.partly_staged_bytes().is_some() {
                         store.check_session(epochs)?;

@@ -277,6 +277,7 @@ impl Receiver {
         store: &mut ReplicaStore,
         (points, disks, known): (u8, &[DiskSpec], &[Point]),
     ) -> Result<ReplicaState, Refusal> {
+        self.check_new_disks(store, disks)?;
         store.set_recovery_points(points)?;
         let state = store.admit(&epochs, disks, known)?;
         if !state.staged_whole {

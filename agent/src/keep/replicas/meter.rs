@@ -4,7 +4,10 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use landfall_proto::message::data::Extent;
 use landfall_proto::model::Replica;
+use landfall_replica::folder::ReplicaStore;
+use landfall_replica::image::extent::data_length;
 use landfall_replica::image::room::{self, Reservation};
 
 use super::Replicas;
@@ -23,6 +26,8 @@ pub(crate) struct Meter {
     is_copy: bool,
     /// The bytes of the present change set in the log.
     staged: u64,
+    /// What their clusters take beside them.
+    padding: u64,
     /// The room of the parts that are dropped with it, if it does not fit.
     pub(crate) parts: u64,
     /// Applying them takes as much again, but no more than this.
@@ -41,6 +46,7 @@ impl Meter {
             vm,
             is_copy: false,
             staged: 0,
+            padding: 0,
             parts: 0,
             growth_most: u64::MAX,
             left: 0,
@@ -59,13 +65,14 @@ impl Meter {
     /// Begins a change set, of which `staged` bytes are here already; or ends one, with 0.
     pub(crate) fn restart(&mut self, staged: u64, growth_most: Option<u64>) {
         self.staged = staged;
+        self.padding = 0;
         self.growth_most = growth_most.unwrap_or(u64::MAX);
         self.end_step();
     }
 
     /// What applying the staged bytes will take.
     fn growth(&self) -> u64 {
-        self.staged.min(self.growth_most)
+        (self.staged + self.padding).min(self.growth_most)
     }
 
     /// Takes room for `bytes` of a first copy.
@@ -73,10 +80,19 @@ impl Meter {
         self.take(bytes)
     }
 
-    /// Takes room for `bytes` of a change set. After a refusal the caller drops what is staged.
-    pub(crate) fn stage(&mut self, bytes: u64) -> Result<(), Refusal> {
-        self.take(bytes + bytes.min(self.growth_most - self.growth()))?;
+    /// Takes room for the next `extent` of the change set in `store`. After a refusal the caller drops what is staged.
+    pub(crate) fn stage(&mut self, store: &ReplicaStore, extent: &Extent) -> Result<(), Refusal> {
+        let bytes = data_length(extent);
+        // A base that is overwritten takes single blocks.
+        let has_overlays = self.growth_most == u64::MAX;
+        let padding = if has_overlays {
+            (store.staged_padding() + store.padding_of(extent)).saturating_sub(self.padding)
+        } else {
+            0
+        };
+        self.take(bytes + (bytes + padding).min(self.growth_most - self.growth()))?;
         self.staged += bytes;
+        self.padding += padding;
         Ok(())
     }
 

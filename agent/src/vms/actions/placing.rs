@@ -14,6 +14,7 @@ use landfall_proto::model::VmSpec;
 use tokio::time::Instant;
 
 use crate::codes;
+use crate::send::reshape::check_limits;
 use crate::vms::context::AgentContext;
 use landfall_api::shapes::vm::{PassedOver, VmEnable};
 use landfall_api::shapes::wait::WaitSeconds;
@@ -50,6 +51,7 @@ pub(crate) async fn place(
     vm: &VmSpec,
     images: &[LocalImage],
 ) -> Result<Location, Refusal> {
+    check_limits(&context.node.state(), vm, &request.to)?;
     let patience = request.wait_seconds.map_or(Duration::ZERO, WaitSeconds::duration).min(CONFIRM_WAIT_MAX);
     let gives_up_at = Instant::now() + patience;
     loop {

@@ -16,6 +16,7 @@ use super::{old_copy, placing};
 use crate::cluster::owner::farewells;
 use crate::codes;
 use crate::decide::cluster::farewell::PeerNotice;
+use crate::decide::keep::placement;
 use crate::decide::send::disk_size::needs_a_person;
 use crate::node::Node;
 use crate::node::assignment;
@@ -224,7 +225,12 @@ async fn first_point(context: &AgentContext, vm: VmId, asked_at: Instant, wait: 
             return Err(Refusal { message: format!("replication is enabled, but {}", fault.message), ..fault });
         }
         if Instant::now() >= deadline {
-            let why = status.health_reasons.first().cloned().unwrap_or_else(|| "the first copy is running".to_owned());
+            let zeroes = status.health_details.iter().find(|reason| reason.code == codes::ZEROES_PENDING);
+            let why = zeroes
+                .map(|reason| &reason.message)
+                .or(status.health_reasons.first())
+                .cloned()
+                .unwrap_or_else(|| "the first copy is running".to_owned());
             return Err(timed_out("replication is enabled", &format!("no point is acknowledged yet: {why}"), wait));
         }
         sleep(CHECK_INTERVAL).await;
@@ -289,6 +295,9 @@ pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) 
         return Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("vm").remedy(remedy));
     }
     if replica.receiver() != target.id {
+        if let Some(host) = sight::candidates(node, id).iter().find(|host| host.member == target.id) {
+            placement::check_storable(host, replica, placement::largest_disk(&replica.vm.disks))?;
+        }
         copied_once(node, replica, request.wait_seconds).await?;
         let has_it = replica.in_sync.contains(&target.id);
         if has_it && sight::live(node).get(&target.id) != Some(&true) {

@@ -110,6 +110,7 @@ async fn take_first_copy(context: &AgentContext, from: &Fqdn, asked: ReturnReque
     let disks = state.vm(vm).spec().into_iter().flat_map(|spec| &spec.disks);
     let request = PlacementRequest {
         storage: state.permit(from)?.storage,
+        largest_disk: placement::largest_disk(disks.clone()),
         bytes: disks.fold(0, |sum, disk| sum.saturating_add(disk.bytes)),
         // What its thin disks take is known only where they are.
         allocated: Some(0),
