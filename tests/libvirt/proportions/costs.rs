@@ -59,6 +59,17 @@ impl Metered<'_> {
         self.node.agent_id().map_or(0, |id| counted(&id.to_string(), counter))
     }
 
+    /// The most memory that the agent has had since the last call, in MiB.
+    pub fn take_peak_memory(&self) -> u64 {
+        let process = PathBuf::from(format!("/proc/{}", self.node.agent_id().unwrap()));
+        let status = fs::read_to_string(process.join("status")).unwrap();
+        fs::write(process.join("clear_refs"), "5").unwrap();
+        let peak = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:")?.trim_end_matches("kB").trim().parse::<u64>().ok());
+        peak.unwrap() >> 10
+    }
+
     fn qemu_reads(&self) -> u64 {
         let process = |vm| fs::read_to_string(self.host.folder().join(format!("run/libvirt/qemu/{vm}.pid"))).ok();
         super::VMS.into_iter().filter_map(process).map(|process| counted(&process, "rchar:")).sum()

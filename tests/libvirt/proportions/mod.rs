@@ -5,6 +5,7 @@
 
 mod costs;
 mod guests;
+mod huge;
 
 use std::fs;
 
