@@ -3,10 +3,12 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
+use landfall_kit::process::as_soon_as;
 use landfall_kit::table::{Aim, Row, Unit};
 
-use super::disks::{self, GIB, MIB, WRITES, flush, scatter};
+use super::disks::{self, Data, GIB, MIB, WRITES, flush, scatter};
 use super::processor::Cost;
 use super::sites::Sites;
 use crate::machine::{Machine, path};
@@ -18,9 +20,9 @@ const ROUNDS: usize = 3;
 const IN_A_ROW: u64 = 256 * MIB;
 /// The steps of a round, each with the aim for its time.
 const STEPS: [(&str, f64); 4] = [
-    ("first copy of 1 GiB", 0.9),
+    ("first copy of 1 GiB", 0.7),
     ("1,000 scattered 4 KiB", 0.25),
-    ("256 MiB in a row", 0.9),
+    ("256 MiB in a row", 0.7),
     ("site dead until the VM is started", 0.35),
 ];
 
@@ -59,30 +61,33 @@ pub fn on_raw_disk(sites: &Sites, machine: &Machine<'_>) -> Option<Row> {
 }
 
 /// The median of each figure, with virtnbdbackup's as the floor.
-pub fn rows() -> Vec<Row> {
+pub fn rows(data: Data) -> Vec<Row> {
     if !is_installed() {
         return Vec::new();
     }
-    let rounds: Option<Vec<_>> = (0..setting("LANDFALL_ROUNDS", ROUNDS).max(1)).map(|_| round()).collect();
+    let rounds: Option<Vec<_>> = (0..setting("LANDFALL_ROUNDS", ROUNDS).max(1)).map(|_| round(data)).collect();
     let Some(rounds) = rounds else { return Vec::new() };
     let mut rows = Vec::new();
     for (step, (name, aim)) in STEPS.into_iter().enumerate() {
         let row = |what: &str, unit, value: fn(Measured) -> f64| {
             let [own, other] = [0, 1].map(|who| Sample(rounds.iter().map(|all| value(all[step][who])).collect()).p50());
-            (other > 0.0).then(|| Row::figure(&format!("{name}: {what} (floor: virtnbdbackup)"), unit, own).over(other))
+            (other > 0.0).then(|| {
+                Row::figure(&format!("{name}, {data:?}: {what} (floor: virtnbdbackup)"), unit, own).over(other)
+            })
         };
         let time = row("time", Unit::Micros, |(cost, _)| cost.time.as_secs_f64() * 1e6);
         rows.extend(time.map(|time| time.aim(Aim::TimesFloor(aim))));
         rows.extend(row("processor", Unit::Micros, |(cost, _)| cost.processor.as_secs_f64() * 1e6));
+        rows.extend(row("processor at home", Unit::Micros, |(cost, _)| cost.at_home.as_secs_f64() * 1e6));
         rows.extend(row("bytes", Unit::Megabytes, |(_, bytes)| bytes as f64 / 1e6));
     }
     rows
 }
 
 /// All steps on new sites; in each, Landfall's figures come first.
-fn round() -> Option<[[Measured; 2]; 4]> {
+fn round(data: Data) -> Option<[[Measured; 2]; 4]> {
     let sites = Sites::start(None, None)?;
-    let machine = sites.paused_with(VM, |machine| disks::make_full(machine, GIB));
+    let machine = sites.paused_with(VM, |machine| disks::make(machine, GIB, Some(0..GIB), data));
     let other = Backups::new(&sites);
 
     let full = other.take(&["-d", VM, "-l", "full"]);
@@ -100,7 +105,7 @@ fn round() -> Option<[[Measured; 2]; 4]> {
     Some([
         [(cost, cycle.wire_bytes), full],
         change(WRITES * 4096, &|| drop(scatter(&machine, GIB, 0))),
-        change(IN_A_ROW, &|| disks::write(&machine, &[IN_A_ROW], IN_A_ROW)),
+        change(IN_A_ROW, &|| disks::write(&machine, &[IN_A_ROW], IN_A_ROW, data)),
         [(sites.fail_over(VM), 0), (other.restore(), 0)],
     ])
 }
@@ -138,7 +143,8 @@ impl<'a> Backups<'a> {
         let words = ["-U", "qemu:///system", "--noprogress", "--adjust-config", "--define", "--name", "restored"];
         self.sites.cost(|| {
             self.sites.away().run("virtnbdrestore", &[&words[..], &places].concat());
-            self.sites.away().virsh(&["start", "restored"]);
+            // Its qemu-nbd holds the image for a moment longer.
+            as_soon_as(Duration::from_secs(60), "a start", || self.sites.away().try_virsh(&["start", "restored"]));
         })
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use landfall_kit::table::{Aim, Row, Unit};
 use landfall_kit::volume::Volume;
 
-use super::disks::{GIB, MIB, fill};
+use super::disks::{Data, GIB, MIB, fill};
 use super::sites::Sites;
 use crate::machine::{Machine, path};
 use crate::product::{Sample, setting};
@@ -30,7 +30,7 @@ fn read_and_hash(volume: &Volume) -> Duration {
 /// Gives `volume` 2 GiB of data, and 2 GiB of zeroes after them.
 fn fill_half(volume: &Volume, folder: &Path) {
     let data = folder.join("data");
-    fill(&data, 2 * GIB, Some(RECORDS_END..2 * GIB), "volume");
+    fill(&data, 2 * GIB, Some(RECORDS_END..2 * GIB), "volume", Data::Random);
     let (from, to) = (format!("if={}", path(&data)), format!("of={}", volume.device));
     outcome(Command::new("dd").args([&from, &to, "bs=4M", "oflag=direct", "conv=fsync"])).expect("room for a volume");
     fs::remove_file(data).expect("a folder of the bench");

@@ -3,7 +3,8 @@
 pub mod backup;
 pub mod comparison;
 pub mod cycles;
-mod disks;
+pub mod disks;
+pub mod guest_writes;
 pub mod interval;
 pub mod night;
 pub mod outage;

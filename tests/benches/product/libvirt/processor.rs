@@ -12,7 +12,7 @@ use crate::site::Host;
 /// The kernel's unit of processor time in /proc.
 const TICK: Duration = Duration::from_millis(10);
 /// A daemon that ends takes at most this much of its time with it.
-const SAMPLE: Duration = Duration::from_millis(40);
+const SAMPLE: Duration = Duration::from_millis(200);
 /// Hosts are quiet if they use a tenth of a core or less for this long.
 const QUIET: Duration = Duration::from_millis(300);
 /// Hosts that never get quiet are measured nevertheless.
@@ -24,6 +24,8 @@ pub struct Cost {
     pub time: Duration,
     /// Until the hosts were quiet again, so with the work that goes on in the background.
     pub processor: Duration,
+    /// The part of it that the first host has spent, with the commands of this program.
+    pub at_home: Duration,
 }
 
 struct Process {
@@ -106,13 +108,15 @@ impl Meter {
     /// Does `work` on quiet hosts, with nothing left to write of earlier steps.
     pub fn cost(mut self, work: impl FnOnce()) -> Cost {
         rustix::fs::sync();
+        let mut home = Self { namespaces: self.namespaces[..1].to_vec(), daemons: BTreeMap::new() };
         let before = self.quiet();
+        let home_before = home.total();
         let time = thread::scope(|scope| {
             let (running, ended) = mpsc::channel::<()>();
-            let meter = &mut self;
+            let mut meters = [&mut self, &mut home];
             scope.spawn(move || {
                 while ended.recv_timeout(SAMPLE) == Err(RecvTimeoutError::Timeout) {
-                    meter.total();
+                    meters.iter_mut().for_each(|meter| _ = meter.total());
                 }
             });
             let begun = Instant::now();
@@ -120,6 +124,6 @@ impl Meter {
             drop(running);
             begun.elapsed()
         });
-        Cost { time, processor: self.quiet().saturating_sub(before) }
+        Cost { time, processor: self.quiet().saturating_sub(before), at_home: home.total().saturating_sub(home_before) }
     }
 }

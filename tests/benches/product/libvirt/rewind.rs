@@ -50,7 +50,12 @@ pub fn of_an_hour() -> Vec<Row> {
     sites.enable(VM, "5");
     for turn in 0..HOUR {
         cycle(p1, VM, turn as usize);
-        disks::write(&machine, &Vec::from_iter((turn * PIECE..GIB).step_by((HOUR * PIECE) as usize)), PIECE);
+        disks::write(
+            &machine,
+            &Vec::from_iter((turn * PIECE..GIB).step_by((HOUR * PIECE) as usize)),
+            PIECE,
+            disks::Data::Random,
+        );
     }
     // The newest point is listed anyhow. An earlier one with the same content needs every log.
     let done = cycles(p1, VM).len();

@@ -42,7 +42,8 @@ impl Sites {
             let testing = interval.map(|interval| toml::toml! { interval_ms = (interval.as_millis() as i64) });
             spec.config.insert("testing".to_owned(), testing.unwrap_or_default().into());
             spec.environment.push(("LANDFALL_LOG".to_owned(), "warn,landfall_agent::send=debug".to_owned()));
-            let cluster = Cluster::of(LANDFALL, &format!("Cluster-{host}"), cap).spec(spec).create();
+            let program = std::env::var("LANDFALL_MEASURED").unwrap_or_else(|_| LANDFALL.to_owned());
+            let cluster = Cluster::of(program, &format!("Cluster-{host}"), cap).spec(spec).create();
             if let Some(zeroes) = zeroes {
                 fs::copy(zeroes, cluster.first().data_dir().join("zeroes")).expect("a folder of the bench");
             }

@@ -74,7 +74,9 @@ fn there_and_back(bytes: u64, zeroes: &Path) -> Option<[f64; 6]> {
     let (p1, r1) = (sites.p.first(), sites.r.first());
     let step = (bytes - RUN) / PIECES / PIECE * PIECE;
     let pieces = (0..PIECES).map(|number| RUN + number * step).map(|at| at..at + PIECE);
-    let machine = sites.paused_with(VM, |machine| disks::make(machine, bytes, std::iter::once(0..RUN).chain(pieces)));
+    let machine = sites.paused_with(VM, |machine| {
+        disks::make(machine, bytes, std::iter::once(0..RUN).chain(pieces), disks::Data::Random)
+    });
 
     let enable = sites.first_copy(VM).0.time;
     let room = allocated_mib(&[r1.storage_path(), p1.data_dir().join(SENDERS)]);
@@ -104,7 +106,7 @@ fn there_and_back(bytes: u64, zeroes: &Path) -> Option<[f64; 6]> {
 
 /// A real failover meets a point that nothing has read back yet.
 fn fail_over_to_a_new_point(sites: &Sites, machine: &Machine<'_>) -> Duration {
-    sites.change(machine, || disks::write(machine, &[MIB], MIB));
+    sites.change(machine, || disks::write(machine, &[MIB], MIB, disks::Data::Random));
     sites.fail_over(&machine.name).time
 }
 

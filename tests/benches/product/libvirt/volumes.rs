@@ -26,7 +26,7 @@ fn micros(time: Duration) -> f64 {
 /// A paused VM whose disk of `bytes` in this `format` has `data` bytes at its beginning.
 fn paused<'a>(sites: &'a Sites, name: &str, format: &str, bytes: u64, data: u64) -> Machine<'a> {
     let machine = sites.machine(name);
-    let (made, file) = (disks::make(&machine, bytes, Some(0..data)), machine.folder.join("disk"));
+    let (made, file) = (disks::make(&machine, bytes, Some(0..data), disks::Data::Random), machine.folder.join("disk"));
     image(&["convert", "-O", format, path(&made), path(&file)]);
     machine.define(&[Disk { format, ..Disk::of("vda", &file) }], "");
     machine.start();
