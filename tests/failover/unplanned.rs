@@ -78,6 +78,7 @@ fn a_lost_primary_goes_on_at_the_replica_and_can_be_taken_back_until_it_is_final
     assert_eq!((&shown["health"], &shown["state"]), (&"critical".into(), &"error".into()), "{shown}");
     let images = run_images(holder, "run");
     assert_eq!(holder.kill_with_argument("write"), 1);
+    at_step(r1, "stopped");
     assert!(records(r1, &images[0]) >= before);
 
     unchanged(r1, &["cancel", WORK, "--dry-run"]);
