@@ -163,7 +163,7 @@ fn of_whole_sites() -> Vec<Found> {
         by_history("35..36", MovedVmStaysOff, "R9", "although no person has stopped it"),
         seeded("1", line(OffAssumed, "R18", Simulation, "sites::stories::hosts::a_vm_that_has_left_its_definition_behind_is_sent_from_its_new_host_and_counts_as_running", "right: Some(3)")),
         by_history("2..3", LossNotAnnounced, "R15", "but was announced as of"),
-        seeded("0..1", line(PartListed, "R20", Simulation, TIGHT_HISTORY, "is torn")),
+        seeded("3..4", line(PartListed, "R20", Simulation, TIGHT_HISTORY, "is torn")),
         seeded("1..2", line(PartOverwritesPoint, "R20", Simulation, TIGHT_HISTORY, "is torn")),
         seeded("3..4", line(RoundForgetsWrites, "R20", Simulation, TIGHT_HISTORY, "is torn")),
     ]

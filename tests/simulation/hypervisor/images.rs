@@ -24,6 +24,11 @@ const NOISE_AT: usize = SERIAL_AT + (8 << 10);
 /// After how many writes the guests of this process replace their noise, if they are busy. Set before the first disk is made.
 pub static NOISE_EVERY: OnceLock<usize> = OnceLock::new();
 
+/// Where `offset` is in an image. A busy guest's halves change places: its noise then fills a part, which ends amid the disk.
+fn place(offset: usize) -> usize {
+    if NOISE_EVERY.get().is_some() { offset ^ SERIAL_AT } else { offset }
+}
+
 /// The second half of the disk `serial` after so many `writes`.
 fn second_half(serial: [u8; 8], writes: usize) -> Vec<u8> {
     let mut half = serial.repeat(SERIAL_AT / 8);
@@ -44,13 +49,15 @@ pub fn image(target: &str, path: PathBuf) -> Image {
 /// Makes a raw image without writes.
 pub fn create(path: &Path, serial: u64, now: Duration) {
     let half = second_half(serial.to_le_bytes(), 0);
-    File::create_new(path).unwrap().write_all_at(&half, SERIAL_AT as u64).unwrap();
+    let file = File::create_new(path).unwrap();
+    file.set_len(DISK_BYTES).unwrap();
+    file.write_all_at(&half, place(SERIAL_AT) as u64).unwrap();
     date(path, now);
 }
 
 /// What the ledger calls the disk in an image, if it is attached as `target`.
 pub fn name(path: &Path, target: &str) -> Result<String, String> {
-    let serial = u64::from_le_bytes(*bytes(path)?[SERIAL_AT..].first_chunk().unwrap());
+    let serial = u64::from_le_bytes(*bytes(path)?[place(SERIAL_AT)..].first_chunk().unwrap());
     Ok(format!("{serial:04}@{target}"))
 }
 
@@ -72,7 +79,7 @@ fn block(number: usize) -> Vec<u8> {
 /// The writes in an image; an error if a guest cannot have left it so.
 pub fn read(path: &Path) -> Result<Content, String> {
     let (bytes, mut content) = (bytes(path)?, Content::new());
-    let (bytes, serial) = bytes.split_at(SERIAL_AT);
+    let [bytes, serial] = [0, SERIAL_AT].map(|half| &bytes[place(half)..][..SERIAL_AT]);
     for found in bytes.chunks(BLOCK) {
         let number = u32::from_le_bytes([found[0], found[1], found[2], found[3]]) as usize;
         if number <= content.last().copied().unwrap_or(0) || found != block(number) {
@@ -95,10 +102,10 @@ pub fn has_room(content: &Content) -> bool {
 /// Makes the write `number` at the block `index`.
 pub fn write(path: &Path, index: usize, number: usize, now: Duration) {
     if NOISE_EVERY.get().is_some_and(|every| (index + 1).is_multiple_of(*every)) {
-        let serial = *bytes(path).unwrap()[SERIAL_AT..].first_chunk().unwrap();
-        write_at(path, SERIAL_AT as u64, &second_half(serial, index + 1));
+        let serial = *bytes(path).unwrap()[place(SERIAL_AT)..].first_chunk().unwrap();
+        write_at(path, place(SERIAL_AT) as u64, &second_half(serial, index + 1));
     }
-    write_at(path, (index * BLOCK) as u64, &block(number));
+    write_at(path, place(index * BLOCK) as u64, &block(number));
     date(path, now);
 }
 

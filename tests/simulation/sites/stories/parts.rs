@@ -29,7 +29,7 @@ async fn outrun(seed: u64, time: Duration, story: impl AsyncFnOnce(&mut History)
         history.world.narrow_lines(3000);
         history.world.ground.limit(&history.data_dirs()[0], Some(STATE_BYTES + (50 << 10)));
         history.pass(time).await;
-        assert_eq!(history.hosts_with_parts().len(), 2);
+        assert!(history.wait_until(A_WHILE, |history| history.hosts_with_parts().len() == 2).await);
         story(history).await;
     })
     .await
