@@ -61,9 +61,23 @@ impl Sender {
         (self.interval() * PATIENCE).max(least)
     }
 
+    /// Shows `error` as a wait, if it is no failure; whether it is one. A busy VM is waited for only while it `is_early`.
+    pub(super) fn show_wait(&self, error: &SessionError, is_early: bool) -> bool {
+        if error.refusal().code == codes::ZEROES_PENDING {
+            self.activity(Activity::Queued);
+            self.figures.send_modify(|figures| figures.fault = Some(error.refusal()));
+            return true;
+        }
+        let waits = self.waits_for_shutdown(error) || (is_busy(error) && is_early);
+        if waits {
+            self.activity(Activity::Waiting);
+        }
+        waits
+    }
+
     /// Whether the VM is held over its shutdown, which has a deadline of its own. Then no fault is shown: a run gives up on
     /// one that lasts.
-    pub(super) fn waits_for_shutdown(&self, error: &SessionError) -> bool {
+    fn waits_for_shutdown(&self, error: &SessionError) -> bool {
         let is = |code: &str| matches!(error, SessionError::Here(refusal) if refusal.code == code);
         let (state, vm) = (self.node.state(), self.primary.vm.id);
         let is_leaving = state.vm(vm).departure.is_some() || state.planned_restart(vm).is_some();

@@ -221,15 +221,9 @@ impl Sender {
                 SessionError::NotHere => line.at = None,
                 _ => {}
             }
-            if error.refusal().code == codes::ZEROES_PENDING {
-                self.activity(Activity::Queued);
-                self.figures.send_modify(|figures| figures.fault = Some(error.refusal()));
-                sleep(busy::PAUSE).await;
-                continue;
-            }
+
             let is_early = self.node.outside.clock.now().since(progressed) < self.quiet_while_busy();
-            if self.waits_for_shutdown(&error) || (hold::is_busy(&error) && is_early) {
-                self.activity(Activity::Waiting);
+            if self.show_wait(&error, is_early) {
                 sleep(busy::PAUSE).await;
                 continue;
             }

@@ -264,14 +264,7 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         let allocated = place.allocated.0.or(existing.and_then(|replica| replica.allocated.0));
         let largest_disk = placement::largest_disk(&place.vm.disks);
         existing.map_or(Ok(()), |replica| placement::check_growth(replica, largest_disk, &candidates))?;
-        let request = PlacementRequest {
-            storage: storage.clone(),
-            bytes,
-            largest_disk,
-            allocated,
-            except,
-            even_quarantined: false,
-        };
+        let request = PlacementRequest { storage, bytes, largest_disk, allocated, except, even_quarantined: false };
         let (chosen, passed_over) = choose(node, &candidates, &request, seed(&state, &place, attempt));
         let holder = match (chosen, existing) {
             (Some(holder), _) => holder,
