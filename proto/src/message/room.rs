@@ -30,7 +30,7 @@ pub struct DiskLoad {
 pub struct RoomNeed {
     /// The node.
     pub node: NodeName,
-    /// The device number of the file system.
+    /// A number that tells the file systems of that node apart.
     pub file_system: u64,
     /// A folder on it.
     pub folder: String,

@@ -35,6 +35,17 @@ fn sum(load: &VmLoad, bytes: impl Fn(&DiskLoad) -> u64) -> u64 {
     load.disks.iter().map(bytes).fold(0, u64::saturating_add)
 }
 
+/// Numbers the file systems as they are met. The kernel's number depends on whatever else is mounted, so a message with it
+/// would not replay.
+fn number_of(device: u64) -> u64 {
+    static MET: parking_lot::Mutex<Vec<u64>> = parking_lot::Mutex::new(Vec::new());
+    let mut met = MET.lock();
+    if !met.contains(&device) {
+        met.push(device);
+    }
+    met.iter().take_while(|known| **known != device).count() as u64
+}
+
 /// The most data in `image`. Blocks.
 fn data_bytes(image: &Image) -> u64 {
     allocated(image).map_or(image.bytes, |bytes| bytes.min(image.bytes))
@@ -158,7 +169,7 @@ impl Failover {
         let balance = room::balance(folder)?;
         Ok(RoomNeed {
             node: self.node.name.clone(),
-            file_system: balance.file_system.device,
+            file_system: number_of(balance.file_system.device),
             folder: folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy().into_owned(),
             available_bytes: balance.leaving(left(balance.total)),
             lasting_bytes,
