@@ -269,7 +269,10 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         let holder = match (chosen, existing) {
             (Some(holder), _) => holder,
             (None, Some(replica)) if instead_of.is_none() => replica.receiver(),
-            (None, _) => return Err(placement::no_node(&passed_over)),
+            (None, _) => {
+                placement::check_storable_somewhere(&candidates, &request)?;
+                return Err(placement::no_node(&passed_over));
+            }
         };
         let command = Command::Place {
             vm: Box::new(place.vm.clone()),

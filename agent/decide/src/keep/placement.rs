@@ -66,9 +66,10 @@ pub fn check_growth(replica: &Replica, disk_bytes: u64, candidates: &[Candidate]
     let keeps_it = |one: &&Candidate| one.member == replica.receiver() || replica.in_sync.contains(&one.member);
     let has_grown = disk_bytes > largest_disk(&replica.vm.disks);
     candidates.iter().filter(keeps_it).filter(|_| has_grown).try_for_each(|host| {
-    let remedy = format!("at the replica's site, put that storage on XFS, or move its replicas to other hosts: `landfall node drain {}`", host.node);
-    check_storable(host, replica, disk_bytes).map_err(|refusal| refusal.remedy(remedy))
-})
+        let drain = format!("`landfall node drain {}`", host.node);
+        let remedy = format!("at the replica's site, put that storage on XFS, or move its replicas elsewhere: {drain}");
+        check_storable(host, replica, disk_bytes).map_err(|refusal| refusal.remedy(remedy))
+    })
 }
 
 /// Refuses a `host` on which `replica` cannot have a disk of `disk_bytes`.
@@ -171,6 +172,19 @@ fn counted(bytes: u64, allocated: Option<u64>) -> u64 {
     // What grows with the size: tables, the sums of each point, and the hashes of holes beside scattered data.
     let hashes = bytes / 2000;
     allocated.map_or(bytes, |held| grown(held).saturating_add(hashes).min(bytes))
+}
+
+/// Refuses a disk that the storage of no host can hold. Unlike a lack of room, that is not worth another try.
+pub fn check_storable_somewhere(candidates: &[Candidate], request: &PlacementRequest) -> Result<(), Refusal> {
+    let why_not = |host: &Candidate| {
+        let room = host.rooms.iter().find(|room| room.name == request.storage)?;
+        Some(format!("on {}, {}", host.node, room.too_small_for(request.largest_disk)?))
+    };
+    let reasons: Option<Vec<String>> = candidates.iter().filter(|host| !host.witness).map(why_not).collect();
+    let Some(reasons) = reasons.filter(|reasons| !reasons.is_empty()) else { return Ok(()) };
+    Err(Refusal::new(Class::Refused, codes::DISK_SIZE, format!("no host can take the replica: {}", reasons.join("; ")))
+        .field("disk.bytes")
+        .remedy("put the storage of the replica's site on XFS, or leave that disk out with --exclude"))
 }
 
 /// The refusal if all nodes were passed over.
@@ -467,6 +481,9 @@ mod tests {
     fn a_disk_goes_only_where_one_file_can_hold_it() {
         let mut ext4 = candidate(1);
         ext4.rooms[0].largest_file = Some((16 << 40) - 4096);
+        let huge = PlacementRequest { largest_disk: 20 << 40, ..wish() };
+        assert!(!check_storable_somewhere(std::slice::from_ref(&ext4), &huge).unwrap_err().is_retryable());
+        check_storable_somewhere(&[ext4.clone(), candidate(9)], &huge).unwrap();
         let against = |largest_disk| objection(&ext4, &PlacementRequest { largest_disk, ..wish() });
         assert_eq!(against(15 << 40), None);
         assert!(against(16 << 40).unwrap().contains("up to 16 TiB, but a disk needs one of 16.01 TiB"));
