@@ -1,0 +1,214 @@
+use std::collections::BTreeMap;
+
+use landfall_proto::id::{Position, UnixMillis};
+use landfall_proto::level::Since;
+use landfall_proto::model::{Handover, Joiner, VmSpec};
+use proptest::prelude::*;
+
+use super::*;
+
+/// A member that will do, called `r` and its number.
+pub(crate) fn candidate(id: u64) -> Candidate {
+    Candidate {
+        member: MemberId::from_number(id),
+        node: format!("r{id}").parse().unwrap(),
+        witness: false,
+        state: NodeState::Up,
+        drained: false,
+        kept_out: None,
+        quarantine: None,
+        vm_service_fault: None,
+        rooms: vec![Room {
+            name: "default".parse().unwrap(),
+            free_bytes: 1 << 40,
+            promised_bytes: 0,
+            largest_file: None,
+            fault: None,
+        }],
+    }
+}
+
+fn wish() -> PlacementRequest {
+    let storage = "default".parse().unwrap();
+    PlacementRequest {
+        storage,
+        bytes: 1 << 30,
+        largest_disk: 1 << 30,
+        allocated: None,
+        except: None,
+        even_quarantined: false,
+    }
+}
+
+fn seed(request: u64) -> [u8; 32] {
+    *blake3::hash(&request.to_le_bytes()).as_bytes()
+}
+
+#[test]
+fn each_reason_keeps_a_node_out_and_is_told() {
+    let bad: [(&str, Candidate); 9] = [
+        ("witness", Candidate { witness: true, ..candidate(2) }),
+        ("down", Candidate { state: NodeState::Down, ..candidate(3) }),
+        ("stopped answering", Candidate { state: NodeState::Suspect, ..candidate(4) }),
+        ("drained", Candidate { drained: true, ..candidate(5) }),
+        ("rolled back", Candidate { kept_out: Some("was rolled back".to_owned()), ..candidate(5) }),
+        ("VM service", Candidate { vm_service_fault: Some("is stopped".to_owned()), ..candidate(6) }),
+        ("no storage location", Candidate { rooms: vec![], ..candidate(7) }),
+        ("bytes free", {
+            let mut full = candidate(8);
+            full.rooms[0].free_bytes = 1 << 30;
+            full
+        }),
+        ("reserved", {
+            let mut promised = candidate(9);
+            promised.rooms[0].promised_bytes = (1 << 40) - (1 << 30);
+            promised
+        }),
+    ];
+    for (word, other) in bad {
+        let candidates = [other, candidate(1)];
+        for request in 0..50 {
+            let (chosen, report) = choose(&candidates, &wish(), seed(request));
+            assert_eq!(chosen, Some(candidates[1].member));
+            assert!(report[0].reason.contains(word), "{word}: {}", report[0].reason);
+        }
+    }
+}
+
+#[test]
+fn a_thin_disk_needs_room_for_what_it_holds_and_for_growing_and_never_more_than_its_size() {
+    let thin = |held, free: u64| {
+        let mut one = candidate(1);
+        one.rooms[0].free_bytes = free;
+        objection(&one, &PlacementRequest { bytes: 1 << 40, allocated: held, ..wish() })
+    };
+    let (held, needed) = (2 << 30, (4 << 30) + (1 << 40) / 2000 + RESERVE_BYTES);
+    assert_eq!(thin(Some(held), needed), None);
+    let refused = thin(Some(held), needed - 1).unwrap();
+    assert!(refused.contains(&format!("hold {held} of their {} bytes", 1_u64 << 40)), "{refused}");
+    assert!(refused.ends_with(&format!("may need {needed}")), "{refused}");
+    assert!(thin(None, needed).is_some(), "a primary that does not say");
+    assert_eq!(thin(Some((1 << 40) - 1), (1 << 40) + RESERVE_BYTES), None);
+}
+
+#[test]
+fn a_replica_is_measured_anew_in_the_committed_state_before_its_room_to_grow_is_used_up() {
+    for committed in [0, 1 << 20, 10 << 30, 1 << 40] {
+        let counted = grown(committed);
+        assert!(!is_outdated(Some(committed), committed) && is_outdated(Some(committed), counted));
+        let at = (committed..counted).step_by(1 << 26).find(|now| is_outdated(Some(committed), *now)).unwrap();
+        assert!(at - committed <= (counted - committed) / 2 + (1 << 26), "{committed}: {at} of {counted}");
+    }
+    assert!(is_outdated(None, 0) && is_outdated(Some(10 << 30), 5 << 30), "one that was never measured, or shrank");
+}
+
+#[test]
+fn a_quarantined_node_is_taken_for_what_is_there_already_where_no_other_will_do_and_for_nothing_new() {
+    let held = Candidate { quarantine: Some("was lost 3 times".to_owned()), ..candidate(2) };
+    let even = PlacementRequest { even_quarantined: true, ..wish() };
+    for request in 0..50 {
+        let both = [held.clone(), candidate(1)];
+        for wish in [wish(), even.clone()] {
+            let (chosen, report) = choose(&both, &wish, seed(request));
+            assert_eq!(chosen, Some(both[1].member));
+            assert!(report[0].reason.contains("is quarantined: it was lost 3 times"), "{report:?}");
+        }
+    }
+    let alone = std::slice::from_ref(&held);
+    assert_eq!(choose(alone, &wish(), seed(1)).0, None);
+    assert_eq!(choose(alone, &even, seed(1)).0, Some(held.member));
+    let full = [Candidate { rooms: vec![], ..candidate(1) }, held.clone()];
+    assert_eq!(choose(&full, &even, seed(1)).0, Some(held.member));
+    // One that has stopped answering too is not free once it answers.
+    let (_, report) = choose(&[Candidate { state: NodeState::Suspect, ..held }], &even, seed(1));
+    assert_eq!(report[0].reason, "has stopped answering, and is quarantined: it was lost 3 times");
+}
+
+#[test]
+fn room_is_promised_to_what_is_on_its_way_and_to_nothing_else() {
+    let (here, other) = (MemberId::from_number(1), MemberId::from_number(2));
+    let storage: StorageName = "default".parse().unwrap();
+    let vm = |number: u128| VmId(uuid::Uuid::from_u128(number));
+    let replica = |number: u128, holder: MemberId| Replica {
+        vm: VmSpec {
+            id: vm(number),
+            name: "vm".parse().unwrap(),
+            disks: ["vda", "vdb"].map(|disk| DiskSpec { target: disk.parse().unwrap(), bytes: 5 }).to_vec(),
+            adapters: vec![],
+            launch: Default::default(),
+        },
+        storage: storage.clone(),
+        holder,
+        in_sync: [holder].into(),
+        ..crate::keep::copies::sample()
+    };
+    let promised = |replica: &Replica| promised_bytes([replica], vm(1), here, &storage);
+    assert_eq!(promised(&replica(2, here)), 0, "what was acknowledged has its room");
+    let filling = Replica { acknowledged: false, ..replica(2, here) };
+    assert_eq!(promised(&filling), 10);
+    assert_eq!(promised(&Replica { acknowledged: false, ..replica(1, here) }), 0, "the VM that is placed");
+    let mut thin = Replica { acknowledged: false, allocated: Since(Some(1 << 30)), ..replica(2, here) };
+    thin.vm.disks[0].bytes = 1 << 40;
+    assert_eq!(promised(&thin), (1 << 30) + (1 << 29) + GROWTH_BYTES + (1 << 40) / 2000);
+    assert_eq!([&thin, &filling].map(held_bytes), [1 << 30, 10]);
+    assert_eq!(promised(&Replica { acknowledged: false, ..replica(2, other) }), 0);
+    assert_eq!(promised(&Replica { storage: "fast".parse().unwrap(), ..filling.clone() }), 0);
+    assert_eq!(promised(&Replica { seeding: Some(here), ..replica(2, other) }), 10);
+    assert_eq!(promised(&Replica { seeding: Some(other), ..filling.clone() }), 0);
+    assert_eq!(
+        promised(&Replica {
+            handover: Some(Handover { to: here, since: UnixMillis(0), begun: Position::default() }),
+            ..replica(2, other)
+        }),
+        10
+    );
+    let joiner = Some(Joiner { member: here, begun: Position::default() });
+    assert_eq!(promised(&Replica { joiner, ..replica(2, other) }), 10);
+    let three = [filling, Replica { seeding: Some(here), ..replica(3, other) }, replica(4, here)];
+    assert_eq!(promised_bytes(&three, vm(1), here, &storage), 20);
+}
+
+#[test]
+fn a_disk_goes_only_where_one_file_can_hold_it() {
+    let mut ext4 = candidate(1);
+    ext4.rooms[0].largest_file = Some((16 << 40) - 4096);
+    let huge = PlacementRequest { largest_disk: 20 << 40, ..wish() };
+    assert!(!check_storable_somewhere(std::slice::from_ref(&ext4), &huge).unwrap_err().is_retryable());
+    check_storable_somewhere(&[ext4.clone(), candidate(9)], &huge).unwrap();
+    let against = |largest_disk| objection(&ext4, &PlacementRequest { largest_disk, ..wish() });
+    assert_eq!(against(15 << 40), None);
+    assert!(against(16 << 40).unwrap().contains("up to 16 TiB, but a disk needs one of 16.01 TiB"));
+}
+
+/// Pearson's statistic for 3,000 placements on four nodes; 16.27 is the 0.1 % point for three degrees of freedom.
+#[test]
+fn placements_are_even_by_chi_square() {
+    let candidates: Vec<Candidate> = (1..=4).map(candidate).collect();
+    let mut counts: BTreeMap<MemberId, f64> = BTreeMap::new();
+    for request in 0..3_000 {
+        let (chosen, _) = choose(&candidates, &wish(), seed(request));
+        *counts.entry(chosen.unwrap()).or_default() += 1.0;
+    }
+    let expected = 3_000.0 / 4.0;
+    let statistic: f64 = counts.values().map(|seen| (seen - expected).powi(2) / expected).sum();
+    assert!(counts.len() == 4 && statistic < 16.27, "{statistic} {counts:?}");
+}
+
+proptest! {
+    #[test]
+    fn the_same_seed_chooses_the_same_node_and_everyone_else_is_accounted_for(
+        count in 0u64..8, down in any::<u8>(), request in any::<u64>()
+    ) {
+        let candidates: Vec<Candidate> = (0..count)
+            .map(|i| Candidate {
+                state: if down >> i & 1 == 1 { NodeState::Down } else { NodeState::Up },
+                ..candidate(i + 1)
+            })
+            .collect();
+        let first = choose(&candidates, &wish(), seed(request));
+        prop_assert_eq!(&first, &choose(&candidates, &wish(), seed(request)));
+        let (chosen, report) = first;
+        prop_assert_eq!(report.len(), candidates.len() - usize::from(chosen.is_some()));
+        prop_assert_eq!(chosen.is_none(), candidates.iter().all(|c| c.state == NodeState::Down));
+    }
+}
