@@ -16,6 +16,7 @@ use super::replicas::definition::tree::Element;
 use super::replicas::machine_disk::Machine;
 use super::replicas::offers::time_zone;
 use super::replicas::origin::Origin;
+use super::replicas::role::Role;
 use super::replicas::{boot_disk, machine_disk};
 use crate::aside::blocking;
 use crate::codes;
@@ -67,7 +68,9 @@ impl Description {
 
     /// Out of what a plain `dumpxml` prints, that XML, and what `dominfo` prints.
     pub(super) fn of(running: &str, stored: &str, information: &str) -> Self {
-        let autostart = field(information, "Autostart:") == Some("enable");
+        // libvirt must not start a failed-over VM with its host, so its role remembers that.
+        let role = crate::xml::read(stored).ok().and_then(|domain| Role::of(domain.root_element()));
+        let autostart = field(information, "Autostart:") == Some("enable") || role.is_some_and(|role| role.autostart);
         Self { running: running.to_owned(), stored: stored.to_owned(), autostart }
     }
 }
