@@ -52,14 +52,15 @@ fn of_failovers(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms:
     holds
 }
 
-/// Says of a point's number whether no time chooses it: a failover has left it behind, and the VM has gone on without
-/// it. The present failover abandons nothing yet: its point may turn out too early, and its own points are all real states.
+/// Says of a point's number whether the VM does not descend from it: a failover or a restore has left it behind.
+/// `point list` marks exactly these, and no time chooses them.
 pub fn abandoned(state: &State, vm: VmId) -> impl Fn(u64) -> bool + use<> {
-    let (stays, first_own, is_cancelled) = (state.own_stays(vm), state.first_own_point(vm), state.must_fork_back(vm));
-    let is_past = move |next: u64| first_own.is_none_or(|first| next < first);
-    move |sequence| match first_own.is_some_and(|first| sequence >= first) {
-        true => is_cancelled,
-        false => !is_cancelled && stays.iter().any(|stay| stay.next.is_some_and(is_past) && stay.abandons(sequence)),
+    let stays = state.own_stays(vm);
+    // Until the fork after a cancel, the stays are still those of the cancelled failover.
+    let first_cancelled = state.first_own_point(vm).filter(|_| state.must_fork_back(vm));
+    move |sequence| match first_cancelled {
+        Some(first) => sequence >= first,
+        None => stays.iter().any(|stay| stay.abandons(sequence)),
     }
 }
 

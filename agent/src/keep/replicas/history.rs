@@ -17,6 +17,7 @@ use super::Replicas;
 use super::merging::merge_turn;
 use super::stored::size_of;
 use crate::decide::keep::former::stand_in;
+use crate::decide::keep::holds;
 use crate::node::answers::fits;
 use crate::node::blocking::blocking;
 use crate::node::exports::{self, Export};
@@ -109,10 +110,10 @@ impl Replicas {
         let _reading = self.read(vm);
         let store = self.store(&self.history(vm).await?).await?.lock_owned().await;
         let state = self.node.state();
-        let stays = state.own_stays(vm);
+        let is_abandoned = holds::abandoned(&state, vm);
         let held = |point: &PointEntry| HeldPoint {
             point: point.sequence,
-            is_abandoned: stays.iter().any(|stay| stay.abandons(point.sequence)),
+            is_abandoned: is_abandoned(point.sequence),
             holds: store.holds(point),
         };
         Ok(store.manifest().points.iter().map(held).collect())
