@@ -24,6 +24,7 @@ landfall_proto::declare_codes! {
     EXPORT_UNDER_WAY = "export_under_way", Stays, "An export or a seed already uses the folder, or the host has too many.";
     FOREIGN_DATA_FOLDER = "foreign_data_folder", Stays, "The data folder belongs to another host.";
     GOSSIP = "gossip", Stays, "Gossip did not start.";
+    GIVEN_BACK = "given_back", Stays, "The VM did not start on its new host, and has returned to where it was.";
     HANDOVER_ENDED = "handover_ended", Stays, "The move of the replica was given up.";
     HOLDER_REMOVED = "holder_removed", Stays, "The replica's host is no longer a member.";
     HOLDER_UNREACHABLE = "holder_unreachable", Stays, "The replica's host does not answer.";
@@ -42,7 +43,6 @@ landfall_proto::declare_codes! {
     NO_WAY_HOME = "no_way_home", Stays, "VMs that fail over could not replicate back.";
     NOBODY_ANSWERS = "nobody_answers", Stays, "No agent that the token or code names answers.";
     NOBODY_ISSUES = "nobody_issues", Stays, "No member with the CA's key answers.";
-    NODE_ANSWERS = "node_answers", Stays, "The host is not lost: it answers.";
     NODE_UNREACHABLE = "node_unreachable", Stays, "The host that was asked does not answer.";
     NOT_APPLIED = "not_applied", Stays, "A host's VM service has not applied the settings.";
     NOT_EMPTY = "not_empty", Stays, "The drained host still keeps something.";

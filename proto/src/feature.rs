@@ -78,3 +78,7 @@ pub const HUGE_DISKS: Level = Level(7);
 pub const LEAF_INDEXES: Level = Level(7);
 /// The hash of an extent may be made of the hashes of its blocks.
 pub const PROOFS_BY_BLOCKS: Level = Level(7);
+/// A failed-over VM has a record with its disks and options.
+pub const FAILED_OVER_RECORDS: Level = Level(7);
+/// The end of a failed-over VM's run on a host is committed, and a host gives back a VM that it cannot start.
+pub const ENDED_RUNS: Level = Level(7);

@@ -124,3 +124,5 @@ pub const STAYS: usize = 32;
 
 /// The cancelled failovers of one VM whose points are known as such.
 pub const CANCELLED_FAILOVERS: usize = 8;
+/// Runs that hosts have yet to end: one for each replica, as after the loss of every host.
+pub const ENDED_RUNS: usize = REPLICAS;

@@ -62,6 +62,7 @@ landfall_proto::declare_codes! {
     NODE_BEHIND = "node_behind", Stays, "The host does not have the site's newest state yet.";
     NODE_DOWN = "node_down", Stays, "The host is considered lost.";
     NODE_QUARANTINED = "node_quarantined", Stays, "The host comes and goes, and gets nothing new for a while.";
+    NODE_ANSWERS = "node_answers", Stays, "The host is not lost: it answers.";
     NODE_SILENT = "node_silent", Stays, "The VM's host does not answer.";
     NODE_TOO_OLD = "node_too_old", Stays, "The host's version is too old for its site.";
     NOT_READY = "not_ready", Stays, "The guest has not answered in time.";
@@ -98,11 +99,13 @@ landfall_proto::declare_codes! {
     REPLICATION_ENDED = "replication_ended", Stays, "The primary has ended the replication. The replica stays for its kept points.";
     RESERVE_USED = "reserve_used", Stays, "The room that is reserved for failovers is in use.";
     REVERSAL_FAILING = "reversal_failing", Stays, "Reversing the replication fails.";
+    RESTARTING = "restarting", Stays, "A failed-over VM shuts down, to start on another host.";
     RIGHT_GIVEN_UP = "right_given_up", Stays, "The other site was chosen to run the VM, but does not confirm it.";
     ROLLED_BACK = "rolled_back", Stays, "The host's data folder was put back to an older state. It must join anew.";
     ROOM_KEPT = "room_kept", Stays, "The next changes do not fit, because the room is kept for other primaries.";
     ROOM_SHORT = "room_short", Stays, "The storage lacks room for a failover.";
     RUN_GIVEN_UP = "run_given_up", Stays, "A run was taken back because it could not go on, or one of your steps has failed in it.";
+    RUN_LOST = "run_lost", Stays, "The host of a failed-over VM no longer has its images.";
     RUN_TOO_LARGE = "run_too_large", Stays, "More VMs replicate than one run takes.";
     RUNS_FROM_LATER = "runs_from_later", Stays, "The VM is at this site already, with writes from after that time.";
     RUNS_TWICE = "runs_twice", Stays, "The VM runs at both sites.";

@@ -46,6 +46,7 @@ pub(crate) use own_disks::pending_starts::settle as end_pending_start;
 pub(crate) use reversal::where_it_ran::last_written;
 pub(crate) use reversal::where_it_runs::ask_to_keep;
 pub use running::runs::test_vm;
+pub(crate) use running::staying_off::set_stays_off;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
@@ -93,6 +94,7 @@ pub struct Failover {
     homecomings: own_disks::failback::Homecomings,
     asked_to_stop: own_disks::pending_starts::AskedToStop,
     guards: running::guarding::Guards,
+    first_starts: running::giving_back::FirstStarts,
     /// The test networks of drills.
     pub test_networks: running::drill_network::TestNetworks,
 }
@@ -115,6 +117,7 @@ impl Failover {
             homecomings: Arc::default(),
             asked_to_stop: Arc::default(),
             guards: Default::default(),
+            first_starts: Arc::default(),
             test_networks: Default::default(),
         }
     }

@@ -38,7 +38,7 @@ impl Failover {
         let reports = self.node.vms.vms().unwrap_or_default();
         let reports: BTreeMap<VmId, &VmReport> = reports.iter().map(|report| (report.vm.id, report)).collect();
         let mut vms: BTreeSet<VmId> = reports.keys().chain(state.primaries.keys()).copied().collect();
-        vms.extend(state.failovers().map(|vm| vm.id));
+        vms.extend(state.failovers().map(|vm| vm.id).chain(state.vms_with_ended_runs()));
         vms.extend(state.site.active().flat_map(|(_, run)| &run.vms).map(|row| row.vm));
         self.fault_owners.lock().retain(|vm, _| vms.contains(vm));
         for vm in vms {
@@ -93,6 +93,7 @@ impl Failover {
         let history = self.replicas.known_history(state, vm);
         let restore = Restore::of(state, vm);
         let work: BoxFuture<'_, Result<(), Refusal>> = match task {
+            Task::Vacate => self.vacate(vm).boxed(),
             Task::Lock => self.reconcile_lock(vm).boxed(),
             Task::EndOldCopy => self.end_old_copy(vm).boxed(),
             Task::GiveWay => self.give_way(vm).boxed(),
@@ -103,7 +104,7 @@ impl Failover {
             }
             Task::MoveIn => self.move_in(run.as_ref()?, state.moves_in_as(vm)?).boxed(),
             Task::HandToOtherHost => self.hand_to_other_host(run.as_ref()?, state.planned_restart(vm)?).boxed(),
-            Task::BringUp => self.bring_up(run.clone()?).boxed(),
+            Task::BringUp => self.bring_up_or_give_back(run.as_ref()?).boxed(),
             Task::RetainPoint => {
                 self.retain_point(record.replica?, record.promotion?.id, record.promotion?.point).boxed()
             }
@@ -116,6 +117,7 @@ impl Failover {
             Task::StopGivenUp => self.stop_given_up(vm, *record.unknown_right?).boxed(),
             Task::Restore => self.restore(restore.as_ref()?).boxed(),
             Task::StartAgain => self.carry_out_start(vm).boxed(),
+            Task::RecordStart => self.record_start(vm).boxed(),
             Task::BringUpTest => self.bring_up(self.wanted_test(state, &record)?).boxed(),
             Task::Watch | Task::Upkeep => return None,
         };

@@ -16,9 +16,11 @@ use crate::cluster::membership::{join, readdressing, rollback};
 use crate::cluster::owner::flapping;
 use crate::codes;
 use crate::decide::cluster::rollback as decided;
+use crate::decide::vms::next_step::without_host;
 use crate::gossip::{Facts, programs};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
+use crate::node::sight;
 use crate::vms::context::AgentContext;
 use landfall_api::events::Happening;
 use landfall_api::shapes::broker::BrokerStatus;
@@ -279,9 +281,25 @@ pub fn show(node: &Node, name: &NodeName) -> Result<NodeDetail, Refusal> {
     })
 }
 
+/// The commit refuses a host with a failed-over VM too, but cannot know whether that host answers.
+fn refuse_failed_over(node: &Node, member: &Member) -> Result<(), Refusal> {
+    let state = node.state();
+    let mut there = state.failovers().filter(|vm| vm.promotion.is_some_and(|one| one.holder == member.id));
+    let Some(spec) = there.find_map(|vm| vm.spec()) else { return Ok(()) };
+    let first = match sight::live(node).get(&member.id) {
+        Some(true) => format!("`landfall node drain {} --restart --wait` moves it without loss", member.node),
+        _ => without_host(&state, spec.id),
+    };
+    let message = format!("{} is failed over to {}", spec.name, member.node);
+    Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message)
+        .field("node")
+        .remedy(format!("{first}; then repeat this command")))
+}
+
 /// Removes a member for good.
 pub async fn remove(node: &Node, name: &NodeName) -> Result<NodeRemoved, Refusal> {
     let member = find(&node.state(), name)?;
+    refuse_failed_over(node, &member)?;
     node.proposer.commit(Command::Remove(member.id)).await?;
     node.events.record(Happening::info("node_removed", format!("{name} is no longer a member")).node(name));
     Ok(NodeRemoved { node: member.node, id: member.id })

@@ -60,7 +60,9 @@ impl Sender {
     /// later comparison is intended. Returns whether they have come.
     pub(super) async fn borrow_indexes(&self, line: &mut SenderState, newest: Option<Tip>) -> Result<bool, Refusal> {
         let own = line.record.acknowledged.as_ref().map(|content| content.tip.root);
-        let missing = newest.filter(|newest| !line.borrowed && !newest.is_part() && own != Some(newest.root));
+        let to_compare = self.primary.resync.is_some_and(|asked| self.tally.is_to_resync(asked));
+        let missing =
+            newest.filter(|newest| !line.borrowed && !to_compare && !newest.is_part() && own != Some(newest.root));
         if missing.is_some() && self.is_own() {
             self.take_indexes(line).await?;
         }
@@ -69,8 +71,7 @@ impl Sender {
         if self.is_own() {
             return Ok(line.record.acknowledged.is_some());
         }
-        let to_compare = self.primary.resync.is_some_and(|asked| self.tally.is_to_resync(asked));
-        if to_compare || !self.node.vms.abilities().await.is_ok_and(|able| able.reads_by_instants) {
+        if !self.node.vms.abilities().await.is_ok_and(|able| able.reads_by_instants) {
             return Ok(false);
         }
         match self.fetch(tip.root).await {

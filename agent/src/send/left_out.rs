@@ -8,6 +8,11 @@ use landfall_vm::service::VmReport;
 
 use crate::codes;
 
+/// Whether `disk` is neither sent nor excluded.
+pub(super) fn is_new(primary: &Primary, disk: &DiskTarget) -> bool {
+    !primary.excluded.contains(disk) && primary.vm.disks.iter().all(|sent| sent.target != *disk)
+}
+
 /// The new disks of a VM that have a fault, and that fault.
 fn faulty_new_disks(primary: &Primary, report: &VmReport) -> Option<(Vec<DiskTarget>, Refusal)> {
     let fault = fault_of_sent(report.fault.clone(), &primary.excluded, &primary.vm)?;
@@ -15,10 +20,9 @@ fn faulty_new_disks(primary: &Primary, report: &VmReport) -> Option<(Vec<DiskTar
     if Code::of(&fault) == Some(Code::NotMeasured) {
         return None;
     }
-    let is_known =
-        |disk: &DiskTarget| primary.excluded.contains(disk) || primary.vm.disks.iter().any(|sent| sent.target == *disk);
+
     let disks = report.vm.disks.iter().map(|disk| disk.target.clone());
-    let disks: Vec<DiskTarget> = disks.filter(|disk| !is_known(disk) && concerns(&fault, disk)).collect();
+    let disks: Vec<DiskTarget> = disks.filter(|disk| is_new(primary, disk) && concerns(&fault, disk)).collect();
     (!disks.is_empty()).then_some((disks, fault))
 }
 

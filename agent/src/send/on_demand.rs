@@ -61,7 +61,7 @@ impl Sender {
 impl Senders {
     /// Refuses a VM whose replication is paused at either site, as far as its sender has learned that.
     pub(crate) fn refuse_paused(&self, vm: VmId) -> Result<(), Refusal> {
-        self.node().state().primaries.get(&vm).and_then(paused).map_or(Ok(()), Err)?;
+        self.node().state().sending(vm).as_ref().and_then(paused).map_or(Ok(()), Err)?;
         let fault = self.figures(vm).and_then(|figures| figures.fault);
         fault.filter(|fault| Code::of(fault) == Some(Code::PausedAtReplica)).map_or(Ok(()), Err)
     }
@@ -80,7 +80,7 @@ impl Senders {
         let lasting_fault = async {
             let mut has_failed = false;
             loop {
-                if self.node().state().primaries.get(&vm).is_some_and(|primary| primary.paused.is_some()) {
+                if self.node().state().sending(vm).is_some_and(|primary| primary.paused.is_some()) {
                     return not_sent("it is paused").remedy(format!("resume it: `landfall vm resume {vm}`"));
                 }
                 match self.any_figures(vm).and_then(|figures| figures.fault) {

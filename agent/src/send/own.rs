@@ -1,14 +1,17 @@
 //! A failed-over VM has no other destination, so its host sends it into the replica that it has started from.
 //!
-//! Its sender is an ordinary one. Its instructions are not committed: they follow from the replica and from the VM.
+//! Its sender is an ordinary one, and so is its record ([`State::sending`]).
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::DiskTarget;
-use landfall_proto::id::{SenderEpoch, VmId};
+use landfall_proto::id::VmId;
 use landfall_proto::model::Primary;
+use landfall_proto::model::StayChange;
 use landfall_replica::folder::RunFolder;
 use landfall_store::State;
 use landfall_vm::instant::{Mark, Note};
@@ -21,39 +24,21 @@ use super::senders::Senders;
 use super::{Sender, SenderState, left_out};
 use crate::codes;
 use crate::decide::send::disk_size::{ORDINARY_BYTES, check_limits};
+use crate::decide::vms::verb::change_command;
 use crate::node::Node;
 use crate::node::blocking::blocking;
+
+/// The pause after a description was refused. Each try is an entry of the log.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// Whether `primary` is sent into a replica of this very site.
 pub(super) fn is_own(state: &State, primary: &Primary) -> bool {
     state.cap() == Some(&primary.to)
 }
 
-/// The instructions for the sender of `vm`, if that is failed over to this node. Its disks are those of the replica.
-pub(super) fn as_replicated(node: &Node, state: &State, vm: VmId) -> Option<Primary> {
-    let replica = state.replicas.get(&vm).filter(|replica| replica.holder == node.me && state.makes_own_points(vm))?;
-    Some(Primary {
-        vm: replica.vm.clone(),
-        to: state.cap()?.clone(),
-        frequency: replica.frequency,
-        recovery_points: replica.recovery_points,
-        sender: Some(node.me),
-        sender_epoch: SenderEpoch(replica.epoch.0),
-        rivals: Default::default(),
-        stopped: None,
-        created_at: state.fork_of(vm)?.at,
-        paused: None,
-        resync: None,
-        starts_at: None,
-        limit: None,
-        excluded: state.site.excluded(vm).to_vec(),
-        formats: Default::default(),
-    })
-}
-
-/// The same with the disks that the VM has now.
+/// The record of `vm` with the disks that it has now, if it is failed over to this node. No other site must agree to them.
 pub(super) fn instructions(node: &Node, state: &State, vm: VmId) -> Option<Primary> {
-    let primary = as_replicated(node, state, vm)?;
+    let primary = state.sending(vm).filter(|sending| sending.sender == Some(node.me) && is_own(state, sending))?;
     let report = node.vms.vm(vm).filter(|report| report.role == VmRole::FailedOver)?;
     // A disk with a fault has no size. The sender then names that fault.
     if left_out::fault_of_others(&primary, &report).is_some() {
@@ -66,10 +51,9 @@ pub(super) fn instructions(node: &Node, state: &State, vm: VmId) -> Option<Prima
 
 /// The disks that the VM has gained and that are past a limit, each with its refusal.
 pub(super) fn too_large(state: &State, primary: &Primary, report: &VmReport) -> BTreeMap<DiskTarget, Refusal> {
-    let is_known =
-        |disk: &DiskTarget| primary.excluded.contains(disk) || primary.vm.disks.iter().any(|sent| sent.target == *disk);
     // A disk with a fault has no size.
-    let new = report.vm.disks.iter().filter(|disk| !is_known(&disk.target) && disk.bytes > ORDINARY_BYTES);
+    let new =
+        report.vm.disks.iter().filter(|disk| left_out::is_new(primary, &disk.target) && disk.bytes > ORDINARY_BYTES);
     let refusal = |disk| check_limits(std::slice::from_ref(disk), &primary.to, state.level).err();
     new.filter_map(|disk| Some((disk.target.clone(), refusal(disk)?))).collect()
 }
@@ -118,6 +102,27 @@ impl Sender {
 }
 
 impl Senders {
+    /// Commits what has changed in the failed-over VMs of this host.
+    pub(super) fn describe_own(&self, state: &State) {
+        let node = self.node();
+        let all = state.failovers().filter(|_| state.level >= feature::FAILED_OVER_RECORDS);
+        for now in all.filter_map(|vm| instructions(node, state, vm.id)) {
+            let vm = now.vm.id;
+            let Some(run) = state.running(vm).filter(|_| state.sending(vm).as_ref() != Some(&now)) else { continue };
+            if self.begin_step(vm) {
+                let this = self.clone();
+                node.tasks.spawn(async move {
+                    let describe = change_command(vm, run.id, StayChange::Describe(Box::new(now.vm)));
+                    if let Err(refusal) = this.node().proposer.commit(describe).await {
+                        tracing::info!(%vm, %refusal, "the disks of a failed-over VM are not committed yet");
+                        tokio::time::sleep(RETRY_PAUSE).await;
+                    }
+                    this.end_step(vm);
+                });
+            }
+        }
+    }
+
     /// Why the failed-over VMs of this host get no points, or points without a disk.
     pub(super) fn notes_of_own(&self, state: &State) -> Vec<Note> {
         let note = |vm: VmId| {

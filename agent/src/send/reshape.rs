@@ -54,9 +54,8 @@ impl Senders {
     /// Why a disk that `vm` has gained is not replicated.
     pub(super) fn left_out(&self, vm: VmId) -> Option<Refusal> {
         let (state, report) = (self.node().state(), self.node().vms.vm(vm)?);
-        let primary = state.primaries.get(&vm).cloned().or_else(|| own::as_replicated(self.node(), &state, vm))?;
-        let is_new = |disk: &DiskTarget| bytes_of(&primary.vm, disk).is_none() && !primary.excluded.contains(disk);
-        let has_new = report.vm.disks.iter().any(|disk| is_new(&disk.target));
+        let primary = state.sending(vm)?;
+        let has_new = report.vm.disks.iter().any(|disk| left_out::is_new(&primary, &disk.target));
         let too_large = match own::is_own(&state, &primary) {
             true => own::too_large(&state, &primary, &report).into_values().next(),
             false => self.unfollowed().for_its_size(vm).filter(|_| has_new),

@@ -130,6 +130,7 @@ impl Senders {
         self.reconcile_roles(&state);
         self.reconcile_senders(&state);
         self.reconcile_shapes(&state);
+        self.describe_own(&state);
         self.tallies.roll(&self.node, &state);
         *self.node.vms.own_points.lock() = self.notes_of_own(&state);
     }

@@ -230,9 +230,9 @@ impl Tallies {
         let mut tallies = self.0.lock();
         tallies.retain(|vm, _| state.primaries.contains(vm) || state.makes_own_points(*vm));
         for (vm, tally) in tallies.iter() {
-            let Some(primary) = state.primaries.get(vm) else { continue };
+            let Some(spec) = state.vm(*vm).spec() else { continue };
             let Some(before) = tally.roll(now, window) else { continue };
-            let name = &primary.vm.name;
+            let name = &spec.name;
             let message = format!(
                 "{name} from {} to {}: {} cycles, {} missed, {} failures, {} bytes",
                 Utc::from(before.since),

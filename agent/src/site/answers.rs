@@ -51,6 +51,9 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
         MemberRequest::BeginFrom(_, vm, id, run) => {
             context.replicas.begin_from(vm, id, run).await.map(|()| MemberAnswer::Notes(Form, Vec::new()))?
         }
+        MemberRequest::GiveUpRun(_, vm, to) => {
+            Box::pin(context.failover.give_up_run(vm, to)).await.map(|()| MemberAnswer::Notes(Form, Vec::new()))?
+        }
         MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, context.replicas.branches_of(vm).await?),
         MemberRequest::RemovePoints(_, vm, points) => {
             MemberAnswer::Freed(Form, removing::here(context, vm, points).await?)

@@ -253,7 +253,7 @@ impl<'p> Driver<'p> {
                 let epoch = state.replicas.get(&vm).map(|replica| replica.epoch).unwrap_or_default();
                 return node.proposer.commit(Command::Handover { vm, epoch, to: Some(to) }).await.map(drop);
             }
-            (Order::Restart(vm, to), _) => return super::lost_host::restart(node, vm, to).await,
+            (Order::Restart(vm, to), _) => return Box::pin(super::lost_host::restart(self.context, vm, to)).await,
             (Order::Advance(_, progress, step), Some(row)) => (row, (*progress, step)),
             (Order::Start(_), Some(row)) if run.goal == Goal::Rewind => return Box::pin(self.go_back(row)).await,
             (Order::Start(_), Some(row)) => return commit(node, Box::pin(self.start(state, run, row)).await?).await,

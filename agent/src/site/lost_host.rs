@@ -1,4 +1,5 @@
-//! `site failover --lost-host`: the failed-over VMs of a dead host start on the hosts of their second copies.
+//! `site failover --lost-host`: the failed-over VMs of a host that is dead, or has lost its storage, start from their
+//! newest points.
 //!
 //! A run starts them in boot order. If another run is under way, they all start at once, and that run follows them.
 
@@ -10,26 +11,34 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::restart::LostHost;
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_proto::feature;
-use landfall_proto::id::{MemberId, NodeName, VmId};
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::message::control::{Consistency, Point};
-use landfall_proto::message::site::RunPlan;
+use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{Goal, PromotionId, Replica, RunOptions, RunStep, RunVm, Side, SiteRun, StayStep};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use super::ask_node;
 use super::commands::{commit_plan, planned, resolve_all, status};
 use super::large::in_turns;
 use super::starting::{Selection, leave_out};
 use crate::codes;
 use crate::decide::failover::own_points::other_hosts;
 use crate::decide::keep::dating;
-use crate::decide::vms::verb::stay_command;
+use crate::decide::vms::next_step::without_copy;
+use crate::decide::vms::verb::{no_replica, stay_command};
+use crate::failover::set_stays_off;
 use crate::node::levels::known_everywhere;
 use crate::node::{Node, sight, sightings};
 use crate::vms::actions::failover;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{self, name, newest, replica_at};
+
+/// How long a host that answers may take to look at a VM's images, and to stop that VM.
+const CHECK_DEADLINE: Duration = Duration::from_secs(5);
+const STOP_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Whether the failed-over `vm` was on the lost `host`. After `cluster recover` no member has that name any more.
 fn was_on(state: &State, vm: VmId, host: Option<MemberId>) -> bool {
@@ -39,18 +48,29 @@ fn was_on(state: &State, vm: VmId, host: Option<MemberId>) -> bool {
     promotion.is_some_and(|promotion| host.map_or(is_given_up, |host| promotion.holder == host))
 }
 
-async fn refuse_answering(node: &Node, state: &State, host: &NodeName) -> Result<(), Refusal> {
-    let Some(member) = state.member_named(host) else { return Ok(()) };
-    let is_live = member.id == node.me || sight::live(node).get(&member.id) == Some(&true);
-    if !is_live && census::of_node(node, member).await.is_none() {
-        return Ok(());
+async fn answers(node: &Node, state: &State, host: MemberId) -> bool {
+    let Some(member) = state.members.get(&host) else { return false };
+    host == node.me || sight::live(node).get(&host) == Some(&true) || census::of_node(node, member).await.is_some()
+}
+
+/// Has `host`, which answers, give its run of `vm` to the host `to`. Without one it only says whether it would.
+async fn give_up(context: &AgentContext, host: MemberId, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
+    let state = context.node.state();
+    let host_name = name(&state, host);
+    let deadline = if to.is_some() { STOP_DEADLINE } else { CHECK_DEADLINE };
+    let asked = async {
+        known_everywhere(&context.node, "--lost-host for a host that answers", feature::ENDED_RUNS)?;
+        ask_node(context, host, MemberRequest::GiveUpRun(Form, vm, to), deadline).await
+    };
+    match asked.await {
+        Err(why) if why.code != codes::NODE_ANSWERS => {
+            let message = format!("{host_name} answers, and its VMs may still run there: {}", why.message);
+            Err(Refusal::new(Class::Refused, codes::NODE_ANSWERS, message).field("host").remedy(format!(
+                "if {host_name} has only just died, repeat this command; otherwise switch it off first"
+            )))
+        }
+        answer => answer.map(drop),
     }
-    Err(Refusal::new(Class::Refused, codes::NODE_ANSWERS, format!("{host} answers, so its VMs may still run there"))
-        .field("host")
-        .remedy(format!(
-            "`landfall node drain {host} --restart` moves them without loss; if {host} has only just died, repeat this \
-             command"
-        )))
 }
 
 fn confirm(request: &LostHost) -> Result<(), Refusal> {
@@ -70,7 +90,9 @@ fn confirm(request: &LostHost) -> Result<(), Refusal> {
 async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> Result<(MemberId, Point), Refusal> {
     let (node, vm) = (&context.node, replica.vm.id);
     // Somebody may have migrated it, and then it runs on.
-    if let Some(host) = sightings::recent(node, Duration::ZERO).await.of(vm).runs_on.first() {
+    if let Some(host) =
+        sightings::recent(node, Duration::ZERO).await.of(vm).runs_on.iter().find(|host| **host != replica.holder)
+    {
         return Err(Refusal::new(Class::Refused, codes::STILL_RUNNING, format!("it runs on {}", name(state, *host)))
             .remedy("if it hangs because its disks are gone, switch it off there; then repeat this command"));
     }
@@ -81,21 +103,31 @@ async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> 
         .iter()
         .copied()
         .filter(|host| !replica.in_sync.contains(host) && state.members.get(host).is_some_and(|one| !one.witness));
-    for host in recovered.into_iter().chain(other_hosts(state, replica, &live)).chain(behind) {
+    // Its own host may have lost only the images of the run.
+    let in_sync = other_hosts(state, replica, &live).into_iter().chain(live.get(&replica.holder).copied());
+    let mut best: Option<(MemberId, Point)> = None;
+    for host in recovered.into_iter().chain(in_sync).chain(behind) {
         let Some(copy) = replica_at(context, host, vm).await else { continue };
         let own =
             newest(&copy.points).filter(|point| state.fork_of(vm).is_some_and(|fork| point.sequence >= fork.number));
         let start = state.runs_from(vm).filter(|_| own.is_none() || !(state.has_forked(vm) || recovered.is_some()));
         let start = start.map(|start| copy.points.iter().find(|point| dating::name_of(point) == start));
-        if let Some(point) = start.unwrap_or(own) {
+        let Some(point) = start.unwrap_or(own) else { continue };
+        if replica.in_sync.contains(&host) {
             return Ok((host, point.clone()));
         }
+        if best.as_ref().is_none_or(|(_, other)| other.sequence < point.sequence) {
+            best = Some((host, point.clone()));
+        }
     }
-    let remedy = format!(
-        "start its host again; if that is lost for good, `landfall failover cancel {vm} --force` gives up what it wrote \
-         there"
-    );
-    Err(Refusal::new(Class::Refused, codes::NO_COPY, "no other host that answers has a copy of it").remedy(remedy))
+    let remedy = match live.contains(&replica.holder) {
+        // Only then do hosts offer copies that have fallen behind.
+        true => format!("switch {} off, start all other hosts, and repeat this command", name(state, replica.holder)),
+        false => format!("start its host again; if that is lost for good, {}", without_copy(vm)),
+    };
+    best.ok_or_else(|| {
+        Refusal::new(Class::Refused, codes::NO_COPY, "no other host that answers has a copy of it").remedy(remedy)
+    })
 }
 
 async fn row(context: &AgentContext, state: &State, replica: &Replica, selection: &Selection) -> RunVm {
@@ -106,7 +138,7 @@ async fn row(context: &AgentContext, state: &State, replica: &Replica, selection
     let is_after_fork = |point: &Point| state.fork_of(vm).is_some_and(|fork| point.sequence > fork.number);
     let was_off = |point: &Point| point.consistency == Consistency::Off && is_after_fork(point);
     match new_start(context, state, replica).await {
-        Ok((_, point)) if was_off(&point) && selection.only.is_empty() => {
+        Ok((_, point)) if was_off(&point) && selection.only.is_empty() && !state.stays_off(vm) => {
             let (name, host) = (&replica.vm.name, name(state, replica.holder));
             let why = format!("it was off; `landfall failover unplanned {name} --lost-host {host}` starts it");
             leave_out(&mut row, Refusal::new(Class::Refused, codes::VM_OFF, why));
@@ -115,6 +147,7 @@ async fn row(context: &AgentContext, state: &State, replica: &Replica, selection
             // With its failover in the row from the beginning, a run takes the VM to the host that the row names.
             row.progress.failover = state.vm(vm).promotion.map(|promotion| promotion.id);
             row.progress.node = Some(name(state, host));
+            row.progress.stays_off = state.stays_off(vm) && selection.only.is_empty();
             row.progress.point = Some(dating::name_of(&point));
             row.progress.taken_at = Some(dating::instant(state, vm, &point));
         }
@@ -123,11 +156,25 @@ async fn row(context: &AgentContext, state: &State, replica: &Replica, selection
     row
 }
 
-/// Starts the failed-over `vm` on `host`, because its own is lost.
-pub(super) async fn restart(node: &Node, vm: VmId, host: MemberId) -> Result<(), Refusal> {
-    let epoch = node.state().replicas.get(&vm).map(|replica| replica.epoch).unwrap_or_default();
-    let step = StayStep::Restart { epoch, id: PromotionId(node.outside.random.u128()), to: host };
+/// Starts the failed-over `vm` on the host `to`, because its run is lost.
+pub(super) async fn restart(context: &AgentContext, vm: VmId, to: MemberId) -> Result<(), Refusal> {
+    let node = &context.node;
+    let state = node.state();
+    let replica = state.replicas.get(&vm).ok_or_else(|| no_replica(vm))?;
+    if sight::live(node).get(&replica.holder) == Some(&true) {
+        return give_up(context, replica.holder, vm, Some(to)).await;
+    }
+    let step = StayStep::Restart { epoch: replica.epoch, id: PromotionId(node.outside.random.u128()), to };
     node.proposer.commit(stay_command(vm, step)).await.map(drop)
+}
+
+/// Leaves out the VMs that `host` does not give up. Refused if that is every one.
+async fn leave_kept_out(context: &AgentContext, host: MemberId, rows: &mut [RunVm]) -> Result<(), Refusal> {
+    let meant = rows.iter_mut().filter(|row| row.progress.step != RunStep::LeftOut);
+    let check = async |row: &mut RunVm| {
+        give_up(context, host, row.vm, None).await.inspect_err(|why| leave_out(row, why.clone()))
+    };
+    in_turns(meant.map(check).collect()).await.into_iter().reduce(Result::or).unwrap_or(Ok(()))
 }
 
 /// Plans that, and begins it.
@@ -145,9 +192,17 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
             .field("host")
             .remedy("`landfall vm list` shows the host of each VM; `landfall site status` shows the latest run"));
     };
-    refuse_answering(node, &state, host).await?;
+    let mut rows = in_turns(replicas.iter().map(|replica| row(context, &state, replica, &selection)).collect()).await;
+    let warning = match member {
+        Some(member) if answers(node, &state, member).await => {
+            leave_kept_out(context, member, &mut rows).await?;
+            format!(
+                "{host} answers, but lacks the images of these VMs. If its storage is only not mounted, mount it instead."
+            )
+        }
+        _ => format!("{host} must be off and stay off. If it is only cut off, these VMs will run twice."),
+    };
     confirm(&request)?;
-    let rows = in_turns(replicas.iter().map(|replica| row(context, &state, replica, &selection)).collect()).await;
     let run = SiteRun {
         token: PromotionId(node.outside.random.u128()),
         goal: Goal::Failover,
@@ -172,7 +227,6 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
         let why = row.progress.fault.clone()?;
         Some(Refusal { message: format!("no VM would start; {}: {}", row.name, why.message), ..why })
     });
-    let warning = format!("{host} must be off and stay off. If it is only cut off, these VMs will run twice.");
     let plan = RunPlan { run, notes: Vec::new(), warnings: vec![warning], blockers: Vec::from_iter(blockers) };
     if request.dry_run { Ok(planned(context, &state, plan)) } else { carry_out(context, &state, plan).await }
 }
@@ -185,11 +239,13 @@ async fn carry_out(context: &AgentContext, state: &State, mut plan: RunPlan) -> 
     let is_of_peer = |row: &RunVm| state.vm(row.vm).peer() == Some(&peer);
     for row in plan.run.vms.iter().filter(|row| row.progress.step == RunStep::Waiting) {
         let host = row.progress.node.as_ref().and_then(|host| state.member_named(host));
+        set_stays_off(&context.node, row.vm, row.progress.stays_off).await?;
+        let is_holder = |host: MemberId| state.replicas.get(&row.vm).is_some_and(|replica| replica.holder == host);
         if state.vm(row.vm).is_right_unknown() {
             let keep = FailoverRequest { keep: Some(Side::Here), yes: true, ..FailoverAction::Resolve.into() };
             Box::pin(failover::verb(context, &row.vm.into(), keep)).await?;
-        } else if let Some(host) = host.filter(|_| under_way.is_some() || !is_of_peer(row)) {
-            restart(&context.node, row.vm, host.id).await?;
+        } else if let Some(host) = host.filter(|host| under_way.is_some() || !is_of_peer(row) || is_holder(host.id)) {
+            restart(context, row.vm, host.id).await?;
         }
     }
     match under_way {

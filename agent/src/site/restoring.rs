@@ -17,7 +17,6 @@ use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Goal, HistoryStep, Progress, PromotionId, RunOptions, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_vm::launching::is_disk_of_guest;
 
 use super::commands::{commit_plan, planned, status};
 use super::starting::Selection;
@@ -144,12 +143,7 @@ async fn from_here(
     let rewind = history::rewind(context, vm, point.sequence, false).await?;
     let node = Some(name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
-    let then = rewinding::disks_here(context, vm, point.sequence).await?;
-    let now = state.vm(vm).spec().into_iter().flat_map(|spec| &spec.disks).map(|disk| &disk.target);
-    let later = now.filter(|disk| is_disk_of_guest(disk.as_str()) && !then.contains(disk));
-    let notes = later
-        .map(|disk| format!("it starts without its disk {disk}, which that point lacks; the image stays"))
-        .collect();
+    let notes = rewinding::dropped_disks(context, vm, point.sequence).await?;
     Ok(Way { goal: Goal::Rewind, progress: Progress { node, ..progress_to(&point) }, notes })
 }
 
@@ -170,9 +164,5 @@ async fn own_point(
     arrival.refuse_later(vm, time)?;
     dating::refuse_given_up_stay(state, vm, time)?;
     let point = found?;
-    dating::refuse_during_stay(state, vm, time, &point)?;
-    match arrival.from.filter(|from| *from < point.sequence) {
-        Some(from) => rewinding::made_here(context, vm, Which::Number(from)).await,
-        None => Ok(point),
-    }
+    dating::refuse_during_stay(state, vm, time, &point).map(|()| point)
 }

@@ -41,7 +41,10 @@ impl AgentContext {
         Figures {
             read_back_at: Since(holder.as_ref().and(self.replicas.unread(vm)).map(|unread| unread.since)),
             holder,
-            sender: self.senders.figures(vm),
+            sender: match self.node.state().makes_own_points(vm) {
+                true => self.senders.any_figures(vm),
+                false => self.senders.figures(vm),
+            },
             traffic: self.senders.traffic(vm).await,
         }
     }

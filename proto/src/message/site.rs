@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Fqdn, StorageName, UnixMillis, VmId, VmName};
+use crate::id::{Fqdn, MemberId, StorageName, UnixMillis, VmId, VmName};
 use crate::level::Form;
 use crate::message::point::Point;
 use crate::message::rewind::{RewindAnswer, RewindRequest};
@@ -144,6 +144,8 @@ pub enum MemberRequest {
     Departure(Form<7>, VmId, Fqdn),
     /// Which room would you need if this VM came to you from that site?
     Arrival(Form<7>, VmLoad, Fqdn),
+    /// A person calls your run of this failed-over VM lost. Give the VM to this host; without one, only say whether you would.
+    GiveUpRun(Form<7>, VmId, Option<MemberId>),
 }
 
 /// An export or a seed that is under way.

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Epoch, Fqdn, MemberId, StorageName, TrustGroup, UnixMillis, VmId};
+use crate::id::{Epoch, Fqdn, MemberId, NodeName, StorageName, TrustGroup, UnixMillis, VmId};
 use crate::level::Form;
-use crate::model::{FailoverStep, Loss, PointName, PromotionId, Return, SeenDisk, TakenIn};
+use crate::model::{FailoverStep, Loss, PointName, PromotionId, Return, SeenDisk, TakenIn, VmSpec};
 use crate::refusal::Refusal;
 
 /// A step of one VM that agents know since level 5.
@@ -96,6 +96,24 @@ pub enum StayStep {
     },
     /// That host has found the VM's newest point.
     RestartFrom(PromotionId, PointName),
+    /// A change that is refused unless this run is still the VM's present one.
+    Change(Form<7>, PromotionId, StayChange),
+    /// The host of this name has stopped what it had of the VM in this run, which has ended.
+    Vacated(Form<7>, PromotionId, NodeName),
+}
+
+/// What becomes of a failed-over VM during one run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum StayChange {
+    /// It has this description now, without the disks that are not sent.
+    Describe(Box<VmSpec>),
+    /// Whether it is off on purpose.
+    StayOff(bool),
+    /// It is off, and its points have all that it wrote: this planned restart takes place, unless it was called off.
+    HandOver(PromotionId),
+    /// Its host cannot start it for this reason, has barred it, and has seen that it never ran. It returns to where it was.
+    GiveBack(Box<Refusal>),
 }
 
 /// What a site still has of a VM that has left it by a failover, and that it keeps no replica of.

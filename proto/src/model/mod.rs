@@ -41,7 +41,7 @@ pub use compression::Compression;
 pub use disks::{DiskId, ImageName, KnownDisk, Overlap, SameDisk, SeenDisk, TakenIn};
 pub use external::{External, HOST_MAX, HostPort};
 pub use guest_network::{GuestAdapter, GuestNetwork, Readdressing};
-pub use history::{Dating, HistoryStep, Label, OldCopy, Provenance, Rewind, StayStep};
+pub use history::{Dating, HistoryStep, Label, OldCopy, Provenance, Rewind, StayChange, StayStep};
 pub use hold::{HeldPoint, Hold, HoldReason};
 pub use home::{HOME_DEFINITION_MAX, HomeDefinition};
 pub use member::{Found, LogMark, Member, MemberList, Peer, Timing};

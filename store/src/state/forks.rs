@@ -59,6 +59,8 @@ impl State {
             StayStep::RecallRestart(id) => self.recall_restart(vm, id),
             StayStep::Restart { epoch, id, to } => self.restart(entry, vm, epoch, id, to)?,
             StayStep::RestartFrom(id, point) => self.restart_from(vm, id, point)?,
+            StayStep::Change(_, run, ref change) => self.change_stay(entry, vm, run, change)?,
+            StayStep::Vacated(_, run, ref host) => self.vacate(vm, run, host),
             _ => return Err(Refusal::invalid("step", "unknown", "upgrade this host")),
         }
         Ok(Outcome::Done)

@@ -1,9 +1,13 @@
 //! Which forks and restarts a site commits, and what they leave of a failover.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::MemberId;
 use landfall_proto::level::{Form, Level};
-use landfall_proto::model::{Command, FailoverStep, HistoryStep, Loss, PointName, SiteChange, StayStep};
+use landfall_proto::model::{
+    Command, FailoverStep, Frequency, HistoryStep, Loss, PointName, Right, Side, SiteChange, StayChange, StayStep,
+};
 
+use crate::state::RunEnd;
 use crate::state::fixture::Bench;
 use crate::state::reversal_tests::{POINT, VM, id, it, step};
 
@@ -98,4 +102,86 @@ fn an_older_copy_serves_only_after_a_loss_and_is_the_only_one_then() {
     assert_eq!(site.refused(stay(StayStep::PlanRestart { id: id(2), to: third })), "not_in_sync");
     site.ok(restart(&site, third));
     assert!(site.replica(VM).in_sync.iter().eq([&third]));
+}
+
+/// The same after its fork, and after an upgrade in the middle of the outage.
+fn upgraded() -> (Bench, [MemberId; 3]) {
+    let (mut site, hosts) = failed_over();
+    site.ok(fork(&site, Some(1), 4, 8));
+    site.state.level = Level(7);
+    (site, hosts)
+}
+
+fn change(site: &Bench, change: StayChange) -> Command {
+    stay(StayStep::Change(Form, site.state.running(it()).unwrap().id, change))
+}
+
+#[test]
+fn the_options_of_a_failed_over_vm_outlast_its_host_and_end_with_its_cancel() {
+    let (mut site, [_, second, _]) = upgraded();
+    let before = site.replica(VM).clone();
+    site.ok(Command::Adjust {
+        vm: it(),
+        frequency: Some(Frequency::QuarterHour),
+        recovery_points: Some(9),
+        limit: None,
+    });
+    site.ok(Command::Pause(it()));
+    site.ok(change(&site, StayChange::StayOff(true)));
+    assert!(!site.state.may_run(it()), "the record grants no right");
+
+    let late = change(&site, StayChange::StayOff(false));
+    site.ok(restart(&site, second));
+    assert_eq!(site.refused(late), "run_moved_on");
+    let sending = site.state.sending(it()).unwrap();
+    assert!(sending.frequency == Frequency::QuarterHour && sending.paused.is_some() && site.state.stays_off(it()));
+    assert_eq!(site.replica(VM).recovery_points, 9);
+
+    site.ok(step(FailoverStep::Withdraw { id: id(1) }));
+    site.ok(step(FailoverStep::Withdrawn { id: id(1) }));
+    assert!(site.state.sending(it()).is_none() && !site.state.stays_off(it()));
+    assert_eq!(site.replica(VM).frequency, before.frequency);
+    assert_eq!(site.replica(VM).recovery_points, before.recovery_points);
+}
+
+#[test]
+fn a_restart_that_was_called_off_hands_nothing_over() {
+    let (mut site, [_, second, _]) = upgraded();
+    site.ok(stay(StayStep::PlanRestart { id: id(2), to: second }));
+    site.ok(stay(StayStep::RecallRestart(id(2))));
+    assert_eq!(site.refused(change(&site, StayChange::HandOver(id(2)))), "run_moved_on");
+}
+
+#[test]
+fn only_a_vm_that_was_handed_over_is_given_back_and_only_once() {
+    let (mut site, [first, second, _]) = upgraded();
+    let give_back = |site: &Bench| change(site, StayChange::GiveBack(Box::new(Refusal::not_found("firmware", "OVMF"))));
+    assert_eq!(site.refused(give_back(&site)), "run_moved_on");
+    site.ok(stay(StayStep::PlanRestart { id: id(2), to: second }));
+    site.ok(change(&site, StayChange::HandOver(id(2))));
+    site.ok(give_back(&site));
+    assert!(site.replica(VM).holder == first && site.replica(VM).in_sync.contains(&second));
+    assert_eq!(site.refused(give_back(&site)), "run_moved_on");
+}
+
+#[test]
+fn a_lost_run_outlasts_a_recovery_until_its_host_has_ended_it() {
+    let (mut site, [lost, second, _]) = upgraded();
+    let host = site.state.members.get(&lost).unwrap().node.clone();
+    site.ok(restart(&site, second));
+    site.recover(site.state.clone(), second, &[it()]);
+    site.ok(stay(StayStep::Vacated(Form, id(9), host.clone())));
+    assert_eq!(site.state.ended_run(it(), &host).unwrap().end, RunEnd::Lost);
+    site.ok(stay(StayStep::Vacated(Form, id(1), host.clone())));
+    assert_eq!(site.state.ended_run(it(), &host), None);
+}
+
+#[test]
+fn a_recovery_alone_loses_no_run() {
+    let (mut site, [left_behind, second, _]) = upgraded();
+    let host = site.state.members.get(&left_behind).unwrap().node.clone();
+    site.recover(site.state.clone(), second, &[it()]);
+    assert_eq!(site.state.ended_run(it(), &host), None);
+    site.ok(step(FailoverStep::Decide { keep: Side::Here, right: Right::Unknown, begin: None }));
+    assert_eq!(site.state.ended_run(it(), &host).unwrap().end, RunEnd::Lost);
 }

@@ -8,7 +8,6 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
 use super::cluster::check_own;
-use super::promotion::KEEP_OR_CANCEL;
 use super::ticket::Purpose;
 use super::{Entry, State};
 use crate::codes;
@@ -239,8 +238,7 @@ impl State {
         if let Some(vm) = self.runs_promotion(id) {
             let message = format!("VM {vm} is failed over to {name}");
             return Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("node").remedy(format!(
-                "{KEEP_OR_CANCEL}; if {name} is gone for good, run `landfall failover cancel {vm} --force` at another \
-                 host, then repeat this command"
+                "`landfall failover status {vm}` names the next step; repeat this command once the VM has left {name}"
             )));
         }
         Ok(())

@@ -33,11 +33,10 @@ pub fn check_start(now: UnixMillis, starts_at: Option<UnixMillis>) -> Result<(),
 impl State {
     /// Pauses a VM's replication at this side. Of a paused one it changes nothing: it stays paused since when it was.
     pub(super) fn pause(&mut self, entry: Entry, vm: VmId) -> Answer {
-        if let Some(primary) = self.primaries.edit(&vm) {
-            primary.paused = primary.paused.or(Some(entry.at));
-            return Ok(Outcome::Done);
+        match self.edit_sending(vm) {
+            Ok(sending) => sending.paused = sending.paused.or(Some(entry.at)),
+            Err(_) => _ = self.require_replica(vm)?,
         }
-        self.require_replica(vm)?;
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.paused = replica.paused.or(Some(entry.at));
         }
@@ -46,13 +45,11 @@ impl State {
 
     /// Goes on with it. Where it is not paused, a first copy that waits for its time begins now.
     pub(super) fn resume(&mut self, vm: VmId) -> Answer {
-        if let Some(primary) = self.primaries.edit(&vm) {
-            if primary.paused.take().is_none() {
-                primary.starts_at = None;
-            }
-            return Ok(Outcome::Done);
+        match self.edit_sending(vm) {
+            Ok(sending) if sending.paused.is_some() => sending.paused = None,
+            Ok(sending) => sending.starts_at = None,
+            Err(_) => _ = self.require_replica(vm)?,
         }
-        self.require_replica(vm)?;
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.paused = None;
         }
@@ -61,10 +58,7 @@ impl State {
 
     /// Has the sender compare both sides before it sends anything more.
     pub(super) fn resync(&mut self, entry: Entry, vm: VmId) -> Answer {
-        self.require_primary(vm)?;
-        if let Some(primary) = self.primaries.edit(&vm) {
-            primary.resync = Some(entry.position);
-        }
+        self.edit_sending(vm)?.resync = Some(entry.position);
         Ok(Outcome::Done)
     }
 }

@@ -114,16 +114,17 @@ impl State {
         recovery_points: Option<u8>,
         limit: &Option<Bandwidth>,
     ) -> Answer {
-        self.require_primary(vm)?;
-        if let Some(points) = recovery_points {
-            check_points(points)?;
+        recovery_points.map_or(Ok(()), check_points)?;
+        let sending = self.edit_sending(vm)?;
+        sending.frequency = frequency.unwrap_or(sending.frequency);
+        sending.recovery_points = recovery_points.unwrap_or(sending.recovery_points);
+        if let Some(limit) = limit {
+            sending.limit = Some(limit).filter(|limit| !limit.is_unlimited()).cloned();
         }
-        if let Some(primary) = self.primaries.edit(&vm) {
-            primary.frequency = frequency.unwrap_or(primary.frequency);
-            primary.recovery_points = recovery_points.unwrap_or(primary.recovery_points);
-            if let Some(limit) = limit {
-                primary.limit = Some(limit).filter(|limit| !limit.is_unlimited()).cloned();
-            }
+        // The destination of a failed-over VM is here, so no placement has changed it.
+        if let Some(replica) = self.replicas.edit(&vm) {
+            replica.frequency = frequency.unwrap_or(replica.frequency);
+            replica.recovery_points = recovery_points.unwrap_or(replica.recovery_points);
         }
         Ok(Outcome::Done)
     }

@@ -13,6 +13,7 @@ use landfall_proto::model::{
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 
+use super::ended_runs::RunEnd;
 use super::holder::ASSIGNED_AGAIN;
 use super::{Entry, State};
 use crate::codes;
@@ -81,7 +82,7 @@ impl State {
             FailoverStep::Account { before, from, contested } => self.account(vm, *before, from, *contested),
             FailoverStep::Learn { right } => self.learn_right(entry, vm, right),
             FailoverStep::Decide { keep, right, begin } => self.decide_right(entry, vm, *keep, right, *begin),
-            FailoverStep::GiveUp { id } => self.give_up(vm, *id),
+            FailoverStep::GiveUp { id } => self.give_up(entry, vm, *id),
         }
     }
 
@@ -207,6 +208,8 @@ impl State {
         let promotion = Promotion { id, parent, kind, point, holder, order, state, started_at: entry.at, loss };
         self.promotions.put(vm, promotion);
         self.begin_stay(entry, vm, point.sequence);
+        self.renew_record(vm, false);
+        self.forget_undecided_run(vm);
         Ok(())
     }
 
@@ -297,14 +300,17 @@ impl State {
         }
         self.drop_promotion(vm);
         self.resume_rewind(entry, vm);
+        self.end_record(vm);
         Ok(Outcome::Done)
     }
 
     /// No node will report that the VM has been stopped: the failover is over however far it was.
-    fn give_up(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn give_up(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.promotions.get(&vm).is_some_and(|promotion| promotion.id == id) {
+            self.end_run_on_host(vm, RunEnd::Lost, entry.at);
             self.drop_promotion(vm);
             self.drop_rewind(vm);
+            self.end_record(vm);
         }
         Ok(Outcome::Done)
     }

@@ -11,6 +11,7 @@ use landfall_proto::model::{PromotionId, Replica, UnknownRight};
 use landfall_proto::{Class, Refusal};
 
 use super::State;
+use super::ended_runs::RunEnd;
 use crate::codes;
 
 /// The node with which the next incarnation begins.
@@ -54,6 +55,10 @@ impl State {
         // A node that joins again has another id, and the survivor's log goes on at an index that no entry had.
         self.marks = Default::default();
         self.restored = Default::default();
+        let left_behind = self.promotions.iter().filter(|(_, promotion)| promotion.holder != me);
+        for vm in left_behind.map(|(vm, _)| *vm).collect::<Vec<_>>() {
+            self.end_run_on_host(vm, RunEnd::Undecided, survivor.at);
+        }
         let others: Vec<MemberId> = self.members.keys().copied().filter(|id| *id != me).collect();
         others.iter().for_each(|id| drop(self.members.take(id)));
         // Before the replicas lose their present holders.

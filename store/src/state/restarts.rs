@@ -2,12 +2,14 @@
 //!
 //! The failover keeps its identity and its point, so the VM's home sees nothing of it. Only the run is a new one.
 
+use landfall_proto::feature;
 use landfall_proto::id::{Epoch, MemberId, VmId};
 use landfall_proto::model::{PointName, Promotion, PromotionId};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+use super::ended_runs::RunEnd;
 use super::forks::moved_on;
 use super::{Entry, State};
 use crate::codes;
@@ -22,7 +24,7 @@ pub struct Running {
     pub point: Option<PointName>,
     /// The host that has handed the VM over with all that it wrote, if one has.
     pub handed_over_by: Option<MemberId>,
-    /// Whether the VM was off when it was handed over.
+    /// Whether the VM was off when it was handed over, or off on purpose when its host was lost.
     pub stays_off: bool,
 }
 
@@ -54,11 +56,13 @@ impl State {
         self.site.planned_restarts.get(&vm).copied().filter(|planned| self.may_hand_over(vm, planned.to))
     }
 
-    /// Whether the host of the failed-over `vm` can send it to `to`. One that could not start it can only give it back.
+    /// Whether the host of the failed-over `vm` can send it to `to`. Before level 7, one that could not start
+    /// it can only give it back.
     fn may_hand_over(&self, vm: VmId, to: MemberId) -> bool {
         let is_open = self.promotions.get(&vm).is_some_and(|promotion| !promotion.state.is_over());
         let came_from = self.running(vm).and_then(|running| running.handed_over_by);
-        self.makes_own_points(vm) || (is_open && !self.has_forked(vm) && came_from == Some(to))
+        let may_pass_on = came_from == Some(to) || self.level >= feature::ENDED_RUNS;
+        self.makes_own_points(vm) || (is_open && !self.has_forked(vm) && may_pass_on)
     }
 
     /// Refuses unless the failed-over `vm` can start on `to`. After the loss of its host, an older copy will do.
@@ -68,7 +72,9 @@ impl State {
         self.may_start(vm, promotion.id)?;
         self.refuse_unknown(vm)?;
         self.require_host(to)?;
-        if to != promotion.holder && (replica.in_sync.contains(&to) || !is_planned) {
+        // A host that has lost only the images of the run still has the points.
+        let may_stay = !is_planned && self.level >= feature::ENDED_RUNS;
+        if (to != promotion.holder || may_stay) && (replica.in_sync.contains(&to) || !is_planned) {
             return Ok(());
         }
         let message = format!("{} has no second copy of {}", self.node_name(to), replica.vm.name);
@@ -88,6 +94,9 @@ impl State {
         }
         let id = self.planned_restart(vm).map_or(id, |earlier| earlier.id);
         self.site.planned_restarts.put(vm, PlannedRestart { id, to });
+        if let Some(record) = self.edit_failed_over(vm) {
+            record.given_back = None;
+        }
         Ok(())
     }
 
@@ -108,22 +117,37 @@ impl State {
         if self.running(vm).is_some_and(|running| running.id == id) {
             return Ok(());
         }
-        let from = self.replica_at(vm, epoch)?.holder;
+        self.replica_at(vm, epoch)?;
         let planned = self.site.planned_restarts.get(&vm).filter(|planned| planned.id == id).copied();
         let is_planned = planned.is_some();
         if is_planned && self.planned_restart(vm) != Some(PlannedRestart { id, to }) {
             return Err(moved_on(vm));
         }
+        self.move_run(entry, vm, id, to, is_planned)
+    }
+
+    /// `vm` goes on as the run `id` on the host `to`. Unless that `is_planned`, its present run is lost.
+    pub(super) fn move_run(
+        &mut self,
+        entry: Entry,
+        vm: VmId,
+        id: PromotionId,
+        to: MemberId,
+        is_planned: bool,
+    ) -> Result<(), Refusal> {
         self.check_restart(vm, to, is_planned)?;
+        let from = self.require_replica(vm)?.holder;
+        self.end_run_on_host(vm, if is_planned { RunEnd::HandedOver } else { RunEnd::Lost }, entry.at);
         self.begin_next_run(vm, id, is_planned.then_some(from));
         if let Some(promotion) = self.promotions.edit(&vm) {
             promotion.holder = to;
         }
+        self.forget_undecided_run(vm);
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.holder = to;
             replica.joiner = None;
             replica.epoch = Epoch(entry.position);
-            replica.in_sync.retain(|host| is_planned || *host != from);
+            replica.in_sync.retain(|host| is_planned || *host != from || from == to);
             if !replica.in_sync.contains(&to) {
                 replica.in_sync = [to].into();
             }
@@ -141,7 +165,8 @@ impl State {
         let was_running = self.site.debts.take(&vm).is_some();
         let was_off =
             if self.has_forked(vm) { !was_running } else { self.running(vm).is_some_and(|run| run.stays_off) };
-        let stays_off = handed_over_by.is_some() && was_off;
+        let stays_off = (handed_over_by.is_some() && was_off) || (self.stays_off(vm) && !was_running);
+        self.renew_record(vm, stays_off);
         self.site.planned_restarts.take(&vm);
         self.site.restarts.put(vm, Running { id, point, handed_over_by, stays_off });
     }

@@ -114,7 +114,8 @@ impl State {
         let earlier = self.old_copy_at(vm, &to).filter(|_| to != replica.primary).map(|old| old.back.id);
         self.retain_old_copy(vm, Some(&to));
         self.site.gone.take(&vm);
-        let SentAs { limit, mut excluded, regained } = self.site.take_sent_as(vm);
+        let limit = self.sending(vm).and_then(|sending| sending.limit);
+        let SentAs { mut excluded, regained, .. } = self.site.take_sent_as(vm);
         let regained = regained.0.filter(|(by, _)| *by == id).map(|(_, disks)| disks).unwrap_or_default();
         let spec = replica.vm.clone().without(&regained);
         // The other site may have given a new disk the target of an excluded one.
@@ -140,6 +141,7 @@ impl State {
         self.end_own_points(entry, vm);
         self.forget_promotion(vm);
         self.replicas.take(&vm);
+        self.end_record(vm);
         self.forget_lineage(vm);
         self.primaries.put(vm, primary);
         self.record_return(vm);
@@ -168,6 +170,7 @@ impl State {
         self.forget_promotion(vm);
         self.tests.take(&vm);
         self.replicas.take(&vm);
+        self.end_record(vm);
         self.forget_lineage(vm);
         self.lineages.put(vm, id);
         self.reconcile_failover_addresses(vm);

@@ -240,6 +240,7 @@ impl State {
             }
             (Side::There, false, _) => {}
         }
+        self.lose_undecided_runs(vm);
         self.unknown_rights.take(&vm);
         Ok(Outcome::Done)
     }

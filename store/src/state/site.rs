@@ -2,7 +2,7 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::feature;
-use landfall_proto::id::{DiskTarget, Fqdn, UnixMillis, VmId, VmName};
+use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis, VmId, VmName};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
     Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, Moment, Outcome, PointName, Primary,
@@ -10,6 +10,8 @@ use landfall_proto::model::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::ended_runs::EndedRun;
+use super::failed_over::FailedOver;
 use super::forks::Cancelled;
 use super::history::Rewinding;
 use super::options::FormerOptions;
@@ -90,6 +92,10 @@ site_tables! {
     32, level 6: pub(super) restarts: Table<VmId, Running>,
     /// The failed-over VMs that are about to do so.
     33, level 6: pub(super) planned_restarts: Table<VmId, PlannedRestart>,
+    /// The records of failed-over VMs.
+    34, level 7: pub(super) failed_over: Table<VmId, FailedOver>,
+    /// The runs that hosts have yet to end.
+    35, level 7: pub(super) ended_runs: Table<(VmId, NodeName), EndedRun>,
 }
 
 /// The options of a primary that its replica does not have.

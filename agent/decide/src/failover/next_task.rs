@@ -13,6 +13,8 @@ use crate::site::run::restoring::RestoreStep;
 /// What a host can do for a VM, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Task {
+    /// End its run here, which has moved to another host or was called lost.
+    Vacate,
     /// Bar its start, or allow it.
     Lock,
     /// Stop a copy that is left from before it moved, and set that aside.
@@ -51,6 +53,8 @@ pub enum Task {
     Restore,
     /// Start it after Landfall has shut it down.
     StartAgain,
+    /// Record that it is no longer off on purpose, because somebody has started it.
+    RecordStart,
     /// Show what the VM service says of a run that is up. This takes no turn.
     Watch,
     /// Start a test. One that keeps failing must hold nothing else up.
@@ -135,6 +139,7 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     let mut due = Vec::new();
     due.extend(failover.filter(|_| facts.knows_history).and_then(|failover| of_run(state, id, failover, facts.run)));
     let mut add = |task, is_due: bool| due.extend(is_due.then_some(task));
+    add(Task::Vacate, state.members.get(&host).is_some_and(|member| state.ended_run(id, &member.node).is_some()));
     add(Task::Lock, vm.primary.is_some() && facts.is_locked != Some(state.is_locked(id)));
     add(Task::EndOldCopy, is_stray && (!facts.runs || must_give_way(state, id)));
     add(Task::GiveWay, is_failed_over && is_unrecorded(vm, host));
@@ -153,6 +158,7 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     add(Task::StopGivenUp, sends && is_given_up && !vm.is_leaving_or_branched());
     add(Task::Restore, vm.primary.is_some() && restores(state, id, host));
     add(Task::StartAgain, facts.is_start_due);
+    add(Task::RecordStart, failover.is_some() && facts.runs && state.stays_off(id));
     add(Task::BringUpTest, tests && facts.knows_history && !facts.is_test_up);
     due.sort();
     due

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::model::{Goal, PromotionState, Replica};
+use landfall_proto::model::{PromotionState, Replica};
 use landfall_store::State;
 
 /// Whether a move or a failback is bringing `vm` here. It protects the VM itself, moments later.
@@ -11,16 +11,10 @@ pub fn is_arriving(state: &State, vm: VmId) -> bool {
     state.site.run_of(vm).is_some_and(|(run, _)| run.arrives && run.goal.has_two_halves())
 }
 
-/// Whether the replica of the failed-over `vm` is to be forked now. A run first brings all its VMs up.
+/// Whether the replica of the failed-over `vm` is to be forked as soon as its host has brought it up.
 pub fn is_fork_due(state: &State, vm: VmId) -> bool {
     let is_open = state.vm(vm).promotion.is_some_and(|promotion| !promotion.state.is_over());
-    let is_being_started = state.site.active().any(|(_, run)| {
-        let is_starting = run.arrives && run.goal != Goal::Drill && !run.cancelled;
-        is_starting
-            && run.taking_part().any(|row| row.vm == vm)
-            && run.vms.iter().any(|row| !row.progress.step.is_over())
-    });
-    state.knows_own_points() && is_open && !state.has_forked(vm) && !is_being_started
+    state.knows_own_points() && is_open && !state.has_forked(vm) && !is_arriving(state, vm)
 }
 
 /// Whether the points from before the failover of `vm` go now. They wait for the fork: its number must be above theirs.

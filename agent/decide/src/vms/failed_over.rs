@@ -1,5 +1,6 @@
 //! The health of a VM that is failed over to this site: whether it runs, and what the loss of its host would cost.
 
+use landfall_api::shapes::Utc;
 use landfall_api::shapes::vm::ReplicationState;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{NodeName, UnixMillis, VmId};
@@ -8,6 +9,7 @@ use landfall_proto::model::{PromotionState, Replica};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
+use super::next_step::{restarting, without_host};
 use super::reason::{CHECK_LOG, Reasons, Verdict};
 use super::view::Reports;
 use crate::codes;
@@ -17,21 +19,6 @@ use crate::operations::causes::span;
 const LATE_INTERVALS: u64 = 3;
 /// The same at the shortest intervals, in seconds.
 const LATE_LEAST: u64 = 60;
-
-/// What is to be done about the failed-over `vm`, whose `host` does not answer.
-pub fn back_or_lost(state: &State, host: &NodeName, vm: VmId) -> String {
-    let has_others = state.members.values().filter(|member| !member.witness).count() > 1;
-    match has_others && state.knows_own_points() {
-        true => format!(
-            "start {host} again; if it is off and stays off, `landfall site failover --lost-host {host}` starts its VMs \
-             on the other hosts, from their newest points"
-        ),
-        false => format!(
-            "start {host} again; if it is off and lost for good, run `landfall failover cancel {vm} --force`: what the \
-             VM wrote there is given up"
-        ),
-    }
-}
 
 /// For how many seconds `vm` has made no point of its own, if its newest is of `taken_at`.
 pub fn without_point(state: &State, vm: VmId, taken_at: UnixMillis, now: UnixMillis) -> Option<u64> {
@@ -50,7 +37,7 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
             codes::REPLICA_FAULT => reasons.critical(codes::REPLICA_FAULT, detail.message, status.clone()),
             codes::HOLDER_SILENT => {
                 reasons.critical(codes::HOLDER_SILENT, "the host that runs it does not answer", status.clone());
-                reasons.mended_by(host.map(|host| back_or_lost(state, host, vm.id)));
+                reasons.mended_by(Some(without_host(state, vm.id)));
                 is_silent = true;
             }
             codes::COPY_DAMAGED | codes::COPY_FAULT if state.has_forked(vm.id) => reasons.extend(vec![detail]),
@@ -60,7 +47,7 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
     if promotion.state.is_over() {
         reasons.warning(codes::FAILED_OVER, "its failover to this site is being taken back", status);
     } else {
-        add_faults_of_run(&mut reasons, vm.id, reports);
+        add_faults_of_run(&mut reasons, state, vm.id, reports);
         let host = host.filter(|_| !is_silent);
         let cost = host.and_then(|host| usual_cost(state, replica, host, reports)).unwrap_or_default();
         let message = format!("it is failed over to this site, and its replication is not reversed yet{cost}");
@@ -73,7 +60,7 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
     })
 }
 
-fn add_faults_of_run(reasons: &mut Reasons, vm: VmId, reports: &Reports) {
+fn add_faults_of_run(reasons: &mut Reasons, state: &State, vm: VmId, reports: &Reports) {
     if reports.runs_damaged {
         let message = "the point that it runs from is damaged, and the guest may have read the damaged data";
         reasons.critical(codes::POINT_DAMAGED, message, format!("landfall point list {vm}"));
@@ -81,9 +68,13 @@ fn add_faults_of_run(reasons: &mut Reasons, vm: VmId, reports: &Reports) {
                       point export` writes the disks of an older point";
         reasons.mended_by(Some(remedy.to_owned()));
     }
+    if let Some(restart) = restarting(state, vm) {
+        reasons.warning(codes::RESTARTING, "it is moving to another host", format!("landfall failover status {vm}"));
+        reasons.mended_by(Some(restart));
+    }
     let is_down = |run: &&RunFigures| match Step::of(&run.step) {
         Some(Step::Running) => false,
-        step => step == Some(Step::Stopped) || run.fault.is_some(),
+        step => (step == Some(Step::Stopped) && !state.stays_off(vm)) || run.fault.is_some(),
     };
     if let Some(run) = reports.run.as_ref().filter(is_down) {
         let why = run.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
@@ -96,6 +87,10 @@ fn add_faults_of_run(reasons: &mut Reasons, vm: VmId, reports: &Reports) {
 
 fn cost_of_all(host: &NodeName) -> String {
     format!("the loss of {host} would cost all that it has written since its failover")
+}
+
+fn paused_since(state: &State, replica: &Replica) -> Option<UnixMillis> {
+    state.sending(replica.vm.id)?.paused
 }
 
 fn is_late(replica: &Replica, age: u64) -> bool {
@@ -115,9 +110,9 @@ fn usual_cost(state: &State, replica: &Replica, host: &NodeName, reports: &Repor
         return Some(format!("; it gets no recovery points while a host of this site runs an older version, so {all}"));
     }
     if !state.has_forked(replica.vm.id) {
-        return Some(format!("; its recovery points begin when all VMs are up, so {all}"));
+        return Some(format!("; its recovery points begin when it has started, so {all}"));
     }
-    if is_late(replica, reports.without_point?) {
+    if is_late(replica, reports.without_point?) || paused_since(state, replica).is_some() {
         return None;
     }
     if replica.in_sync.len() > 1 {
@@ -130,7 +125,11 @@ fn usual_cost(state: &State, replica: &Replica, host: &NodeName, reports: &Repor
 /// Says why the loss of `host` would cost more than it need to, if so.
 fn add_exposure(reasons: &mut Reasons, state: &State, replica: &Replica, host: &NodeName, reports: &Reports) {
     let Some(age) = reports.without_point.filter(|_| state.has_forked(replica.vm.id)) else { return };
-    if is_late(replica, age) {
+    if let Some(since) = paused_since(state, replica) {
+        let message = format!("it is paused since {}: the loss of {host} would cost its writes since then", Utc(since));
+        reasons.warning(codes::POINTS_STOPPED, message, reasons.vm("show"));
+        reasons.mended_by(Some(format!("resume it: `{}`", reasons.vm("resume"))));
+    } else if is_late(replica, age) {
         let lost = span(reports.lost.map_or(age, |(lost, _)| lost));
         let message =
             format!("it has had no recovery point for {lost}: the loss of {host} would cost the writes of that time");

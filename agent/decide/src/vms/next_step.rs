@@ -3,7 +3,8 @@
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::next::{Action, Need, NextStep};
 use landfall_api::shapes::words::Step;
-use landfall_proto::id::{Fqdn, SenderEpoch, UnixMillis};
+use landfall_proto::feature;
+use landfall_proto::id::{Fqdn, SenderEpoch, UnixMillis, VmId};
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
@@ -20,6 +21,10 @@ pub struct Observed {
     pub peer_silent: bool,
     /// What the node does that has a part in its failover.
     pub step: Option<Step>,
+    /// What keeps that node from its part.
+    pub fault: Option<Refusal>,
+    /// Whether the host of its replica does not answer.
+    pub holder_silent: bool,
     /// At the primary: whether the sender is at work, and none of its points is acknowledged yet.
     pub is_copying: bool,
     /// At the replica, after a reversal: when the VM left, if the disks of that time are all that is here.
@@ -77,7 +82,9 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<Ne
         Phase::RightUnknown => advice.right_unknown(),
         Phase::Branched { keep, yielded } => advice.branched(keep, yielded),
         Phase::Leaving(departure) => advice.leaving(departure),
-        Phase::FailedOver { branch, state } => advice.failed_over(branch, state),
+        Phase::FailedOver { branch, state } => {
+            advice.of_run(state).unwrap_or_else(|| advice.failed_over(branch, state))
+        }
         Phase::Returning if state.rewinds_to(vm.id).is_some() => {
             waiting("its disks are saved as a recovery point; then it starts from the older point".to_owned())
         }
@@ -108,6 +115,49 @@ pub fn command(state: &State, vm: &VmRecord<'_>, action: Action) -> String {
         Action::Enable | Action::Other => ("status", ""),
     };
     format!("landfall failover {verb} {}{flags}", word(state, vm))
+}
+
+/// What brings the failed-over `vm` up while its host does not answer.
+pub fn without_host(state: &State, vm: VmId) -> String {
+    format!("start {} again; if it is off and stays off, {}", host_of(state, vm), from_newest_data(state, vm))
+}
+
+/// The same while its host lacks its images.
+pub fn without_images(state: &State, vm: VmId) -> String {
+    let host = host_of(state, vm);
+    let first = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("switch {host} off; then ") };
+    format!("if the storage of {host} is not mounted, mount it; if it is lost, {first}{}", from_newest_data(state, vm))
+}
+
+/// The command that goes on with the newest data of the failed-over `vm` that outlasts its run.
+fn from_newest_data(state: &State, vm: VmId) -> String {
+    let host = host_of(state, vm);
+    if !state.knows_own_points() || state.vm(vm).promotion.is_some_and(|promotion| promotion.state.is_over()) {
+        return without_copy(vm);
+    }
+    let second = state.replicas.get(&vm).and_then(|one| one.in_sync.iter().find(|copy| **copy != one.holder));
+    let source = match second.and_then(|second| state.members.get(second)) {
+        Some(second) => format!("its newest point on {}", second.node),
+        None => "the newest point that a host still has".to_owned(),
+    };
+    format!("`landfall site failover --lost-host {host}` starts it from {source}")
+}
+
+/// The last resort for a failed-over `vm` whose run is lost.
+pub fn without_copy(vm: VmId) -> String {
+    format!("`landfall failover cancel {vm} --force` gives up what the VM wrote there")
+}
+
+/// Where the failed-over `vm` is moving, and what calls that off.
+pub fn restarting(state: &State, vm: VmId) -> Option<String> {
+    let to = &state.members.get(&state.planned_restart(vm)?.to)?.node;
+    let back = format!("landfall vm move {} --to {} --restart", word(state, &state.vm(vm)), host_of(state, vm));
+    Some(format!("it shuts down, and then starts on {to}; `{back}` calls that off"))
+}
+
+fn host_of(state: &State, vm: VmId) -> &str {
+    let member = state.vm(vm).promotion.and_then(|promotion| state.members.get(&promotion.holder));
+    member.map_or("its host", |member| member.node.as_str())
 }
 
 /// The VM in a command: its name if that is one plain word of a shell and no other VM's.
@@ -230,6 +280,16 @@ impl Advice<'_> {
                 waiting(format!("its last changes are being sent to {peer}"))
             }
             DepartureState::Preparing => waiting("the guest is shutting down".to_owned()),
+            // That site may run it by now, so only its answer gives the VM back.
+            _ if self.seen.peer_silent => {
+                let sentence = format!(
+                    "bring {peer} back, or the line to it: the VM was handed over and may run there, so it stays off here"
+                );
+                return or(
+                    due(Side::There, None, sentence),
+                    matches!(departure, DepartureState::Released(_)).then_some(Action::Cancel),
+                );
+            }
             DepartureState::Released(_) => waiting(format!("waiting for {peer} to take it over")),
             DepartureState::Recalling(_) => return waiting(format!("waiting for {peer} to give it back")),
             DepartureState::Departed(_) => {
@@ -239,6 +299,28 @@ impl Advice<'_> {
             }
         };
         or(step, [Action::Cancel])
+    }
+
+    /// What comes before the way home, if the VM is not simply on its host.
+    fn of_run(&self, failover: PromotionState) -> Option<NextStep> {
+        let id = self.vm.id;
+        let failed_start = self.seen.fault.as_ref().filter(|_| self.seen.step.is_some_and(Step::is_starting));
+        match failed_start {
+            _ if failover.is_over() => None,
+            _ if self.seen.holder_silent => Some(due(Side::Here, None, without_host(self.state, id))),
+            Some(fault) if fault.code == codes::RUN_LOST => Some(due(Side::Here, None, without_images(self.state, id))),
+            Some(_) if self.state.may_give_back(id) => {
+                let former = self.state.running(id)?.handed_over_by.and_then(|host| self.state.members.get(&host));
+                let back = match former {
+                    Some(former) => format!("`landfall vm move {id} --to {} --restart`", former.node),
+                    None => self.command(Action::Cancel),
+                };
+                let step =
+                    waiting(format!("it does not start here yet; if that lasts, {back} returns it to where it was"));
+                Some(or(step, former.is_none().then_some(Action::Cancel)))
+            }
+            _ => restarting(self.state, id).map(waiting),
+        }
     }
 
     fn failed_over(&self, branch: bool, state: PromotionState) -> NextStep {

@@ -5,7 +5,7 @@ use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
     Command, FailoverStep, HistoryStep, Loss, LossIfDied, PointName, PromotionId, PromotionState, Right, Side,
-    SiteChange, StayStep,
+    SiteChange, StayChange, StayStep,
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -21,6 +21,11 @@ pub fn command_of(vm: VmId, step: HistoryStep) -> Command {
 /// The command for a `step` of the failed-over `vm`.
 pub fn stay_command(vm: VmId, step: StayStep) -> Command {
     command_of(vm, HistoryStep::Stay(Form, step))
+}
+
+/// The command for a `change` of the failed-over `vm`, as long as `run` is its present one.
+pub fn change_command(vm: VmId, run: PromotionId, change: StayChange) -> Command {
+    stay_command(vm, StayStep::Change(Form, run, change))
 }
 
 /// What a step needs beside the VM's record.

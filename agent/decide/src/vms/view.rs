@@ -84,6 +84,8 @@ pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
         may_be_down: reports.seen.may_be_down || sender_is_down || verdict.details.iter().any(says_down),
         peer_silent: reports.silent_since.is_some(),
         step: reports.run.as_ref().and_then(|run| Step::of(&run.step)),
+        fault: reports.run.as_ref().and_then(|run| run.fault.clone()),
+        holder_silent: verdict.details.iter().any(|detail| detail.code == codes::HOLDER_SILENT),
         ..reports.seen.clone()
     };
     let next = next_step(state, vm, &seen);

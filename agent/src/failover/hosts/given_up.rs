@@ -5,14 +5,18 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::Command;
+use landfall_proto::level::Form;
+use landfall_proto::model::{Command, StayStep};
 use landfall_replica::folder::closing::End;
 use landfall_replica::folder::run::has_failovers;
 use landfall_replica::image::durable;
+use landfall_store::State;
+use landfall_store::state::RunEnd;
 use tokio::time::timeout;
 
 use crate::decide::failover::hosts::{Arrival, is_given_up};
-use crate::failover::running::ending::{expiry, uses_of_others};
+use crate::decide::vms::verb::stay_command;
+use crate::failover::running::ending::{expiry, uses, uses_of_others};
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
@@ -48,7 +52,43 @@ impl Failover {
         .await
     }
 
-    /// Every step can be repeated. The VM leaves the service's list last, because that list triggers this work.
+    /// Ends the run of `vm` whose end is committed, whatever has become of its failover since.
+    pub(in crate::failover) async fn vacate(&self, vm: VmId) -> Result<(), Refusal> {
+        // The probe brings this node's state up to date.
+        self.node.proposer.commit(Command::Probe).await?;
+        let state = self.node.state();
+        let Some(ended) = state.ended_run(vm, &self.node.name) else { return Ok(()) };
+        let listed = self.node.vms.service()?.list().await?;
+        if listed.iter().any(|report| report.vm.id == vm && report.role == VmRole::FailedOver) {
+            if state.replicas.contains(&vm) {
+                // A host that cannot bar must still stop the VM.
+                drop(self.set_lock(vm, true).await);
+            }
+            self.end_here(&state, vm, ended.end == RunEnd::HandedOver).await?;
+        } else if self.has_files(vm).await? {
+            self.close_failovers(&self.replicas.history(vm).await?, End::GaveWay, uses(&self.node, vm).await).await?;
+        }
+        let vacated = StayStep::Vacated(Form, ended.id, self.node.name.clone());
+        self.node.proposer.commit(stay_command(vm, vacated)).await.map(drop)
+    }
+
+    async fn has_files(&self, vm: VmId) -> Result<bool, Refusal> {
+        let folders = self.replicas.folders(vm);
+        blocking(move || Ok(folders.iter().any(|folder| has_failovers(folder)))).await
+    }
+
+    /// Stops the failed-over `vm`, also if its storage is lost. Returns whether it has left files here.
+    pub(in crate::failover) async fn stop_failed_over(&self, vm: VmId) -> Result<bool, Refusal> {
+        let stopped = self.stop(self.node.vms.service()?.as_ref(), vm).await;
+        let has_files = self.has_files(vm).await?;
+        // The VM service saves the VM's definition beside its images, and fails without them.
+        if stopped.is_err() && (has_files || self.runs_now(vm).await?) {
+            stopped?;
+        }
+        Ok(has_files)
+    }
+
+    /// Ends a VM of which no such end is committed: one that was migrated here, or whose site has an older host.
     pub(in crate::failover) async fn give_way(&self, vm: VmId) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         // The list that led here may be older than the end of a failover that this node has taken back itself.
@@ -65,36 +105,31 @@ impl Failover {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        let Some(replica) = state.replicas.get(&vm).filter(|_| is_given_up(&state.vm(vm), self.node.me, came)) else {
+        if !is_given_up(&state.vm(vm), self.node.me, came) {
             return Ok(());
-        };
-        self.stop(service.as_ref(), vm).await?;
-        let was_handed_over = state.running(vm).is_some_and(|run| run.handed_over_by == Some(self.node.me));
+        }
+        self.end_here(&state, vm, state.running(vm).is_some_and(|run| run.handed_over_by == Some(self.node.me))).await
+    }
+
+    /// Every step can be repeated. The VM leaves the service's list last, because that list triggers this work.
+    async fn end_here(&self, state: &State, vm: VmId, was_handed_over: bool) -> Result<(), Refusal> {
+        let service = self.node.vms.service()?;
+        let has_files = self.stop_failed_over(vm).await?;
         // What stood in for an excluded disk is in no point.
         let is_in_points = was_handed_over && state.site.excluded(vm).is_empty();
         let end = if is_in_points { End::Cancelled(expiry(&self.node)) } else { End::GaveWay };
-        self.close_failovers(replica, end, uses_of_others(&self.node, vm).await).await?;
+        if has_files {
+            self.close_failovers(&self.replicas.history(vm).await?, end, uses_of_others(&self.node, vm).await).await?;
+        }
         self.senders.forget_own(vm).await;
         timeout(SERVICE_DEADLINE, service.unregister(vm)).await.unwrap_or_else(|_| Err(silent("unregister a VM")))?;
-        let name = &replica.vm.name;
-        let event = match state.vm(vm).promotion {
-            _ if was_handed_over => Happening::info(
-                "failover_moved",
-                format!("{name} has moved to another host; its images here stay as a branch"),
-            ),
-            Some(_) => Happening::warning(
+        let name = state.vm(vm).spec().map_or_else(|| format!("VM {vm}"), |spec| spec.name.to_string());
+        let files = if has_files { "; what it has written here stays as a branch" } else { "" };
+        let event = match was_handed_over {
+            true => Happening::info("failover_moved", format!("{name} has moved to another host{files}")),
+            false => Happening::warning(
                 "failover_given_up",
-                format!(
-                    "{name} was started on another host while this one did not answer: the VM is off here, and what \
-                     it had not sent is kept as a branch"
-                ),
-            ),
-            None => Happening::warning(
-                "failover_given_up",
-                format!(
-                    "the failover of {name} was cancelled while this host did not answer: the VM is off here, and \
-                     what it wrote is kept as a branch"
-                ),
+                format!("{name} was given up on this host, and is off here{files}"),
             ),
         };
         self.node.events.record(event.vm(vm).node(&self.node.name));

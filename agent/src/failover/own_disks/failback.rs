@@ -143,7 +143,15 @@ impl Failover {
             let change = SiteChange::ExcludedAgain(Form, vm, run.failover, own.excluded.clone());
             self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
         }
-        match self.old_images(vm).await?.filter(|_| own.disks.len() > own.excluded.len()) {
+        Ok(())
+    }
+
+    /// `vm` has started from its `own` disks. Until then it may go back, and the next failback writes the same images.
+    pub(in crate::failover) async fn forget_old_images(&self, vm: VmId, own: &OwnDisks) -> Result<(), Refusal> {
+        if own.disks.len() <= own.excluded.len() {
+            return Ok(());
+        }
+        match self.old_images(vm).await? {
             Some(old) => blocking(move || old.forget()).await,
             None => Ok(()),
         }

@@ -57,7 +57,8 @@ impl Failover {
     pub(in crate::failover) async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
-        if !is_own(&self.node.state(), vm) {
+        let state = self.node.state();
+        if !is_own(&state, vm) || state.ended_run(vm, &self.node.name).is_some() {
             return Ok(());
         }
         let service = self.node.vms.service()?;

@@ -21,8 +21,8 @@ impl Failover {
     pub(in crate::failover) async fn take_back(&self, run: &Wanted, keep: bool) -> Result<(), Refusal> {
         let (vm, id) = (run.replica.vm.id, run.id);
         self.step(vm, Step::Stopping, Some(vm));
-        let service = self.node.vms.service()?;
-        self.stop(service.as_ref(), vm).await?;
+
+        let has_files = self.stop_failed_over(vm).await?;
         // The VM may have migrated. That host stops it, and its images must not move before.
         if self.was_started(vm, id).await? {
             sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
@@ -30,7 +30,9 @@ impl Failover {
         self.register(run, run.replica.vm.clone(), None, &self.terms(&run.replica).await?).await?;
         let end = if keep { End::GaveWay } else { End::Cancelled(expiry(&self.node)) };
         let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.outside.clock.wall()) } else { end };
-        self.close_run(&run.replica, id, end).await?;
+        if has_files {
+            self.close_run(&run.replica, id, end).await?;
+        }
         let branch = self.replicas.branch(vm, id).await?;
         self.senders.forget_own(vm).await;
         self.commit(vm, FailoverStep::Withdrawn { id: run.failover }).await?;

@@ -13,6 +13,7 @@ use landfall_replica::folder::branch::{Branch, described_in, set_expiry};
 use landfall_replica::folder::closing::{End, Host};
 use landfall_replica::folder::overwritten::marked_in;
 use landfall_replica::folder::run::has_failovers;
+use landfall_store::State;
 use landfall_vm::launching::{BOOT_DISK, MACHINE_DISK};
 use landfall_vm::service::VmRole;
 use tokio::time::timeout;
@@ -113,7 +114,7 @@ impl Failover {
                 tracing::info!(%vm, %refusal, "an expired branch cannot be removed yet");
             }
         }
-        for vm in with_runs.into_iter().filter(|vm| state.replicas.contains(vm) && !state.vm(*vm).is_pinned()) {
+        for vm in with_runs.into_iter().filter(|vm| self.has_no_run(&state, *vm)) {
             self.work(vm, |this| async move { this.close_left_runs(vm).await });
         }
         Ok(())
@@ -135,12 +136,19 @@ impl Failover {
         Ok(())
     }
 
-    /// The VM has migrated to another node of this site, and has left the site from there.
+    /// Whether `vm` has a replica at this site, and no images that this node keeps for it are in use.
+    fn has_no_run(&self, state: &State, vm: VmId) -> bool {
+        let record = state.vm(vm);
+        let is_elsewhere = record.promotion.is_some_and(|promotion| promotion.holder != self.node.me);
+        record.replica.is_some() && (!record.is_pinned() || is_elsewhere)
+    }
+
+    /// The VM has left the site from a node to which it had migrated, or a storage that was called lost is back.
     async fn close_left_runs(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        let Some(replica) = state.replicas.get(&vm).filter(|_| !state.vm(vm).is_pinned()) else { return Ok(()) };
+        let Some(replica) = state.replicas.get(&vm).filter(|_| self.has_no_run(&state, vm)) else { return Ok(()) };
         // One that is still here is stopped first, by `given_up`.
         if self.node.vms.vm(vm).is_some_and(|report| report.role != VmRole::Replica) {
             return Ok(());

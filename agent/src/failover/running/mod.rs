@@ -4,6 +4,8 @@
 //! - `network`, `seed_image` and `drill_network` connect it;
 //! - `obstacles` and `rehearsal` say beforehand what would keep it from running, or would change;
 //! - `cancelling` ends a failover, `unwanted` a test, and `ending` removes their files on evidence;
+//! - `restarting` moves it to another host, `giving_back` returns one that does not start, and `losing` one without images;
+//! - `staying_off` records that it is off on purpose;
 //! - `guarding` keeps a VM from writing into the points below it;
 //! - `kept` has the other copies list what a completed failover has left.
 
@@ -11,14 +13,17 @@ pub(super) mod cancelling;
 pub(super) mod drill_network;
 pub(super) mod ending;
 pub(super) mod forking;
+pub(super) mod giving_back;
 pub(super) mod guarding;
 pub(super) mod images;
 pub(super) mod kept;
+mod losing;
 pub(super) mod network;
 pub(super) mod obstacles;
 pub mod rehearsal;
 mod restarting;
 pub(super) mod runs;
 pub(super) mod seed_image;
+pub(super) mod staying_off;
 pub(super) mod terms;
 pub(super) mod unwanted;

@@ -90,6 +90,7 @@ impl Failover {
     fn why_not_running(&self, state: &State, replica: &Replica) -> Option<Refusal> {
         let promotion = state.vm(replica.vm.id).promotion.filter(|promotion| promotion.holder == self.node.me)?;
         not_running(replica, promotion, self.node.runs.lock().get(&replica.vm.id)?)
+            .filter(|_| !state.stays_off(replica.vm.id))
     }
 
     /// Why the VM's program cannot be started here; `Err` if the VM service does not answer.

@@ -2,8 +2,9 @@
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
-use landfall_proto::model::{PointName, Replica, StayStep};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::level::Form;
+use landfall_proto::model::{PointName, Replica, StayChange, StayStep};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::state::PlannedRestart;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
 use tokio::time::timeout;
@@ -24,6 +25,7 @@ impl Failover {
         let vm = replica.vm.id;
         self.step(vm, Step::Preparing, Some(vm));
         let Some(running) = self.node.state().running(vm) else { return Ok(()) };
+        self.refuse_lost(vm).await?;
         let store = self.replicas.forked(replica).await?;
         // It may have been acknowledged. A new holder lists it at once, and the next round goes on.
         if store.state().staged_whole {
@@ -43,7 +45,10 @@ impl Failover {
         let vm = run.replica.vm.id;
         let why = match self.make_ready_to_leave(run).await? {
             Ok(()) => {
-                let step = StayStep::Restart { epoch: run.replica.epoch, id: planned.id, to: planned.to };
+                let step = match self.node.state().level >= feature::ENDED_RUNS {
+                    true => StayStep::Change(Form, run.id, StayChange::HandOver(planned.id)),
+                    false => StayStep::Restart { epoch: run.replica.epoch, id: planned.id, to: planned.to },
+                };
                 let Err(why) = self.node.proposer.commit(stay_command(vm, step)).await else { return Ok(()) };
                 why
             }
@@ -58,12 +63,12 @@ impl Failover {
     /// Has the VM off, with all that it wrote in its newest point; or says why not. The outer error is worth another try.
     async fn make_ready_to_leave(&self, run: &Wanted) -> Result<Result<(), Refusal>, Refusal> {
         let vm = run.replica.vm.id;
+        if let Err(why) = self.refuse_lost(vm).await.and_then(|()| self.senders.refuse_paused(vm)) {
+            return Ok(Err(why));
+        }
         if !self.node.state().has_forked(vm) {
-            let folder = self.prepare_images(run, &self.replicas.store(&run.replica).await?).await?;
-            let listed = self.node.vms.service()?.list().await?;
-            let runs = listed.iter().any(|one| one.vm.id == vm && one.state == VmState::Running);
             let has_started = Refusal::new(Class::Refused, codes::STILL_RUNNING, "it has started here meanwhile");
-            return Ok(if runs || !folder.is_unwritten() { Err(has_started) } else { Ok(()) });
+            return Ok(if self.bar_unstarted(run).await? { Ok(()) } else { Err(has_started) });
         }
         if let Some(obstacle) = self.stop_for_restart(run).await? {
             return Ok(Err(obstacle));

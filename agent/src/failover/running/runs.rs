@@ -88,6 +88,8 @@ pub(in crate::failover) fn silent(what: &str) -> Refusal {
 impl Failover {
     /// Forgets having started the runs that are not to stay up, so that one that is wanted again is started again.
     pub(in crate::failover) fn forget_runs(&self, state: &State) {
+        let present: BTreeSet<_> = state.failovers().filter_map(|vm| Some(state.running(vm.id)?.id)).collect();
+        self.first_starts.lock().retain(|id, _| present.contains(id));
         let mut wanted = BTreeSet::new();
         for vm in state.failovers() {
             wanted.extend(vm.test.filter(|test| test.node == self.node.me).map(|test| test.id));
@@ -170,6 +172,9 @@ impl Failover {
             self.settled.lock().insert((run.id, run.completed));
             return Ok(());
         }
+        if !run.test {
+            self.refuse_lost(vm).await?;
+        }
         let store = self.replicas.store(&run.replica).await?;
         let Wanted { id, test, .. } = run;
         if !test {
@@ -202,7 +207,8 @@ impl Failover {
         if !run.stands(&self.node.state()) {
             return Ok(());
         }
-        self.start(&run, &folder, own).await?;
+        self.start(&run, &folder, own.clone()).await?;
+        self.forget_old_images(vm, &own).await?;
         self.settled.lock().insert((id, completed));
         Ok(())
     }
@@ -316,12 +322,13 @@ impl Failover {
         if !run.test && folder.started_in().is_none() {
             self.track_from_start(vm.id, folder).await;
         }
-        if self.node.state().start_of(vm.id) == Start::Never && folder.started_in().is_none() {
+        if !run.test && self.node.state().start_of(vm.id) == Start::Never && folder.started_in().is_none() {
             // Stopping it tells the service that it is not to be started when it becomes this node's own.
             self.stop(service.as_ref(), run.vm()).await?;
             folder.record_start(&boot)?;
         }
-        if startable && folder.started_in().as_ref() != Some(&boot) {
+        let stays_off = !run.test && self.node.state().stays_off(vm.id);
+        if startable && !stays_off && folder.started_in().as_ref() != Some(&boot) {
             // It may have been taken back while it waited for its turn.
             let mut stands = false;
             let start = async {

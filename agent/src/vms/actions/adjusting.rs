@@ -3,7 +3,7 @@
 use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal};
 
-use super::pausing::{record_event, sent_from_here};
+use super::pausing::{record_event, sending};
 use crate::codes;
 use crate::node::levels::check_frequency;
 use crate::vms::context::AgentContext;
@@ -20,13 +20,14 @@ pub async fn set(context: &AgentContext, vm: &VmSelector, request: VmSet) -> Res
             .field("limit")
             .remedy("give --limit, --frequency, --recovery-points, --order or --port"));
     }
-    let id = sent_from_here(context, vm).await?;
+    let primary = sending(context, vm).await?;
+    let id = primary.vm.id;
     let state = context.node.state();
-    let primary = state.primaries.get(&id).ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
     let frequency = frequency_seconds.unwrap_or(primary.frequency);
-    check_frequency(&context.node, &primary.to, frequency)?;
+    // A failed-over VM takes its frequency home.
+    check_frequency(&context.node, state.vm(id).peer().unwrap_or(&primary.to), frequency)?;
     let points = recovery_points.map_or(primary.recovery_points, |points| points.get());
-    if (frequency, points) != (primary.frequency, primary.recovery_points) {
+    if (frequency, points) != (primary.frequency, primary.recovery_points) && !state.vm(id).is_failed_over() {
         context.senders.place(&primary.to, &primary.vm, frequency, points).await?;
     }
     let recovery_points = recovery_points.map(|points| points.get());

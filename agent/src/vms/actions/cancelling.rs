@@ -5,7 +5,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
-use crate::decide::vms::failed_over::back_or_lost;
+use crate::decide::vms::next_step::without_host;
 use crate::decide::vms::verb::no_failover;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{figures, name};
@@ -37,7 +37,7 @@ pub(crate) async fn prepare(
     if !force {
         plan.steps.push("stop the VM, keep what it wrote as a branch for a week, and continue replication".to_owned());
         if !answers {
-            let back_or_gone = back_or_lost(state, &node, vm);
+            let back_or_gone = without_host(state, vm);
             plan.warnings.push(format!(
                 "{node}, which runs the VM, does not answer, so the failover is cancelled only once that host is back: {back_or_gone}"
             ));

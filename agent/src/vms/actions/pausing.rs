@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::model::Command;
+use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
+use crate::node::levels::known_everywhere;
 use crate::node::peers;
 use crate::node::question;
 use crate::node::targets::control_target;
@@ -44,7 +47,7 @@ pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
 
 /// Has the sender compare both sides before it sends anything more.
 pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = sent_from_here(context, vm).await?;
+    let id = sending(context, vm).await?.vm.id;
     context.node.proposer.commit(Command::Resync(id)).await?;
     record_event(context, id, "resync_asked", "will be compared with its replica");
     show(context, &id.into()).await
@@ -52,10 +55,10 @@ pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
 
 /// Has the sender count from zero.
 pub async fn reset_statistics(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = sent_from_here(context, vm).await?;
+    let sending = sending(context, vm).await?;
+    let id = sending.vm.id;
     let (node, state) = (&context.node, context.node.state());
-    let sender = state.primaries.get(&id).and_then(|primary| primary.sender);
-    let sender = sender.ok_or_else(|| {
+    let sender = sending.sender.ok_or_else(|| {
         Refusal::new(Class::Failed, codes::NO_SENDER, "no host of this site sends the VM now").field("vm")
     })?;
     if sender == node.me {
@@ -90,13 +93,17 @@ async fn replicated(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Ref
         .remedy("enable its replication first: `landfall vm enable VM --to CAP`"))
 }
 
-/// The VM, which must be a primary of this cluster.
-pub(crate) async fn sent_from_here(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
+/// How this site sends the VM, which may be failed over to it.
+pub(crate) async fn sending(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
     let id = replicated(context, vm).await?;
-    match context.node.state().replicas.get(&id) {
-        None => Ok(id),
-        Some(replica) => Err(Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, format!("{vm} is a replica here"))
-            .field("vm")
-            .remedy(format!("run the command at the primary's site, {}", replica.primary))),
+    let state = context.node.state();
+    if state.vm(id).is_failed_over() {
+        known_everywhere(&context.node, "this command for a failed-over VM", feature::FAILED_OVER_RECORDS)?;
     }
+    state.sending(id).ok_or_else(|| {
+        let site = state.vm(id).peer().map(ToString::to_string).unwrap_or_default();
+        Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, format!("{vm} is a replica here"))
+            .field("vm")
+            .remedy(format!("run the command at the primary's site, {site}"))
+    })
 }

@@ -12,6 +12,7 @@ use landfall_vm::service::STOP_DEADLINE;
 
 use crate::codes;
 use crate::failover::end_pending_start;
+use crate::failover::set_stays_off;
 use crate::node::Node;
 use crate::node::question;
 use crate::node::targets::control_target;
@@ -33,7 +34,7 @@ pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Re
     // libvirt may have it defined on several nodes: a second one must never start it over the same disks.
     if places.iter().any(|(_, local)| local.running) {
         places.retain(|(_, local)| local.running);
-    } else if let Some(sender) = state.primaries.get(&id).and_then(|primary| primary.sender) {
+    } else if let Some(sender) = state.sending(id).and_then(|sending| sending.sender) {
         places.retain(|(member, _)| member.id == sender);
     }
     let refused = |code, why: &str, remedy: String| {
@@ -44,10 +45,17 @@ pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Re
             if !on {
                 end_pending_start(node, id).await?;
             }
-            Ok(vec![set_at(node, member, local, on).await?])
+            let done = set_at(node, member, local, on).await?;
+            if state.vm(id).promotion.is_some_and(|promotion| promotion.holder == member.id) {
+                record_purpose(node, &done).await;
+            }
+            Ok(vec![done])
         }
         [] if state.replicas.contains(&id) && !state.vm(id).is_failed_over() => {
             refused(codes::VM_IS_REPLICA, "is a replica at this site", if_down(context, id).await.unwrap_or_default())
+        }
+        [] if state.vm(id).is_failed_over() => {
+            refused(codes::NO_NODE, "is on no host that answers", if_down(context, id).await.unwrap_or_default())
         }
         [] => {
             refused(codes::NO_NODE, "is on no host that answers", "`landfall node list` shows which is down".to_owned())
@@ -63,7 +71,22 @@ pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Re
     }
 }
 
+/// A site without a quorum must still be able to stop its VMs, so a failure is only an event.
+async fn record_purpose(node: &Node, done: &VmPower) {
+    let is_off = done.vm_state == VmState::Stopped;
+    if let Err(refusal) = set_stays_off(node, done.uuid, is_off).await
+        && is_off
+    {
+        let message = format!(
+            "{} is off, but starts again with its host: {}; repeat `landfall vm stop` later",
+            done.name, refusal.message
+        );
+        node.events.record(Happening::warning("vm_power", message).vm(done.uuid).node(&done.node));
+    }
+}
+
 /// Stops all VMs of this node at the same time. One that fails does not keep the others running.
+/// This precedes a reboot, after which failed-over VMs start again.
 pub(crate) async fn stop_all(node: &Node) -> Result<Vec<VmPower>, Refusal> {
     // Refused while the service is silent: an empty list would say that nothing runs.
     let (reports, state) = (node.vms.service()?.list().await?, node.state());

@@ -16,6 +16,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::codes;
 use crate::decide::failover::own_points::other_hosts;
+use crate::decide::failover::paused;
+use crate::decide::vms::next_step::without_host;
 use crate::decide::vms::verb::stay_command;
 use crate::node::levels::known_everywhere;
 use crate::node::sight;
@@ -70,8 +72,11 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
             codes::NODE_SILENT,
             format!("{host}, which runs {vm_name}, does not answer"),
         )
-        .remedy(crate::decide::vms::failed_over::back_or_lost(state, &host, vm)));
+        .remedy(without_host(state, vm)));
     }
+    state.sending(vm).as_ref().and_then(paused).map_or(Ok(()), Err)?;
+    let fault = run_figures(context, state, replica.holder, vm).await?.and_then(|figures| figures.fault);
+    fault.filter(|fault| fault.code == codes::RUN_LOST).map_or(Ok(()), Err)?;
     let hosts = other_hosts(state, replica, &live);
     let came_from = state.running(vm).and_then(|run| run.handed_over_by).filter(|_| !state.has_forked(vm));
     let Some(&to) = hosts.iter().find(|host| to.or(came_from).is_none_or(|to| to == **host)) else {
@@ -116,6 +121,9 @@ pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<Res
     for replica in replicas.iter().filter(|replica| Some(replica.holder) != to) {
         moves.push(plan(context, &state, replica, to).await?);
     }
+    for replica in replicas.iter().filter(|replica| Some(replica.holder) == to) {
+        call_off(context, &state, replica).await?;
+    }
     for one in &moves {
         context.node.proposer.commit(stay_command(one.vm, one.step.clone())).await?;
     }
@@ -127,6 +135,19 @@ pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<Res
         RestartedVm { uuid: replica.vm.id, name: replica.vm.name.to_string(), node: name(&state, host) }
     };
     Ok(replicas.into_iter().map(shown).collect())
+}
+
+/// The VM of `replica` is to stay on its host. If its guest has shut down by now, that host starts it again.
+async fn call_off(context: &AgentContext, state: &State, replica: &Replica) -> Result<(), Refusal> {
+    let vm = replica.vm.id;
+    let Some(planned) = state.planned_restart(vm) else { return Ok(()) };
+    known_everywhere(&context.node, "calling a move off", feature::ENDED_RUNS)?;
+    context.node.proposer.commit(stay_command(vm, StayStep::RecallRestart(planned.id))).await?;
+    if context.node.state().running(vm).is_none_or(|running| running.id != planned.id) {
+        return Ok(());
+    }
+    let message = format!("{} has just moved to {}", replica.vm.name, name(state, planned.to));
+    Err(Refusal::new(Class::Refused, codes::RUN_MOVED_ON, message).remedy("repeat the command to move it back"))
 }
 
 async fn wait_for(context: &AgentContext, moves: &[Move], wait: WaitSeconds) -> Result<(), Refusal> {
@@ -152,6 +173,9 @@ async fn what_is_missing(context: &AgentContext, &Move { vm, to, .. }: &Move) ->
         return Ok(Some(format!("{vm_name} is still shutting down, or its last writes are being sent")));
     }
     if state.vm(vm).promotion.is_none_or(|promotion| promotion.holder != to) {
+        if let Some(why) = state.given_back(vm) {
+            return Err(Refusal { message: format!("{vm_name}: {}", why.message), ..why.clone() });
+        }
         return Err(Refusal::new(Class::Failed, codes::HANDOVER_ENDED, format!("the move of {vm_name} was given up"))
             .remedy("it runs where it was; `landfall event tail --no-follow` on that host shows the reason"));
     }

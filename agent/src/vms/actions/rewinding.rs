@@ -15,6 +15,7 @@ use landfall_proto::model::{Command, Label, Primary, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::check_room_for_label;
+use landfall_vm::launching::is_disk_of_guest;
 
 use super::points::{POINT_DEADLINE, resolve_any};
 use crate::codes;
@@ -25,6 +26,7 @@ use crate::node::levels::known_everywhere;
 use crate::node::{assignment, question, rewind};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
+use crate::vms::status::census::census;
 use crate::vms::status::census::resolve;
 use crate::vms::status::history;
 
@@ -190,11 +192,19 @@ pub(crate) async fn made_here(context: &AgentContext, vm: VmId, which: Which) ->
     Ok(rewind::made(which, |asked| ask(context, member, vm, asked)).await?.0)
 }
 
-/// The disks that the point `number` of this site has.
-pub(crate) async fn disks_here(context: &AgentContext, vm: VmId, number: u64) -> Result<Vec<DiskTarget>, Refusal> {
+/// What a plan says of the disks that `vm` has now, and would lack if it started from the point `number` of this site.
+pub(crate) async fn dropped_disks(context: &AgentContext, vm: VmId, number: u64) -> Result<Vec<String>, Refusal> {
     let (member, _) = keeper(context, vm).await?;
-    let (_, disks) = rewind::made(Which::Number(number), |asked| ask(context, member, vm, asked)).await?;
-    Ok(disks.into_iter().map(|(disk, _)| disk.target).collect())
+    let (_, then) = rewind::made(Which::Number(number), |asked| ask(context, member, vm, asked)).await?;
+    // Its host also knows the disks that are not sent.
+    let seen = census(&context.node).await.local.remove(&vm).map(|(_, local)| local.vm);
+    let now = seen.or_else(|| Some(context.node.state().sending(vm)?.vm)).map(|spec| spec.disks).unwrap_or_default();
+    let is_dropped =
+        |disk: &DiskTarget| is_disk_of_guest(disk.as_str()) && then.iter().all(|(kept, _)| kept.target != *disk);
+    let dropped = now.into_iter().map(|disk| disk.target).filter(is_dropped);
+    Ok(dropped
+        .map(|disk| format!("it starts without its disk {disk}, which that point lacks; the image stays"))
+        .collect())
 }
 
 /// Why the points of a VM stay: those of this site, and those of the site that it is sent to.

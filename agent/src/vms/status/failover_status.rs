@@ -9,7 +9,7 @@ use landfall_proto::model::{FailoverKind, Replica, Rival};
 use landfall_store::State;
 
 use super::census::{self, name, resolve};
-use crate::decide::vms::failed_over::back_or_lost;
+use crate::decide::vms::next_step::without_host;
 use crate::decide::vms::view;
 use crate::failover::test_vm;
 use crate::node::vm_list;
@@ -165,7 +165,7 @@ async fn figures(
     release::run_figures(context, state, member, vm).await.map_err(|silent| {
         let node = name(state, member);
         let remedy = match state.vm(vm).is_failed_over() {
-            true => back_or_lost(state, &node, vm),
+            true => without_host(state, vm),
             false => format!("start {node} again"),
         };
         Refusal { message: format!("{node}, which must do the next step, does not answer"), ..silent }.remedy(remedy)

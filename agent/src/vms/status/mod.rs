@@ -242,44 +242,22 @@ async fn described(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, 
         let running = census(node).await.local.get(&id).map(|(_, vm)| vm.running);
         return Ok(VmDetail {
             vm_state: running.map(|running| if running { VmState::Running } else { VmState::Stopped }),
-            frequency_seconds: Some(primary.frequency),
-            testing_interval_ms: sender.as_ref().and_then(|sender| sender.testing_interval_ms),
-            recovery_points: Some(primary.recovery_points),
-            sender_epoch: Some(primary.sender_epoch),
-            activity: sender.as_ref().map(|sender| sender.activity.clone()),
-            freeze: sender.as_ref().and_then(|sender| sender.freeze.clone()),
-            frozen_micros: sender.as_ref().map(|sender| sender.frozen_micros),
-            source: sender.as_ref().and_then(|sender| sender.source.clone()),
-            missed_cycles: sender.as_ref().map(|sender| sender.missed_cycles),
-            sent_point: sender.as_ref().and_then(sent_point),
-            durable_point: sender.as_ref().and_then(|sender| sender.acknowledged.as_ref()).map(Into::into),
-            verified_point: sender.as_ref().and_then(|sender| verified(sender.acknowledged.as_slice())),
-            pending_bytes: sender.as_ref().map(pending_bytes),
-            clock_skew_ms: sender.as_ref().and_then(|sender| sender.clock_skew_ms),
-            route: sender.as_ref().and_then(|sender| sender.route.0),
-            // A sender that has just begun is in no window yet.
-            statistics: sender
-                .as_ref()
-                .map(|sender| sender.statistics)
-                .filter(|counted| counted.until.0 > 0)
-                .map(Into::into),
-            limited_to_kbit: sender.as_ref().and_then(|sender| sender.limited_to_kbit),
-            compared: sender.as_ref().and_then(|sender| sender.compared.clone()).map(Into::into),
-            reading: sender.as_ref().map(|sender| sender.reading.0.clone().into()),
-            fault: sender.and_then(|sender| sender.fault).map(Into::into),
-            paused_since: primary.paused.map(Into::into),
-            starts_at: primary.starts_at.map(Into::into),
-            bandwidth_limit: primary.limit.clone(),
-            excluded_disks: primary.excluded.clone(),
             rivals: primary.rivals.iter().map(|member| name(&state, *member)).collect(),
             passed_over: context.placements.of(id).unwrap_or_else(|| context.senders.passed_over(id)),
-            ..detail(&primary.vm, status)
+            ..of_sending(primary, sender, status)
         });
     }
     if let Some(replica) = state.replicas.get(&id) {
         let (status, holder) = replica_status(context, &state, replica, false).await;
         let running =
             state.vm(id).is_failed_over() && census(node).await.local.get(&id).is_some_and(|(_, vm)| vm.running);
+        let shown = match state.sending(id) {
+            Some(sending) => {
+                let sender = async { figures(context, sending.sender?, id).await?.sender }.await;
+                of_sending(&sending, sender, status)
+            }
+            None => VmDetail { paused_since: replica.paused.map(Into::into), ..detail(&replica.vm, status) },
+        };
         return Ok(VmDetail {
             vm_state: Some(if running { VmState::Running } else { VmState::Stopped }),
             frequency_seconds: Some(replica.frequency),
@@ -287,13 +265,13 @@ async fn described(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, 
             storage: Some(replica.storage.clone()),
             trust_group: Some(replica.trust_group.clone()),
             tested_at: replica.tested_at.map(Into::into),
-            paused_since: replica.paused.map(Into::into),
+
             durable_point: holder.as_ref().and_then(|holder| newest(&holder.points)).map(Into::into),
             verified_point: holder.as_ref().and_then(|holder| verified(&holder.points)),
             moving_to: replica.handover.as_ref().map(|handover| name(&state, handover.to)),
             copies_wanted: Some(state.resolved_settings().copies),
             copying_to: replica.joiner.map(|joiner| name(&state, joiner.member)),
-            ..detail(&replica.vm, status)
+            ..shown
         });
     }
     let census = census(node).await;
@@ -303,6 +281,42 @@ async fn described(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, 
         fault: vm.fault.clone().map(Into::into),
         ..detail(&vm.vm, not_replicated(&state, host, vm))
     })
+}
+
+/// What is shown of a VM that this site sends.
+fn of_sending(primary: &Primary, sender: Option<SenderFigures>, status: VmStatus) -> VmDetail {
+    VmDetail {
+        frequency_seconds: Some(primary.frequency),
+        testing_interval_ms: sender.as_ref().and_then(|sender| sender.testing_interval_ms),
+        recovery_points: Some(primary.recovery_points),
+        sender_epoch: Some(primary.sender_epoch),
+        activity: sender.as_ref().map(|sender| sender.activity.clone()),
+        freeze: sender.as_ref().and_then(|sender| sender.freeze.clone()),
+        frozen_micros: sender.as_ref().map(|sender| sender.frozen_micros),
+        source: sender.as_ref().and_then(|sender| sender.source.clone()),
+        missed_cycles: sender.as_ref().map(|sender| sender.missed_cycles),
+        sent_point: sender.as_ref().and_then(sent_point),
+        durable_point: sender.as_ref().and_then(|sender| sender.acknowledged.as_ref()).map(Into::into),
+        verified_point: sender.as_ref().and_then(|sender| verified(sender.acknowledged.as_slice())),
+        pending_bytes: sender.as_ref().map(pending_bytes),
+        clock_skew_ms: sender.as_ref().and_then(|sender| sender.clock_skew_ms),
+        route: sender.as_ref().and_then(|sender| sender.route.0),
+        // A sender that has just begun is in no window yet.
+        statistics: sender
+            .as_ref()
+            .map(|sender| sender.statistics)
+            .filter(|counted| counted.until.0 > 0)
+            .map(Into::into),
+        limited_to_kbit: sender.as_ref().and_then(|sender| sender.limited_to_kbit),
+        compared: sender.as_ref().and_then(|sender| sender.compared.clone()).map(Into::into),
+        reading: sender.as_ref().map(|sender| sender.reading.0.clone().into()),
+        fault: sender.and_then(|sender| sender.fault).map(Into::into),
+        paused_since: primary.paused.map(Into::into),
+        starts_at: primary.starts_at.map(Into::into),
+        bandwidth_limit: primary.limit.clone(),
+        excluded_disks: primary.excluded.clone(),
+        ..detail(&primary.vm, status)
+    }
 }
 
 /// How many copies of a replica are wanted, but no more than there are nodes that could have one.

@@ -162,6 +162,8 @@ impl Situation<'_> {
     pub fn refused(&self, row: &RunVm, refusal: &Refusal) -> Option<Order> {
         match refusal.code.as_str() {
             codes::RUN_MOVED_ON => None,
+            // Its host has come back with its images, so it loses nothing there.
+            codes::NODE_ANSWERS => self.follow_holder(row),
             // Its point is still being read.
             codes::TIMED_OUT => self.held_up(row, refusal, FOR_EVER),
             // Its old copy is shutting down.
@@ -291,12 +293,15 @@ impl Situation<'_> {
         self.has_turn(row).then(|| self.hand_over(row).unwrap_or(Order::Start(row.vm)))
     }
 
-    /// The plan has given a failed-over VM to another host. If its `holder` has come back since, the VM stays there.
+    /// The plan has given a failed-over VM to another host than its `holder`, unless that has happened already.
     fn leaving_lost_host(&self, row: &RunVm, holder: MemberId) -> Option<Order> {
         let to = self.state.member_named(row.progress.node.as_ref()?)?.id;
-        if to != holder && !self.live.contains(&holder) {
-            return self.has_turn(row).then_some(Order::Restart(row.vm, to));
-        }
+        if to == holder { self.follow_holder(row) } else { self.has_turn(row).then_some(Order::Restart(row.vm, to)) }
+    }
+
+    /// The failed-over VM starts on the host that has it now.
+    fn follow_holder(&self, row: &RunVm) -> Option<Order> {
+        let holder = self.state.vm(row.vm).promotion?.holder;
         let node = self.state.members.get(&holder).map(|member| member.node.clone());
         advance(row, Progress { node, ..self.at(row, RunStep::Starting) }, None)
     }
@@ -336,7 +341,7 @@ impl Situation<'_> {
             return self.unless(row, signs.fault.as_ref(), FAULT_MINUTES);
         }
         let has_command = vm.spec().is_some_and(|spec| !spec.launch.command.is_empty());
-        if has_command && !row.progress.stays_off {
+        if has_command && !row.progress.stays_off && !self.state.stays_off(row.vm) {
             return self.has_stopped(row, signs);
         }
         let note = (!has_command).then(|| "it has no start command: only its images are prepared".to_owned());

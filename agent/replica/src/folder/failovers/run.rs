@@ -88,6 +88,11 @@ pub fn has_failovers(folder: &Path) -> bool {
     runs_in(folder).iter().any(|(_, test)| !test)
 }
 
+/// Where the failover `id` has its images in the folder of a replica, once they are made.
+pub fn images_of(folder: &Path, id: PromotionId) -> PathBuf {
+    folder.join(run_name(id, false)).join(IMAGES)
+}
+
 /// Whether the VM of the failover `id` in the folder of a replica was ever started. That folder need not be open.
 pub fn was_started(folder: &Path, id: PromotionId) -> bool {
     folder.join(run_name(id, false)).join("started").exists()

@@ -62,6 +62,9 @@ pub(super) async fn prepare(
         let remedy = "add --force to stop it and start it from that point; what it has written stays as a branch";
         return Err(Refusal::new(Class::Refused, codes::RUNS_HERE, message).field("force").remedy(remedy));
     }
+    if request.action == FailoverAction::Unplanned {
+        prepared.plan.warnings.extend(Box::pin(rewinding::dropped_disks(context, vm, number)).await?);
+    }
     judge(state, &replica, point, request, prepared);
     prepared.older = Some(replica);
     Ok(())

@@ -1,0 +1,31 @@
+//! Records whether a failed-over VM is off on purpose. Any other one starts with its host.
+
+use landfall_proto::id::VmId;
+use landfall_proto::model::StayChange;
+use landfall_proto::{Refusal, feature};
+use landfall_vm::service::VmState;
+
+use crate::decide::vms::verb::change_command;
+use crate::failover::Failover;
+use crate::node::Node;
+
+/// Does nothing unless `vm` is failed over, and every host knows such records.
+pub(crate) async fn set_stays_off(node: &Node, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
+    let state = node.state();
+    let is_due = state.level >= feature::FAILED_OVER_RECORDS && state.stays_off(vm) != stays_off;
+    let Some(run) = state.running(vm).filter(|_| is_due) else { return Ok(()) };
+    node.proposer.commit(change_command(vm, run.id, StayChange::StayOff(stays_off))).await.map(drop)
+}
+
+impl Failover {
+    /// Whether `vm` runs here at this moment. The last report may be older than a stop.
+    pub(in crate::failover) async fn runs_now(&self, vm: VmId) -> Result<bool, Refusal> {
+        let listed = self.node.vms.service()?.list().await?;
+        Ok(listed.iter().any(|report| report.vm.id == vm && report.state == VmState::Running))
+    }
+
+    /// Somebody has started `vm` without Landfall.
+    pub(in crate::failover) async fn record_start(&self, vm: VmId) -> Result<(), Refusal> {
+        if self.runs_now(vm).await? { set_stays_off(&self.node, vm, false).await } else { Ok(()) }
+    }
+}
