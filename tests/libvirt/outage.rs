@@ -1,13 +1,16 @@
 //! The weeks of an outage on real hosts: a failed-over VM has points, outlives its host, and comes home with all of it.
 
-use landfall_kit::process::{Cluster, Node, NodeSpec, pair};
+use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair};
 use serde_json::json;
 
 use crate::debian::{self, Purpose};
 use crate::machine::{Machine, path};
 use crate::site;
 use crate::site::Site;
-use crate::stage::{LANDFALL, MAIL, P_CAP, R_CAP, allow_return, cluster, goes_on, listed, node, now, shows};
+use crate::stage::{
+    LANDFALL, LONG, MAIL, P_CAP, R_CAP, allow_return, cluster, clusters, goes_on, listed, node, now, reading,
+    replicated, shows,
+};
 use crate::whole_site::{are_sent, typed, until};
 
 /// Two hosts and a witness, so that the site keeps its majority when a host dies.
@@ -72,4 +75,25 @@ fn debians_database_outlives_the_host_that_it_failed_over_to_and_comes_home() {
     debian::rows_after(home, MAIL, &restored);
     assert!(home.virsh(&["domblklist", MAIL]).contains(path(&machine.folder.join("disk.qcow2"))));
     are_sent(p1, 1);
+}
+
+#[test]
+fn a_failed_over_vm_is_tracked_from_its_start_and_keeps_its_autostart_through_a_restore() {
+    let Some(site) = site("a failed-over VM's first cycle", &["p1", "r1"]) else { return };
+    let (r, p) = clusters(&site);
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    Machine::running(&site, home, MAIL, &["vda"]).write("vda", 1, "0 4M");
+    home.virsh(&["autostart", MAIL]);
+    replicated(&r, &p);
+    p.first().lose();
+    home.kill_qemu(MAIL);
+
+    typed(r.first(), "site failover Home --yes");
+    let shown = shows(r.first(), "its first cycle", |shown| reading(shown, "vda").is_some());
+    assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read whole: {shown}");
+
+    let point = r.first().cli(["point", "create", MAIL])["point"].to_string();
+    typed(r.first(), &format!("vm restore {MAIL} --point {point} --yes"));
+    typed(r.first(), "site adopt --yes");
+    eventually(LONG, "its autostart", || away.virsh(&["list", "--autostart", "--name"]).contains(MAIL));
 }

@@ -24,7 +24,7 @@ use crate::libvirt::host::{DomainState, Host, XmlFile};
 use crate::libvirt::stopping::end_hung_exit;
 use crate::libvirt::tracking::checkpoints::{Script, redefinition, stale};
 use crate::libvirt::tracking::covered;
-use crate::libvirt::tracking::marks::{OURS, Recorded};
+use crate::libvirt::tracking::marks::{OURS, Recorded, layers};
 use crate::libvirt::tracking::memory::{Memory, remove_unmarked};
 use crate::service::Image;
 use crate::xml::escaped;
@@ -350,11 +350,6 @@ impl Job {
         }
         failure.is_none()
     }
-}
-
-/// A disk as a mark records it.
-fn layers(found: &DiskImage) -> (String, Vec<String>) {
-    (found.image.target.to_string(), found.layers.iter().map(|layer| layer.id.clone()).collect())
 }
 
 impl Plan<'_> {

@@ -37,6 +37,7 @@ use crate::libvirt::replicas::is_stopped_for_lock;
 use crate::libvirt::tracking::covered::{self, Written};
 use crate::libvirt::tracking::last_writes::LAST;
 use crate::libvirt::tracking::marks::Recorded;
+use crate::libvirt::tracking::new_overlays::begin_bitmaps;
 use crate::libvirt::tracking::untouched::{Stamps, Untouched};
 use crate::retired::REPLICAS;
 use crate::service::Image;
@@ -54,8 +55,7 @@ pub(in crate::libvirt) struct Off {
     /// The VM.
     pub vm: VmId,
     seen: DomainState,
-    /// The images that the VM writes.
-    written_to: Vec<PathBuf>,
+    found: Vec<DiskImage>,
     since: Option<Recorded>,
     /// What the bitmaps of that mark have recorded.
     written: Written,
@@ -115,7 +115,7 @@ impl Off {
         let fronts = since.map(|mark| host.last_writes.since(vm, mark, &stamps, found)).unwrap_or_default();
         let mut off = Self {
             vm,
-            written_to: written_to(found),
+            found: found.to_vec(),
             since: seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).cloned(),
             written: Written::new(),
             quiet: stamps.are_quiet(i128::from(host.clock.wall().0) * 1_000_000),
@@ -221,7 +221,7 @@ impl Off {
         let is_still = match self.seen.domain.run {
             None => state.is_ok_and(|state| state.trim() == "shut off"),
             Some(_) => {
-                state.is_ok_and(|state| state.trim() == "paused") && is_let_go(self.vm, self.written_to.clone()).await
+                state.is_ok_and(|state| state.trim() == "paused") && is_let_go(self.vm, written_to(&self.found)).await
             }
         };
         is_still && run == Some(self.stamps.run) && self.stamps.hold().await
@@ -244,6 +244,11 @@ impl Off {
             self.share(host, mark, keep).await;
         }
         self.close(host).await;
+        if let Some((mark, _)) = marks.filter(|_| held)
+            && let Err(refusal) = begin_bitmaps(host, &self.seen, self.found, mark).await
+        {
+            tracing::warn!(vm = %self.vm, %refusal, "the VM's first cycle will read its disks whole");
+        }
         held
     }
 

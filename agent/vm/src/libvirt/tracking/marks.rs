@@ -55,6 +55,11 @@ impl Recorded {
     }
 }
 
+/// A disk as a mark records it.
+pub(in crate::libvirt) fn layers(found: &DiskImage) -> (String, Vec<String>) {
+    (found.image.target.to_string(), found.layers.iter().map(|layer| layer.id.clone()).collect())
+}
+
 /// The marks of the domain `root`.
 pub(in crate::libvirt) fn read(root: Node<'_, '_>) -> Vec<Recorded> {
     let metadata = root.children().filter(|node| node.has_tag_name("metadata")).flat_map(|node| node.children());

@@ -6,4 +6,5 @@ pub(super) mod endings;
 pub(super) mod last_writes;
 pub(super) mod marks;
 pub(super) mod memory;
+pub(super) mod new_overlays;
 pub(super) mod untouched;
