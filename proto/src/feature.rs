@@ -72,6 +72,8 @@ pub const SHARED_RULES: Level = Level(6);
 pub const PARTS: Level = Level(7);
 /// Hosts say which room a move or a failback needs.
 pub const ROOM_CHECKS: Level = Level(7);
+/// A host tries a VM on request, before that is stopped elsewhere.
+pub const ADMISSION: Level = Level(7);
 /// A disk may have more than 4 TiB.
 pub const HUGE_DISKS: Level = Level(7);
 /// Senders keep indexes of leaves, and lend them to each other.

@@ -9,7 +9,7 @@ landfall_proto::declare_codes! {
     CHANGE_LEFT_OUT = "change_left_out", Stays, "Something that was added to the VM at the other site does not come home.";
     CHANGE_NOT_IN_PACEMAKER = "change_not_in_pacemaker", Stays, "The VM's definition was changed at the other site, and Pacemaker's file lacks that.";
     CLOCK_ZONE = "clock_zone", Stays, "The VM's clock has local time, and this host has another time zone than its home.";
-    CPU_FEATURES = "cpu_features", Stays, "The VM starts without features of its processor that this host does not know.";
+    CPU_FEATURES = "cpu_features", Stays, "The VM starts without features of its processor that this host lacks.";
     CPU_MODEL = "cpu_model", Stays, "The VM gets this host's processor, because its own model is unknown here.";
     DEVICE_LEFT_OUT = "device_left_out", Stays, "A device of the host stays behind.";
     DISK_ADDED = "disk_added", Stays, "A disk was added at the other site.";
@@ -107,7 +107,8 @@ landfall_proto::declare_codes! {
     TPM_STATE_MISSING = "tpm_state_missing", Stays, "The point lacks the state of the VM's TPM.";
     TRACKING_LOST = "tracking_lost", Stays, "There was no record of the writes to a disk, so it is compared.";
     TRIAL_FAILED = "trial_failed", Stays, "This host has tried the VM's definition, and it does not start.";
-    UEFI_VARIABLES_LEFT_OUT = "uefi_variables_left_out", Stays, "This host's firmware has another size, so the VM gets new UEFI variables.";
+    TRIAL_PENDING = "trial_pending", Passes, "The host that is to start the VM has not tried it yet, so the VM is not stopped.";
+    UEFI_VARIABLES_LEFT_OUT = "uefi_variables_left_out", Stays, "This host's firmware has another size, so the VM does not get the UEFI variables of its point.";
     UNKNOWN_KEY = "unknown_key", Stays, "A file has a key that Landfall does not know.";
     UNREADABLE = "unreadable", Stays, "A disk cannot be read.";
     UNREADABLE_DOMAIN = "unreadable_domain", Stays, "libvirt's description of a VM cannot be read.";

@@ -1,6 +1,7 @@
 //! What runs VMs on a node: the [`VmService`] trait, its one HTTP binding, the `directory` and `libvirt` services, and
 //! the node's file. The two services do not know each other, and the agent knows neither: what they share lies beside them.
 
+pub mod admission;
 pub mod aside;
 pub mod attach;
 pub mod cable;
@@ -11,6 +12,7 @@ pub mod directory;
 mod domain_disks;
 pub mod faults;
 mod foreign;
+mod frozen;
 pub mod guest;
 mod guest_files;
 pub mod instant;

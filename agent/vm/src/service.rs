@@ -10,15 +10,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use landfall_proto::id::{DiskTarget, Epoch, Fqdn, Revision, StorageName, VmId};
-use landfall_proto::message::control::Consistency;
 use landfall_proto::model::{GuestNetwork, PromotionId, StepOutcome, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 pub use landfall_replica::image::{Image, ImageFormat};
 use serde::{Deserialize, Serialize};
 
+use crate::admission::{self, Candidate, Verdict};
 #[doc(inline)]
 pub use crate::codes::{MIGRATED_AWAY, MISSING_AT_REPLICA, PACEMAKER, PACEMAKER_GROUP, TRIAL_FAILED};
 pub use crate::faults::{fault_beside_untracked, fault_without};
+pub use crate::frozen::{FreezeId, FreezeMethod, Frozen, Thawed};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
 use crate::site::{
     Addressed, Bars, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Opening, Reservation, Resources,
@@ -93,7 +94,7 @@ pub trait VmService: Send + Sync + 'static {
     /// Whether the program of `command` can be started for `vm` on this node, where a path that is relative leads from
     /// the VM's folder. The VM need not be here. The refusal names the program and what to do about it.
     ///
-    /// A planned failover asks before it stops the VM. A service that cannot tell says yes.
+    /// A service that cannot tell says yes.
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
         let _ = (vm, command);
         Ok(())
@@ -103,6 +104,12 @@ pub trait VmService: Send + Sync + 'static {
     async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
         let _ = terms;
         self.can_run(vm, command).await
+    }
+
+    /// Tries whether `vm` would start on this host, before it is stopped elsewhere. Answers within ten seconds: a trial that
+    /// takes longer goes on, and is [pending](Verdict::pending()). Without this, plans say that the VM was not tried.
+    async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
+        admission::without_trial(self, vm, candidate).await
     }
 
     /// Takes over what the images of a replicated VM were when their replication began; an empty list ends that. An image
@@ -390,47 +397,6 @@ pub struct VmReport {
 /// The code of [`VmReport::fault`] of a VM whose images have not been checked yet.
 #[deprecated(note = "renamed to landfall_proto::Code::NotMeasured")]
 pub const NOT_MEASURED: &str = Code::NotMeasured.word();
-
-/// A freeze under way.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct FreezeId(pub u64);
-
-/// How an instant is held.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum FreezeMethod {
-    /// The VM runs again, and the instant is kept beside it: in copies by reference (FICLONE), or by a backup job.
-    Cloned,
-    /// The VM stands still until thawed.
-    Stopped,
-    /// The VM was off and is kept off.
-    Off,
-}
-
-/// One instant of a VM.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Frozen {
-    /// For [`VmService::thaw`].
-    pub freeze: FreezeId,
-    /// How it is held.
-    pub method: FreezeMethod,
-    /// What kind of point it makes.
-    pub consistency: Consistency,
-    /// What to read, in the order of the VM's disks: the images, or their clones.
-    pub images: Vec<Image>,
-    /// [`VmReport::run`] at the instant.
-    pub run: u64,
-}
-
-/// How a freeze ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Thawed {
-    /// Whether the instant held until now; false where the time was up first, or the VM was changed meanwhile.
-    pub held: bool,
-    /// For how long the VM stood still, in microseconds.
-    pub stood_still_micros: u64,
-}
 
 /// Room at a storage location.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

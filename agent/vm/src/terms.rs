@@ -40,4 +40,7 @@ pub struct Terms {
     /// Whether Pacemaker ran the VM here. The service knows that itself.
     #[serde(skip)]
     pub(crate) was_pacemakers: bool,
+    /// The USB devices of this host as `vendor:product`, once the service has looked.
+    #[serde(skip)]
+    pub(crate) usb_products: Option<Vec<String>>,
 }

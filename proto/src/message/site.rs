@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::admission::{Admission, Freshness, Verdict};
 use crate::id::{Fqdn, MemberId, StorageName, UnixMillis, VmId, VmName};
 use crate::level::Form;
 use crate::message::point::Point;
@@ -60,6 +61,15 @@ pub enum SiteRequest {
     HasRules(Form<6>, bool),
     /// Which room would you need if these VMs moved to you?
     Needs(Form<7>, Vec<VmLoad>),
+    /// Would this VM start with you, if we stopped it now?
+    Admit {
+        /// The form.
+        form: Form<7>,
+        /// The VM.
+        vm: VmId,
+        /// Whether it is to start although memory is short.
+        overcommit: bool,
+    },
 }
 
 /// A run as it would begin, with what a person should know before.
@@ -87,6 +97,8 @@ pub enum SiteAnswer {
     Rewind(Form<5>, RewindAnswer),
     /// To Needs, one for each file system.
     Needs(Form<7>, Vec<RoomNeed>),
+    /// To Admit.
+    Admission(Form<7>, Admission),
 }
 
 /// A request of a member, for a run or for the page.
@@ -146,6 +158,8 @@ pub enum MemberRequest {
     Arrival(Form<7>, VmLoad, Fqdn),
     /// A person calls your run of this failed-over VM lost. Give the VM to this host; without one, only say whether you would.
     GiveUpRun(Form<7>, VmId, Option<MemberId>),
+    /// Would this VM start on you?
+    Verdict(Form<7>, VmId, Freshness),
 }
 
 /// An export or a seed that is under way.
@@ -334,6 +348,8 @@ pub enum MemberAnswer {
     Departure(Form<7>, VmLoad, Vec<RoomNeed>),
     /// To Arrival.
     Arrival(Form<7>, Vec<RoomNeed>),
+    /// To Verdict.
+    Verdict(Form<7>, Box<Verdict>),
 }
 
 // The names under which these were released.

@@ -2,6 +2,7 @@
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::level::Form;
+use landfall_proto::message::admission::{Admission, Demand, Freshness, Supply, Verdict};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::rewind::{
     FetchAnswer, Gap, RewindAnswer, RewindRequest, TickRow, TrailFigures, TrailListing, Which, Window,
@@ -184,6 +185,20 @@ fn history_steps() -> [HistoryStep; 17] {
     ]
 }
 
+fn admission() -> Admission {
+    let mut admission = Admission::default();
+    admission.obstacles.push(refusal());
+    admission.warnings.push("slow".to_owned());
+    admission
+}
+
+fn verdict() -> Verdict {
+    let mut verdict = Verdict::pending("busy");
+    verdict.demand = Demand { bytes: 3, page_kib: Some(4) };
+    verdict.supply = Supply { bytes: Some(5), huge_pages: [(6, 7)].into() };
+    verdict
+}
+
 fn load() -> VmLoad {
     VmLoad {
         vm: vm(),
@@ -223,6 +238,7 @@ fn site_requests() -> [SiteRequest; 18] {
         SiteRequest::Rewind(Form, vm(), RewindRequest::Make(Which::Number(5))),
         SiteRequest::HasRules(Form, true),
         SiteRequest::Needs(Form, vec![load()]),
+        SiteRequest::Admit { form: Form, vm: vm(), overcommit: true },
     ]
 }
 
@@ -233,6 +249,7 @@ fn site_answers() -> [SiteAnswer; 4] {
         SiteAnswer::Half(Some(run())),
         SiteAnswer::Rewind(Form, RewindAnswer::Making),
         SiteAnswer::Needs(Form, needs()),
+        SiteAnswer::Admission(Form, admission()),
     ]
 }
 
@@ -259,6 +276,7 @@ fn job_requests() -> [MemberRequest; 22] {
         MemberRequest::Rewind(Form, vm(), RewindRequest::Label(label())),
         MemberRequest::Departure(Form, vm(), run().peer),
         MemberRequest::Arrival(Form, load(), run().peer),
+        MemberRequest::Verdict(Form, vm(), Freshness::Now),
         MemberRequest::Exports(Form, vm()),
         MemberRequest::StopExports(Form, vm()),
     ]
@@ -298,6 +316,7 @@ fn job_answers() -> [MemberAnswer; 17] {
         MemberAnswer::Rewind(Form, listing()),
         MemberAnswer::Departure(Form, load(), needs()),
         MemberAnswer::Arrival(Form, needs()),
+        MemberAnswer::Verdict(Form, Box::new(verdict())),
         MemberAnswer::Exports(
             Form,
             vec![ExportFigures {

@@ -11,6 +11,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::http::Socket;
 use super::wire;
+use crate::admission::{self, Candidate, Verdict};
 use crate::codes;
 use crate::config::{VmServiceConfig, VmServiceKind};
 use crate::instant::{Abilities, Asked, DiskWaits, Instant, Mark, Note};
@@ -124,6 +125,13 @@ impl VmService for Remote {
         let body = wire::RehearseBody { command: command.to_vec(), terms: terms.clone() };
         match self.socket.call(Method::POST, &vm_route(wire::REHEARSE, vm), Some(&body), WRITE_WAIT).await {
             Err(refusal) if is_older(&refusal) => self.can_run(vm, command).await,
+            answer => answer,
+        }
+    }
+
+    async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
+        match self.socket.call(Method::POST, &vm_route(wire::ADMIT, vm), Some(candidate), RUN_WAIT).await {
+            Err(refusal) if is_older(&refusal) => admission::without_trial(self, vm, candidate).await,
             answer => answer,
         }
     }

@@ -28,6 +28,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::wire::{
     self, ErrorBody, FreezeBody, InstantBody, NoteList, RegisterBody, RehearseBody, StorageList, ThawBody, VmList,
 };
+use crate::admission::Verdict;
 use crate::codes;
 use crate::instant::{Abilities, DiskWaits, Instant};
 use crate::service::{FreezeId, KnownImage, VmService};
@@ -98,6 +99,7 @@ fn router() -> Router<Arc<dyn VmService>> {
         .route(wire::STOP, post(stop))
         .route(wire::CAN_RUN, post(can_run))
         .route(wire::REHEARSE, post(rehearse))
+        .route(wire::ADMIT, post(admit))
         .route(wire::FORMATS, put(retain_formats))
         .route(wire::SHUTDOWN, post(shut_down))
         .route(wire::MARKS, delete(forget_marks))
@@ -193,6 +195,13 @@ async fn can_run(State(service): Service, Segment(vm): Segment<String>, bytes: B
 async fn rehearse(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
     match vm.parse().and_then(|vm| Ok((vm, body(&bytes)?))) {
         Ok((vm, RehearseBody { command, terms })) => Answer(service.can_run_with(vm, &command, &terms).await),
+        Err(refusal) => Answer(Err(refusal)),
+    }
+}
+
+async fn admit(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<Verdict> {
+    match vm.parse().and_then(|vm| Ok((vm, body(&bytes)?))) {
+        Ok((vm, candidate)) => Answer(service.admit(vm, &candidate).await),
         Err(refusal) => Answer(Err(refusal)),
     }
 }

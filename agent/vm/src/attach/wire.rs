@@ -32,6 +32,8 @@ pub const START: &str = "/v1/vms/{vm}/start";
 pub const CAN_RUN: &str = "/v1/vms/{vm}/can-run";
 /// The VM service: POST of a [`RehearseBody`]. An older one lacks the route.
 pub const REHEARSE: &str = "/v1/vms/{vm}/rehearse";
+/// The VM service: POST of a [`Candidate`](crate::admission::Candidate). An older one lacks the route.
+pub const ADMIT: &str = "/v1/vms/{vm}/admit";
 /// The VM service: POST.
 pub const STOP: &str = "/v1/vms/{vm}/stop";
 /// The VM service: PUT keeps the VM from being started, DELETE gives it free.

@@ -52,6 +52,7 @@ pub use vm_file::{VM_FILE, check as check_vm_file, faults as vm_file_faults};
 use self::freeze::{Freezes, Mark};
 use self::ledger::Ledger;
 use self::vm::Vm;
+use crate::admission::{Candidate, Verdict};
 use crate::aside::blocking;
 use crate::codes;
 use crate::config::StorageConfig;
@@ -350,6 +351,10 @@ impl VmService for Directory {
             vm.stop(&inner, session.is_some())
         })
         .await
+    }
+
+    async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
+        Verdict::of_check(self.can_run(vm, &candidate.command).await)
     }
 
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {

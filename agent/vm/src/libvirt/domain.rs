@@ -9,6 +9,7 @@ use landfall_proto::{Class, Refusal};
 use roxmltree::{Document, Node};
 
 use super::replicas::addresses;
+use super::replicas::definition::host_devices::HostDevice;
 use super::replicas::role::Role;
 use super::tracking::marks::{self, Recorded};
 use crate::codes;
@@ -38,6 +39,8 @@ pub(super) struct Domain {
     pub adapters: Vec<Adapter>,
     /// The devices of this host that it uses and that no other host has, for people.
     pub bound: Vec<String>,
+    /// Those of them that can be looked for.
+    pub host_devices: Vec<HostDevice>,
     /// Whether it has memory whose content outlives it.
     pub nvdimm: bool,
     /// Whether it is set up for Windows, and has no `<genid>`.
@@ -96,6 +99,7 @@ impl Domain {
             disks: domain_disks::of(root),
             adapters: of_kind("interface").enumerate().map(|(number, node)| adapter(number, node, &given)).collect(),
             bound: devices.iter().copied().filter_map(bound).collect(),
+            host_devices: HostDevice::all_in(xml),
             nvdimm: of_kind("memory").any(|node| node.attribute("model") == Some("nvdimm")),
             lacks_generation: is_for_windows(root) && child(root, "genid").is_none(),
             marks: marks::read(root),

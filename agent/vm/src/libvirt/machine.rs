@@ -16,6 +16,7 @@ use super::replicas::definition::tree::Element;
 use super::replicas::machine_disk::Machine;
 use super::replicas::offers::time_zone;
 use super::replicas::origin::Origin;
+use super::replicas::processor;
 use super::replicas::role::Role;
 use super::replicas::{boot_disk, machine_disk};
 use crate::aside::blocking;
@@ -123,13 +124,16 @@ impl Host {
             // Files are read by the paths of this host's domain: those in the definition may be another site's choice.
             let mut machine = machine_disk::gather(Path::new("/"), &domain.to_string(), description.autostart)?;
             let zone = clock::zone_of(&domain, time_zone(Path::new("/")));
+            let features = processor::of_guest(Path::new("/"), &domain);
             let labels = write_boot(&boot, domain, &machine)?;
             if fs::read_to_string(&carried).unwrap_or_default() != labels {
                 fs::write(&carried, labels).map_err(|error| unreadable(&carried.display().to_string(), &error))?;
             }
             origin.restore(&mut machine)?;
-            if let Some(zone) = zone.filter(|_| machine.files.len() < machine_disk::FILES_MAX) {
-                machine.files.insert(clock::TIME_ZONE.to_owned(), zone.into_bytes());
+            for (name, text) in [(clock::TIME_ZONE, zone), (processor::FEATURES, features)] {
+                if let Some(text) = text.filter(|_| machine.files.len() < machine_disk::FILES_MAX) {
+                    machine.files.insert(name.to_owned(), text.into_bytes());
+                }
             }
             machine_disk::write(&path, &machine)
         })

@@ -21,6 +21,12 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
         let message = format!("{device} stays behind: a failed-over VM starts without it");
         note(codes::STAYS_BEHIND, message, "add what the VM needs in its place after a failover".to_owned())
     });
+    let absent = domain.host_devices.iter().filter(|_| !domain.marks.is_empty()).filter_map(|device| {
+        let message =
+            format!("this host lacks the VM's device {}: a failback starts the VM without it", device.absent()?);
+        let remedy = format!("connect it, or take it out of the definition: `virsh edit {}`", domain.id);
+        Some(note(codes::DEVICE_LEFT_OUT, message, remedy))
+    });
     let found = || known.images.iter().flatten();
     // They matter to nobody before the VM is replicated.
     let snapshots = found().filter(|found| found.snapshots > 0 && !domain.marks.is_empty()).map(|found| {
@@ -53,5 +59,5 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
                        controller then damages its directory";
         note(codes::NO_GENERATION_ID, message.to_owned(), format!("add <genid/> with `virsh edit {}`, and start it anew", domain.id))
     });
-    bound.chain(generation).chain(snapshots).chain(whole).chain(resting).collect()
+    bound.chain(absent).chain(generation).chain(snapshots).chain(whole).chain(resting).collect()
 }

@@ -15,13 +15,16 @@ mod archive;
 pub mod boot_disk;
 pub mod definition;
 pub(super) mod domains;
+mod guest_state;
 mod homecoming;
 pub(super) mod hook;
 pub mod host;
+mod huge_pages;
 pub mod machine_disk;
 pub mod networks;
 pub mod offers;
 pub(super) mod origin;
+pub(super) mod processor;
 mod rehearsal;
 mod replica_xml;
 pub mod role;
@@ -39,7 +42,7 @@ use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
-use landfall_proto::refusal::quoted;
+
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::{folder_of, remove};
 use tokio::sync::{Mutex, OnceCell};
@@ -87,9 +90,10 @@ pub struct Replicas {
     /// Under what the hook was last proven to work, since this service runs; or why it must stay away.
     proven: Mutex<Result<Option<Conditions>, Refusal>>,
     usual: OnceCell<Host>,
-    /// The replicas that could run here.
+
     rehearsed: parking_lot::Mutex<BTreeMap<VmId, Rehearsed>>,
     trials: trial::Trials,
+    huge_pages: huge_pages::Claims,
     /// How long a failed-over VM may take to shut down.
     patience: Duration,
 }
@@ -115,6 +119,7 @@ impl Replicas {
             usual: OnceCell::new(),
             rehearsed: parking_lot::Mutex::default(),
             patience: SHUTDOWN,
+            huge_pages: huge_pages::Claims::default(),
         }
     }
 
@@ -183,6 +188,7 @@ impl Replicas {
             return refused(codes::VM_LOCKED, "is locked on this host", remedy);
         }
         let id = vm.to_string();
+        let _allocating = self.huge_pages.redeem(vm).await;
         let start = ["start", &id];
         let mut started = self.domains.virsh.run(CHANGE, &start).await;
         if let Some(role) = found.role.as_ref().filter(|_| started.is_err()) {
@@ -202,10 +208,7 @@ impl Replicas {
         let (refusal, user) = (Refusal::from(failure).field("vm"), self.usual().await?.user);
         let closed = found.role.and_then(|role| closed_folder(Path::new(&role.folder), user));
         Err(match closed {
-            Some(folder) => refusal.remedy(format!(
-                "let QEMU's user (uid {user}) pass through a folder: `chmod o+x {}`",
-                quoted(&folder.to_string_lossy())
-            )),
+            Some(folder) => refusal.remedy(run_files::how_to_open(&folder, user)),
             None => refusal,
         })
     }
@@ -350,8 +353,12 @@ impl Replicas {
         .await
     }
 
+    fn notes_file(&self, vm: VmId) -> PathBuf {
+        self.folder.join("notes").join(format!("{vm}.json"))
+    }
+
     async fn set_notes(&self, vm: VmId, notes: Vec<Note>) -> Result<(), Refusal> {
-        let file = self.folder.join("notes").join(format!("{vm}.json"));
+        let file = self.notes_file(vm);
         blocking(move || match serde_json::to_string(&notes) {
             Ok(text) if fs::read(&file).is_ok_and(|known| known == text.as_bytes()) => Ok(()),
             Ok(text) if !notes.is_empty() => {
@@ -366,6 +373,7 @@ impl Replicas {
     /// Forgets what is known of a VM as a replica, or as one that is failed over.
     async fn forget(&self, vm: VmId) -> Result<(), Refusal> {
         self.rehearsed().remove(&vm);
+        self.huge_pages.release(vm);
         self.set_notes(vm, Vec::new()).await
     }
 

@@ -1,12 +1,11 @@
 //! The service's answers to the agent.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use landfall_proto::id::{NodeName, VmId};
+use landfall_proto::id::VmId;
 use landfall_proto::model::{GuestNetwork, PromotionId};
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
@@ -15,7 +14,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::catalog::{Catalog, POLL_EVERY};
-use super::daemon::guard::{Guard, GuardProgram};
+use super::daemon::guard::Guard;
 use super::daemon::virsh::Virsh;
 use super::disks::disk_server::Opened;
 use super::disks::uses::LastUses;
@@ -23,6 +22,7 @@ use super::guests::addressing::{self, Addressing};
 use super::guests::cables::Cables;
 use super::guests::{freezing, signs};
 use super::host::Host;
+use super::options::Options;
 use super::pacemaker::Pacemaker;
 use super::reading::direct;
 use super::reading::instants::Instants;
@@ -31,9 +31,9 @@ use super::replicas::Replicas;
 use super::stopping::Obstacles;
 use super::tracking::last_writes::LastWrites;
 use super::{notes, stopping, upkeep};
+use crate::admission::{Candidate, Verdict};
 use crate::aside::{aside, blocking};
 use crate::codes;
-use crate::config::{LibvirtConfig, StorageConfig};
 use crate::instant::{Abilities, Asked, DiskWaits, Instant, Mark, Note, View};
 use crate::retired;
 use crate::service::{
@@ -46,45 +46,8 @@ use crate::vm_path::owner::{Claim, PRIVATE};
 use crate::vm_path::sight::{Home, refuse_second};
 use crate::vm_path::{durable, settings, unreadable};
 
-/// Where libvirt keeps the folder of each running VM.
-const DOMAINS: &str = "/var/lib/libvirt/qemu";
 /// How long the first list may take before the service answers without it.
 const FIRST_POLL: Duration = Duration::from_secs(10);
-
-/// What a `libvirt` service is made of.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The node it serves.
-    pub node: NodeName,
-    /// The folder of its own files; created where it is missing.
-    pub path: PathBuf,
-    /// The storage locations for replicas.
-    pub storage: Vec<StorageConfig>,
-    /// Where libvirt's daemon answers.
-    pub uri: String,
-    /// The networks that have another name here than at the primary.
-    pub networks: BTreeMap<String, String>,
-    /// Where libvirt keeps the folder of each running VM.
-    pub domains: PathBuf,
-    /// Time.
-    pub clock: Arc<dyn Clock>,
-    /// How this program is run as a guard.
-    pub guard: GuardProgram,
-}
-
-impl Options {
-    /// Those of a node.
-    pub fn new(
-        node: NodeName,
-        path: PathBuf,
-        storage: Vec<StorageConfig>,
-        config: &LibvirtConfig,
-        clock: Arc<dyn Clock>,
-    ) -> Self {
-        let LibvirtConfig { uri, networks } = config.clone();
-        Self { node, path, storage, uri, networks, domains: DOMAINS.into(), clock, guard: GuardProgram::default() }
-    }
-}
 
 /// The `libvirt` service. Dropping it ends every instant; VMs that run go on running.
 pub struct Libvirt {
@@ -434,6 +397,10 @@ impl VmService for Libvirt {
         let retired = self.inner.replicas.retire(vm, id).await;
         self.inner.follow(vm).await;
         retired
+    }
+
+    async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
+        self.inner.replicas.admit(vm, candidate).await
     }
 
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {

@@ -17,6 +17,7 @@ mod devices;
 pub(in crate::libvirt) mod files;
 mod firmware;
 mod home;
+pub(in crate::libvirt) mod host_devices;
 pub(super) mod merge;
 mod platform;
 mod portable;
@@ -36,6 +37,7 @@ use landfall_replica::image::ImageFormat;
 use uuid::Uuid;
 
 pub(super) use self::portable::remove_ours;
+pub(super) use self::speed::demand;
 use self::tree::Element;
 use super::host::Host;
 use super::machine_disk::Machine;
@@ -96,7 +98,7 @@ pub struct Derived {
     pub original: String,
     /// Whether the UEFI variables of the point fit its firmware.
     pub keeps_variables: bool,
-    /// The file that these belong in, if the VM has come home to its own.
+    /// The VM's own file of variables at its home, if that fits the firmware.
     pub own_variables: Option<PathBuf>,
     /// What is not as it was.
     pub notes: Vec<Note>,

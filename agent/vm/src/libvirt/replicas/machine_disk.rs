@@ -220,7 +220,7 @@ fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, Refusal> {
     Ok(Some(bytes))
 }
 
-fn read_folder(folder: &Path) -> Result<BTreeMap<String, Vec<u8>>, Refusal> {
+pub(super) fn read_folder(folder: &Path) -> Result<BTreeMap<String, Vec<u8>>, Refusal> {
     let mut files = BTreeMap::new();
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(files),

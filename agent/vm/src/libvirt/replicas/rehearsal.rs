@@ -1,6 +1,7 @@
 //! What a failover of a replica would find on this node, known on quiet days: the domain is derived from its newest
 //! recovery point, and tried. Nothing is defined.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,18 +14,19 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::definition::tree::Element;
-use super::definition::{self, Derived, Layer, Wanted};
+use super::definition::{self, Layer, Wanted};
 use super::host::Host;
 use super::machine_disk::{self, Machine, is_disk_of_guest};
 use super::role::Role;
-use super::trial::{self, Trial, Verdict};
-use super::{Replicas, boot_disk, launching};
+use super::trial::{self, Outcome, Trial};
+use super::{Replicas, boot_disk, launching, run_files};
+use crate::admission::{self, Candidate, Freshness, Verdict};
 use crate::aside::blocking;
 use crate::codes;
 use crate::instant::Note;
 use crate::launching::Starter;
 use crate::libvirt::daemon::virsh::printable;
-use crate::service::{MISSING_AT_REPLICA, TRIAL_FAILED, Terms, VmRole};
+use crate::service::{TRIAL_FAILED, Terms, VmRole};
 
 /// For how long a good rehearsal counts while the point's description stays: a host can lose a bridge or a secret.
 const GOOD_FOR: Duration = Duration::from_secs(120);
@@ -32,102 +34,165 @@ const GOOD_FOR: Duration = Duration::from_secs(120);
 /// The most letters of libvirt's words that are passed on.
 const SAID_MAX: usize = 400;
 
-/// A rehearsal that has found nothing to mend.
+/// For how long a rehearsal counts that has found something, which the operator may be mending.
+const BAD_FOR: Duration = Duration::from_secs(10);
+
+/// The last rehearsal of a VM.
 #[derive(Clone, Debug)]
 pub(super) struct Rehearsed {
-    folder: PathBuf,
-    content: (Root, Vec<String>),
-    terms: Terms,
-    at: Instant,
+    newest: Content,
+    candidate: Candidate,
+    verdict: Verdict,
+    until: Instant,
+}
+
+/// What a rehearsal depends on in a point.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Content {
+    machine: Root,
+    targets: Vec<String>,
 }
 
 /// The newest point of a replica, as far as it matters here.
 struct Newest {
     /// The image of its `machine` disk.
     machine: PathBuf,
-    /// The content of that, and the targets of all disks.
-    content: (Root, Vec<String>),
+    content: Content,
 }
 
 impl Replicas {
-    /// Whether a VM with this command can run here with all that it needs. Of a replica on this node that is known for
-    /// its newest recovery point; [`Replicas::notes`] then has what a failover would change.
+    /// Whether a registered replica can run here with all that it needs, as an older agent asks it. [`Replicas::notes`] then has
+    /// what a failover would change.
     pub async fn can_run(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
         if let Starter::Program(command) = Starter::of(command) {
             return Err(launching::needs_folders(command));
         }
-        let known = self.rehearsed().get(&vm).cloned();
-        let folder = match &known {
-            Some(known) => known.folder.clone(),
-            None => match self.domains.find(vm).await?.and_then(|found| found.role) {
-                Some(role) if role.part == VmRole::Replica => role.folder.into(),
-                _ => return Ok(()),
-            },
-        };
-        let within = folder.clone();
-        let Some(Newest { machine, content }) = blocking(move || newest(&within)).await? else { return Ok(()) };
-        if known.is_some_and(|known| known.content == content && known.terms == *terms && known.at.elapsed() < GOOD_FOR)
-        {
-            return Ok(());
-        }
-        let machine = blocking(move || machine_disk::read(&machine)).await?;
-        let wanted = wanted(vm, &machine, &content.1);
-        let host = self.host_for(&machine, terms).await?;
-        let (derived, machine) = self.derive_on(host.clone(), machine, terms, wanted.clone()).await?;
-        let verdict = match derived.obstacles.is_empty() {
-            true => self.try_out(&derived, host, machine, terms, wanted).await?,
-            false => None,
-        };
-        let Derived { mut notes, missing, mut obstacles, .. } = derived;
-        match &verdict {
-            Some(Verdict::Fails(said)) => obstacles.push(does_not_start(vm, said)),
-            Some(Verdict::Untried(why)) => notes.push(untried(vm, why)),
-            Some(Verdict::Starts) | None => {}
-        }
-        let later = |note: Note| Note { message: format!("after a failover to this host: {}", note.message), ..note };
-        // Such a note changes as soon as this node gets a network or a firmware, or loses a mount.
-        let awaits_remedy = notes.iter().any(|note| {
-            matches!(&*note.code, codes::ADAPTER_UNCONNECTED | codes::UEFI_VARIABLES_LEFT_OUT | codes::DISK_STAYED)
-        });
-        self.set_notes(vm, missing.iter().cloned().chain(notes).map(later).collect()).await?;
-        let refusal = obstacles.into_iter().next().or_else(|| refusal_of(&missing));
-        if refusal.is_none() && !awaits_remedy && verdict == Some(Verdict::Starts) {
-            self.rehearsed().insert(vm, Rehearsed { folder, content, terms: terms.clone(), at: Instant::now() });
-        } else {
-            self.rehearsed().remove(&vm);
-        }
-        refusal.map_or(Ok(()), Err)
+        let Some(folder) = self.folder_of_replica(vm).await? else { return Ok(()) };
+        let verdict =
+            self.rehearse(vm, &Candidate::new(command.to_vec(), terms.clone(), folder, Freshness::Recent)).await?;
+        self.set_notes(vm, admission::forecast(&verdict)).await?;
+        admission::refusal(&verdict).map_or(Ok(()), Err)
     }
 
-    /// Has the host try the domain that was `derived` for `wanted`. `None` while its verdict is still to come.
-    async fn try_out(
+    /// As [`VmService::admit`](crate::VmService::admit).
+    pub(in crate::libvirt) async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
+        if let Starter::Program(command) = Starter::of(&candidate.command) {
+            return Verdict::of_check(Err(launching::needs_folders(command)));
+        }
+        // This agent shows the notes itself, so those for an older one would go stale.
+        if self.notes_file(vm).exists() && self.folder_of_replica(vm).await?.is_some() {
+            self.set_notes(vm, Vec::new()).await?;
+        }
+        self.rehearse(vm, candidate).await
+    }
+
+    async fn folder_of_replica(&self, vm: VmId) -> Result<Option<PathBuf>, Refusal> {
+        let role = self.domains.find(vm).await?.and_then(|found| found.role);
+        Ok(role.filter(|role| role.part == VmRole::Replica).map(|role| role.folder.into()))
+    }
+
+    async fn rehearse(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
+        let folder = candidate.folder.clone();
+        let Some(newest) = blocking(move || newest(&folder)).await? else {
+            return Ok(Verdict::pending("it has no recovery point with the VM's definition"));
+        };
+        self.rehearsed().retain(|_, known| Instant::now() < known.until);
+        let is_same = |known: &&Rehearsed| known.newest == newest.content && known.candidate == *candidate;
+        if let Some(known) = self.rehearsed().get(&vm).filter(is_same) {
+            return Ok(known.verdict.clone());
+        }
+        let verdict = self.judge(vm, candidate, &newest).await?;
+        // Such a note changes as soon as this node gets a network or a firmware, or loses a mount.
+        let awaits_remedy =
+            |note: &Note| admission::is_loss(note) || [codes::DISK_STAYED, codes::NOT_TRIED].contains(&&*note.code);
+        let is_good = admission::refusal(&verdict).is_none() && !verdict.notes.iter().any(awaits_remedy);
+        let until = Instant::now() + if is_good { GOOD_FOR } else { BAD_FOR };
+        self.rehearsed().remove(&vm);
+        if verdict.pending.is_none() && candidate.freshness == Freshness::Recent {
+            let known =
+                Rehearsed { newest: newest.content, candidate: candidate.clone(), verdict: verdict.clone(), until };
+            self.rehearsed().insert(vm, known);
+        }
+        Ok(verdict)
+    }
+
+    async fn judge(&self, vm: VmId, candidate: &Candidate, newest: &Newest) -> Result<Verdict, Refusal> {
+        let image = newest.machine.clone();
+        let targets = newest.content.targets.clone();
+        let (wanted, machine) = blocking(move || {
+            let machine = machine_disk::read(&image)?;
+            Ok((Wanted { direct_io: run_files::has_direct_io(&image), ..wanted(vm, &machine, &targets) }, machine))
+        })
+        .await?;
+        let host = self.host_for(&machine, &candidate.terms).await?;
+        let (derived, machine) = self.derive_on(host.clone(), machine, &candidate.terms, wanted.clone()).await?;
+        let domain = Element::domain(&derived.xml)?;
+        let mut verdict = Verdict::default();
+        verdict.demand = definition::demand(&domain);
+        verdict.supply.huge_pages.clone_from(&host.offers.free_huge_pages);
+        verdict.missing = derived.missing;
+        verdict.notes = derived.notes;
+        verdict.obstacle = derived.obstacles.into_iter().next();
+        if verdict.obstacle.is_some() {
+            return Ok(verdict);
+        }
+        let trial = self.trial_of(&domain, &host, machine, candidate, wanted).await?;
+        let remedy = trial.closed.as_ref().map(|folder| run_files::how_to_open(folder, host.user));
+        // A trial takes usual pages, so their lack says nothing of a VM with huge ones.
+        let counts_shortage = candidate.freshness == Freshness::Now && verdict.demand.page_kib.is_none();
+        match self.trials.outcome(trial, &host, candidate.freshness).await {
+            Some(Outcome::Starts) => {}
+            Some(Outcome::Fails(said)) => verdict.obstacle = Some(does_not_start(vm, &said, remedy)),
+            Some(Outcome::Short(said)) if counts_shortage => {
+                let remedy = "free memory or room on this host, as that error says".to_owned();
+                verdict.obstacle = Some(does_not_start(vm, &said, Some(remedy)));
+            }
+            Some(Outcome::Unanswered(why)) if candidate.freshness == Freshness::Now => {
+                verdict.pending = Some(printable(&why, SAID_MAX))
+            }
+            Some(Outcome::Short(why) | Outcome::Untried(why) | Outcome::Unanswered(why)) => {
+                verdict.notes.push(admission::untried(vm, &printable(&why, SAID_MAX)))
+            }
+            None => verdict.pending = Some("the trial is under way".to_owned()),
+        }
+        Ok(verdict)
+    }
+
+    /// The trial of `domain`, which was derived for `wanted`.
+    async fn trial_of(
         &self,
-        derived: &Derived,
-        host: Host,
+        domain: &Element,
+        host: &Host,
         machine: Machine,
-        terms: &Terms,
+        candidate: &Candidate,
         wanted: Wanted,
-    ) -> Result<Option<Verdict>, Refusal> {
-        let disks: Vec<PathBuf> = (0..wanted.disks.len()).map(|number| self.trials.disk(number)).collect();
-        let layers = disks.iter().map(|path| vec![Layer { path: path.clone(), format: ImageFormat::Raw }]);
+    ) -> Result<Trial, Refusal> {
+        let folder = candidate.folder.with_file_name(trial::NAME);
+        let disks: BTreeMap<_, _> =
+            wanted.disks.into_keys().zip((0..).map(|number| trial::disk(&folder, number))).collect();
         let wanted = Wanted {
             name: trial::NAME.to_owned(),
             id: trial::id(),
             role: Role { part: VmRole::Test, ..wanted.role },
-            disks: wanted.disks.into_keys().zip(layers).collect(),
-            direct_io: false,
-            variables: self.trials.variables(),
+            disks: disks.clone(),
+            variables: run_files::variables(&folder),
             files: Default::default(),
             ..wanted
         };
-        let (test, machine) = self.derive_on(host.clone(), machine, terms, wanted).await?;
-        let domain = definition::trial::trial(Element::domain(&test.xml)?, &Element::domain(&derived.xml)?, &host);
-        let variables = machine.variables.filter(|_| test.keeps_variables);
-        Ok(self.trials.verdict(Trial { xml: domain.to_string(), disks, variables }, &host).await)
+        let (test, machine) = self.derive_on(host.clone(), machine, &candidate.terms, wanted).await?;
+        let replica = candidate.folder.clone();
+        let user = host.user;
+        Ok(Trial {
+            xml: definition::trial::trial(Element::domain(&test.xml)?, domain, host).to_string(),
+            closed: blocking(move || Ok(run_files::closed_folder(&replica, user))).await?,
+            variables: machine.variables.filter(|_| test.keeps_variables),
+            folder,
+            disks,
+        })
     }
 }
 
-fn does_not_start(vm: VmId, said: &str) -> Refusal {
+fn does_not_start(vm: VmId, said: &str, remedy: Option<String>) -> Refusal {
     let said = printable(said, SAID_MAX);
     Refusal::new(
         Class::Refused,
@@ -135,27 +200,9 @@ fn does_not_start(vm: VmId, said: &str) -> Refusal {
         format!("this host has tried the VM's definition, and it does not start: {said}"),
     )
     .field("vm")
-    .remedy(format!(
-        "install on this host what that error names, or change the definition at the VM's site: `virsh edit {vm}`"
-    ))
-}
-
-fn untried(vm: VmId, why: &str) -> Note {
-    let why = printable(why, SAID_MAX);
-    Note {
-        vm,
-        code: codes::NOT_TRIED.to_owned(),
-        message: format!("it is not known whether the VM starts, because this host could not try it: {why}"),
-        remedy: format!("repair that; or test the VM yourself: `landfall failover test {vm}`"),
-    }
-}
-
-fn refusal_of(missing: &[Note]) -> Option<Refusal> {
-    let (first, others) = missing.split_first()?;
-    let more =
-        if others.is_empty() { String::new() } else { format!(", and {} more things are missing", others.len()) };
-    let message = format!("{}{more}: only an unplanned failover starts the VM without that", first.message);
-    Some(Refusal::new(Class::Refused, MISSING_AT_REPLICA, message).field("vm").remedy(first.remedy.clone()))
+    .remedy(remedy.unwrap_or_else(|| {
+        format!("install on this host what that error names, or change the VM's definition: `virsh edit {vm}`")
+    }))
 }
 
 /// The newest point of the replica in `folder`; `None` if there is none, or none with a `machine` disk. Blocks.
@@ -166,7 +213,7 @@ fn newest(folder: &Path) -> Result<Option<Newest>, Refusal> {
     Ok(manifest.newest().and_then(|point| {
         let machine = point.disk(&target)?;
         let disks = point.disks.iter().map(|disk| disk.target.to_string()).collect();
-        Some(Newest { machine: layout.path(&machine.file), content: (machine.root, disks) })
+        Some(Newest { machine: layout.path(&machine.file), content: Content { machine: machine.root, targets: disks } })
     }))
 }
 

@@ -6,11 +6,15 @@ use std::path::Path;
 use landfall_proto::Refusal;
 use landfall_replica::image::durable::folder_of;
 
+use super::definition::demand;
+use super::definition::host_devices::usb_products;
 use super::definition::tree::Element;
 use super::definition::{Derived, Wanted, derive};
 use super::domains::Domain;
+use super::guest_state;
 use super::host::Host;
 use super::machine_disk::{self, Machine, within};
+use super::processor;
 use super::role::Role;
 use super::{Replicas, launching, run_files};
 use crate::aside::blocking;
@@ -58,14 +62,16 @@ impl Replicas {
             let adapted = lasting.is_some().then(|| xml.clone());
             let xml = lasting.unwrap_or(xml);
             let (root, placed, origin) = (self.root.clone(), xml.clone(), origin.clone());
+            let replaced = guest_state::folder(&self.folder, id, terms).filter(|_| !run.test);
             blocking(move || {
-                match (machine.variables.as_ref().filter(|_| keeps_variables), own_variables) {
-                    (Some(variables), Some(own)) => run_files::overwrite(&within(&root, &own), variables)?,
-                    (Some(variables), None) => run_files::place_once(&run_files::variables(&images), variables)?,
-                    (None, _) => {}
-                }
+                let places = guest_state::Places { root, images, replaced };
+                places.put_variables(
+                    &placed,
+                    machine.variables.as_deref().filter(|_| keeps_variables),
+                    own_variables,
+                )?;
                 run_files::give_overlays(&disks, user)?;
-                run_files::place_tpm(&root, &placed, &machine.tpm)?;
+                places.put_tpm(&placed, &machine.tpm)?;
                 origin.begin(original, adapted)
             })
             .await?;
@@ -89,15 +95,23 @@ impl Replicas {
         }
     }
 
-    /// Derives `wanted` for this host as it is now. Gives `machine` back.
+    /// Derives `wanted` for this host as it is now, and claims its huge pages. Gives `machine` back.
     pub(super) async fn derive(
         &self,
         machine: Machine,
         terms: &Terms,
         wanted: Wanted,
     ) -> Result<(Derived, Machine), Refusal> {
-        let host = self.host_for(&machine, terms).await?;
-        self.derive_on(host, machine, terms, wanted).await
+        let vm = wanted.id;
+        let _counting = match demand(&Element::domain(&machine.xml)?).page_kib {
+            Some(_) => Some(self.huge_pages.turn.lock().await),
+            None => None,
+        };
+        let mut host = self.host_for(&machine, terms).await?;
+        self.huge_pages.subtract(vm, &mut host.offers.free_huge_pages);
+        let (derived, machine) = self.derive_on(host, machine, terms, wanted).await?;
+        self.huge_pages.claim(vm, demand(&Element::domain(&derived.xml)?));
+        Ok((derived, machine))
     }
 
     /// What this host has now for the VM of `machine`.
@@ -121,7 +135,10 @@ impl Replicas {
         let terms = Terms { was_pacemakers: pacemaker::has_had(&self.folder, wanted.id), ..terms.clone() };
         blocking(move || {
             let size = |path: &str| fs::metadata(within(&root, Path::new(path))).ok().map(|file| file.len());
-            Ok((derive(&machine, &terms, &wanted, &host, &size)?, machine))
+            let terms = Terms { usb_products: Some(usb_products(&root)), ..terms };
+            let mut derived = derive(&machine, &terms, &wanted, &host, &size)?;
+            derived.notes.extend(processor::loss(&root, wanted.id, &machine));
+            Ok((derived, machine))
         })
         .await
     }

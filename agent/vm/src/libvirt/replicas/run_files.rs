@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Write;
 use std::io::{ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use landfall_proto::refusal::quoted;
 use landfall_replica::image::durable::{fault, folder_of, remove, replace, sync_folder};
 use landfall_replica::image::{ImageFormat, qcow2};
 use rustix::fs::{Mode, OFlags};
@@ -74,7 +76,12 @@ pub(super) fn place_once(file: &Path, content: &[u8]) -> Result<(), Refusal> {
 
 /// Writes a file that keeps its owner and its label. If a crash cuts that off, the VM is not defined yet.
 pub(super) fn overwrite(file: &Path, content: &[u8]) -> Result<(), Refusal> {
-    let written = fs::write(file, content).and_then(|()| fs::File::open(file)?.sync_all());
+    // It is not emptied first: the next try knows by its size which variables fit.
+    let written = fs::OpenOptions::new().write(true).open(file).and_then(|mut open| {
+        open.write_all(content)?;
+        open.set_len(content.len() as u64)?;
+        open.sync_all()
+    });
     written.map_err(|error| fault("write", file, &error))
 }
 
@@ -164,6 +171,11 @@ pub(super) fn keep(root: &Path, xml: &str, origin: &Origin, images: &Path, autos
     let mut machine = gather(root, xml, autostart)?;
     origin.restore(&mut machine)?;
     machine_disk::write(&images.join("machine.raw"), &machine)
+}
+
+/// The remedy for a [`closed_folder`].
+pub(super) fn how_to_open(folder: &Path, user: u32) -> String {
+    format!("let QEMU's user (uid {user}) pass through a folder: `chmod o+x {}`", quoted(&folder.to_string_lossy()))
 }
 
 /// The first folder above `path` that `user` cannot pass through. Groups and access lists are not looked at.

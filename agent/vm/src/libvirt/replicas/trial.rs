@@ -1,67 +1,123 @@
-//! Has libvirt and QEMU judge a definition on a quiet day (R19): a paused, transient domain with empty disks is ended at once.
+//! Has libvirt and QEMU judge a definition (R19): a paused, transient domain is ended at once. Its disks are empty, but
+//! are made like those of a failover, and lie in the same storage.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_replica::image::durable::{self, fault};
+use landfall_replica::folder::chain;
+use landfall_replica::folder::layout::Layout;
+use landfall_replica::image::{ImageFormat, durable};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::definition::Layer;
 use super::hook::{create_folder, helper_id, write};
 use super::host::Host;
+use super::run_files;
+use crate::admission::Freshness;
 use crate::aside::blocking;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Failure, Trouble, Virsh};
 
-/// The name of each trial: one runs at a time.
+/// The name of each trial, and of its folder in the storage: one runs at a time.
 pub(super) const NAME: &str = "landfall-trial";
-/// For how long a trial counts that has passed, and one that has not: the operator may be mending its cause.
+/// For how long a trial counts that has passed.
 const PASSED_FOR: Duration = Duration::from_secs(24 * 3600);
+/// The pause after the first failure. It doubles up to the second figure: each try starts QEMU twice, and fills its log.
 const FAILED_FOR: Duration = Duration::from_secs(30);
-/// How long a caller waits for the verdict. The trial goes on, and the next call gets it.
+const FAILED_FOR_MOST: Duration = Duration::from_secs(16 * 60);
+/// For how long a failure counts for a command: the operator may just have mended its cause.
+const JUST_NOW: Duration = Duration::from_secs(5);
+/// How long a caller waits for the outcome. The trial goes on, and the next call gets it.
 const PATIENCE: Duration = Duration::from_secs(8);
 /// The size of its disks.
 const DISK_BYTES: u64 = 1 << 20;
+/// The file that stands for a recovery point.
+const BASE: &str = "base.qcow2";
 
 /// Its UUID is that of a helper, which nothing takes for a VM.
 pub(in crate::libvirt) fn id() -> VmId {
     helper_id(u64::MAX)
 }
 
-/// What a host says of a definition.
+/// The files of one disk of a trial in `folder`.
+pub(super) fn disk(folder: &Path, number: usize) -> Vec<Layer> {
+    [&format!("disk-{number}.qcow2"), BASE]
+        .map(|name| Layer { path: folder.join(name), format: ImageFormat::Qcow2 })
+        .into()
+}
+
+/// How a trial has ended. The texts are libvirt's, or the kernel's.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Outcome {
     Starts,
-    /// It does not, in libvirt's words.
     Fails(String),
-    /// No VM could be tried, for this reason.
+    /// Memory or room is short at this moment, which says nothing of the night.
+    Short(String),
+    /// libvirt has not answered.
+    Unanswered(String),
+    /// This host starts no trial of any VM.
     Untried(String),
 }
 
 /// A domain that is to be tried.
 pub(super) struct Trial {
     pub(super) xml: String,
-    /// The files that it has as disks.
-    pub(super) disks: Vec<PathBuf>,
+    /// The folder of its files, which exists only meanwhile.
+    pub(super) folder: PathBuf,
+    /// The folder above that which QEMU's user seems unable to enter.
+    pub(super) closed: Option<PathBuf>,
+    pub(super) disks: BTreeMap<String, Vec<Layer>>,
     /// The content of its UEFI variables, if it begins with some.
     pub(super) variables: Option<Vec<u8>>,
 }
 
-/// A verdict, and until when it counts.
+impl Trial {
+    /// Trials with the same key end alike.
+    fn key(&self, host: &Host) -> [u8; 32] {
+        let flash = self.variables.as_ref().map(Vec::len);
+        blake3::hash(format!("{} {} {:?} {flash:?}", self.xml, host.software, self.closed).as_bytes()).into()
+    }
+
+    /// Blocks.
+    fn make_files(&self, user: u32) -> Result<(), Refusal> {
+        clear(&self.folder);
+        create_folder(&self.folder)?;
+        chain::create_base(&self.folder.join(BASE), DISK_BYTES)?;
+        durable::set_read_only(&self.folder.join(BASE), true)?;
+        for top in self.disks.values().filter_map(|layers| layers.first()) {
+            chain::create_writable(&Layout::new(&self.folder), BASE, "", &top.path, DISK_BYTES)?;
+        }
+        run_files::give_overlays(&self.disks, user)?;
+        self.variables.iter().try_for_each(|bytes| durable::replace_lightly(&run_files::variables(&self.folder), bytes))
+    }
+}
+
+/// The last outcome of a trial.
 #[derive(Clone, Debug)]
 struct Judged {
-    verdict: Verdict,
-    until: Instant,
+    outcome: Outcome,
+    at: Instant,
+    /// When it is repeated on a quiet day.
+    pause: Duration,
 }
 
 impl Judged {
-    fn is_old(&self) -> bool {
-        Instant::now() >= self.until
+    fn after(before: Option<&Self>, outcome: Outcome) -> Self {
+        let pause = match before.filter(|before| before.outcome != Outcome::Starts) {
+            _ if outcome == Outcome::Starts => PASSED_FOR,
+            Some(failed) => FAILED_FOR_MOST.min(2 * failed.pause),
+            None => FAILED_FOR,
+        };
+        Self { outcome, at: Instant::now(), pause }
+    }
+
+    fn lasts(&self, freshness: Freshness) -> Duration {
+        if freshness == Freshness::Now && self.outcome != Outcome::Starts { JUST_NOW } else { self.pause }
     }
 }
 
@@ -69,112 +125,112 @@ impl Judged {
 #[derive(Clone, Debug)]
 pub(super) struct Trials {
     virsh: Virsh,
+    /// Where the definition is that libvirt is to read.
     folder: PathBuf,
-    /// By the hash of the domain and of the host's software.
-    verdicts: Arc<parking_lot::Mutex<BTreeMap<[u8; 32], Judged>>>,
+    judged: Arc<parking_lot::Mutex<BTreeMap<[u8; 32], Judged>>>,
     turn: Arc<Mutex<()>>,
 }
 
 impl Trials {
     pub(super) fn new(virsh: Virsh, folder: PathBuf) -> Self {
-        Self { virsh, folder, verdicts: Arc::default(), turn: Arc::default() }
+        Self { virsh, folder, judged: Arc::default(), turn: Arc::default() }
     }
 
-    pub(super) fn disk(&self, number: usize) -> PathBuf {
-        self.folder.join(format!("disk-{number}.raw"))
-    }
-
-    pub(super) fn variables(&self) -> PathBuf {
-        self.folder.join("variables")
-    }
-
-    /// The verdict on `trial`; `None` while there is none yet. VMs that are alike share one.
-    pub(super) async fn verdict(&self, trial: Trial, host: &Host) -> Option<Verdict> {
-        let key =
-            *blake3::Hasher::new().update(trial.xml.as_bytes()).update(host.software.as_bytes()).finalize().as_bytes();
-        let known = || self.verdicts.lock().get(&key).cloned();
-        let before = known();
-        if before.as_ref().is_none_or(Judged::is_old) {
+    /// The outcome of `trial`; `None` while there is none yet. VMs that are alike share one.
+    pub(super) async fn outcome(&self, trial: Trial, host: &Host, freshness: Freshness) -> Option<Outcome> {
+        let key = trial.key(host);
+        let known = || self.judged.lock().get(&key).cloned();
+        if known().is_none_or(|judged| judged.at.elapsed() >= judged.lasts(freshness)) {
             // A caller that gives up must not leave the domain behind.
-            let tried = tokio::spawn(self.clone().renew(key, trial, control(host, &self.disk(0))));
-            // An old verdict counts until the new one is there: to a move, a late answer would mean no obstacle.
-            if before.is_none() {
-                _ = timeout(PATIENCE, tried).await;
+            let tried = tokio::spawn(self.clone().renew(trial, host.clone(), Instant::now()));
+            if timeout(PATIENCE, tried).await.is_err() && freshness == Freshness::Now {
+                return None;
             }
         }
-        known().map(|judged| judged.verdict)
+        known().map(|judged| judged.outcome)
     }
 
-    /// Judges `trial` in its turn, unless another call has done so meanwhile.
-    async fn renew(self, key: [u8; 32], trial: Trial, control: String) {
+    /// Judges `trial` in its turn, unless another call has done so since it was `asked` for.
+    async fn renew(self, trial: Trial, host: Host, asked: Instant) {
         let _turn = self.turn.lock().await;
-        if self.verdicts.lock().get(&key).is_some_and(|judged| !judged.is_old()) {
+        let key = trial.key(&host);
+        if self.judged.lock().get(&key).is_some_and(|judged| judged.at >= asked) {
             return;
         }
-        let verdict = self.judge(trial, control).await;
-        let until = Instant::now() + if verdict == Verdict::Starts { PASSED_FOR } else { FAILED_FOR };
-        let mut verdicts = self.verdicts.lock();
-        verdicts.retain(|_, judged| judged.until.elapsed() < PASSED_FOR);
-        verdicts.insert(key, Judged { verdict, until });
+        let folders = [trial.folder.clone(), self.folder.clone()];
+        let outcome = self.judge(trial, &host).await.unwrap_or_else(|unwritten| Outcome::Short(unwritten.message));
+        _ = crate::aside::aside(move || folders.iter().for_each(|folder| clear(folder))).await;
+        let mut all = self.judged.lock();
+        let judged = Judged::after(all.get(&key), outcome);
+        all.retain(|_, judged| judged.at.elapsed() < 2 * PASSED_FOR);
+        all.insert(key, judged);
     }
 
-    async fn judge(&self, trial: Trial, control: String) -> Verdict {
-        let failure = match self.run(trial).await {
-            Ok(Ok(())) => return Verdict::Starts,
-            Ok(Err(failure)) => failure,
-            Err(refusal) => return Verdict::Untried(refusal.message),
-        };
-        // What is free at this moment says nothing of the night.
-        let is_of_now = Phrase::OutOfMemory.is_in(&failure.said);
-        if is_of_now || !matches!(failure.trouble, Trouble::Other | Trouble::MachineType) {
-            return Verdict::Untried(failure.said);
+    async fn judge(&self, trial: Trial, host: &Host) -> Result<Outcome, Refusal> {
+        let user = host.user;
+        let xml = blocking(move || trial.make_files(user).map(|()| trial.xml)).await?;
+        let Err(failure) = self.run(xml).await? else { return Ok(Outcome::Starts) };
+        let is_unanswered =
+            |failure: &Failure| matches!(failure.trouble, Trouble::Silent | Trouble::NoDaemon | Trouble::Busy);
+        if is_unanswered(&failure) {
+            return Ok(Outcome::Unanswered(failure.said));
         }
-        match self.run(Trial { xml: control, disks: vec![self.disk(0)], variables: None }).await {
-            Ok(Ok(())) => Verdict::Fails(
-                failure.said.replace(&self.folder.join("domain.xml").display().to_string(), "its definition"),
-            ),
-            Ok(Err(failure)) => Verdict::Untried(failure.said),
-            Err(refusal) => Verdict::Untried(refusal.message),
+        if Phrase::OutOfMemory.is_in(&failure.said) {
+            return Ok(Outcome::Short(failure.said));
         }
-    }
-
-    async fn run(&self, trial: Trial) -> Result<Result<(), Failure>, Refusal> {
-        let (folder, variables) = (self.folder.clone(), self.variables());
-        let file = folder.join("domain.xml");
-        let shown = file.to_string_lossy().into_owned();
-        blocking(move || {
-            clear(&folder)?;
-            create_folder(&folder)?;
-            for disk in &trial.disks {
-                File::create(disk)
-                    .and_then(|empty| empty.set_len(DISK_BYTES))
-                    .map_err(|error| fault("create", disk, &error))?;
-            }
-            if let Some(bytes) = &trial.variables {
-                durable::replace_lightly(&variables, bytes)?;
-            }
-            write(&file, &trial.xml, 0o600)
+        Ok(match self.run(control(host)).await? {
+            Ok(()) => Outcome::Fails(failure.said.replace(&*self.file().to_string_lossy(), "its definition")),
+            Err(failure) if is_unanswered(&failure) => Outcome::Unanswered(failure.said),
+            Err(failure) => Outcome::Untried(failure.said),
         })
-        .await?;
+    }
+
+    fn file(&self) -> PathBuf {
+        self.folder.join("domain.xml")
+    }
+
+    async fn run(&self, xml: String) -> Result<Result<(), Failure>, Refusal> {
+        let file = self.file();
+        blocking(move || create_folder(durable::folder_of(&file)).and_then(|()| write(&file, &xml, 0o600))).await?;
         // It ends with the connection, also if libvirt starts it only after this call has been given up.
-        let started = self.virsh.run(CHANGE, &["create", &shown, "--paused", "--autodestroy"]).await;
+        let started =
+            self.virsh.run(CHANGE, &["create", &self.file().to_string_lossy(), "--paused", "--autodestroy"]).await;
         _ = self.virsh.each_undiagnosed(CHANGE, &[&["destroy", &id().to_string()]]).await;
-        let folder = self.folder.clone();
-        blocking(move || clear(&folder)).await.map(|()| started.map(drop))
+        Ok(started.map(drop))
     }
 }
 
-fn clear(folder: &Path) -> Result<(), Refusal> {
-    std::fs::read_dir(folder).into_iter().flatten().flatten().try_for_each(|file| durable::remove(&file.path()))
+/// Removes a folder of scratch files. What stays goes with the next trial.
+fn clear(folder: &Path) {
+    for file in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+        _ = durable::remove(&file.path());
+    }
+    _ = std::fs::remove_dir(folder);
 }
 
-/// The least domain with a disk. If that does not start either, the fault is not the VM's.
-fn control(host: &Host, disk: &Path) -> String {
-    let (kind, architecture, id) = (host.kind(), &host.architecture, id());
-    let disk = crate::xml::escaped(&disk.to_string_lossy());
+/// The least domain. If that does not start either, the fault is neither the VM's nor its storage's.
+fn control(host: &Host) -> String {
     format!(
-        "<domain type='{kind}'><name>{NAME}</name><uuid>{id}</uuid><memory unit='MiB'>16</memory>\
-         <os><type arch='{architecture}'>hvm</type></os><devices><disk type='file'><driver type='raw'/>\
-         <source file='{disk}'/><target dev='vda' bus='virtio'/></disk><memballoon model='none'/></devices></domain>"
+        "<domain type='{}'><name>{NAME}</name><uuid>{}</uuid><memory unit='MiB'>16</memory>\
+         <os><type arch='{}'>hvm</type></os><devices><memballoon model='none'/></devices></domain>",
+        host.kind(),
+        id(),
+        host.architecture
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failing_trial_backs_off_except_for_a_command() {
+        let fail = |before: &Judged| Judged::after(Some(before), Outcome::Fails(String::new()));
+        let passed = Judged::after(None, Outcome::Starts);
+        let failures: Vec<_> = std::iter::successors(Some(fail(&passed)), |last| Some(fail(last))).take(7).collect();
+        let pauses: Vec<_> = failures.iter().map(|one| one.lasts(Freshness::Recent).as_secs()).collect();
+        assert_eq!(pauses, [30, 60, 120, 240, 480, 960, 960]);
+        assert_eq!(failures[6].lasts(Freshness::Now), JUST_NOW);
+        assert_eq!(Judged::after(failures.last(), Outcome::Starts).lasts(Freshness::Now), PASSED_FOR);
+    }
 }

@@ -46,17 +46,28 @@ impl Deriving<'_> {
         // Code and variables together fill the flash.
         let fills = |code: u64| flash.is_some_and(|bytes| (code + bytes).is_power_of_two());
         let same = found.filter(|(_, code)| is_own || fills(*code) && !(is_chosen && described_fits));
-        self.result.keeps_variables = same.is_some() || described_fits;
+        let own_file =
+            os.child("nvram").map(|file| file.of_child("source", "file").unwrap_or(file.text.trim()).to_owned());
+        let own_file = own_file.filter(|file| self.own && !file.is_empty());
+        let own_bytes = own_file.as_deref().and_then(self.size);
+        let has_own_firmware = is_own && same.is_some();
+        self.result.keeps_variables = match &same {
+            // The other site may have given the VM firmware of another size.
+            Some((_, code)) if is_own => {
+                let expected = own_bytes.or_else(|| os.of_child("nvram", "template").and_then(self.size));
+                flash.is_none() || expected.map_or(fills(*code), |bytes| flash == Some(bytes))
+            }
+            Some(_) => true,
+            None => described_fits,
+        };
+        let own_fits = has_own_firmware || self.result.keeps_variables && (flash.is_none() || flash == own_bytes);
+        self.result.own_variables = own_file.filter(|_| own_bytes.is_some() && own_fits).map(Into::into);
         if same.is_none() && !host.uefi {
             let remedy = "install it: `apt install ovmf` on Debian and Ubuntu, `dnf install edk2-ovmf` on RHEL";
             self.obstacle(codes::NO_UEFI, "the VM starts by UEFI, and this host has no such firmware for VMs", remedy);
         }
         if !self.result.keeps_variables {
-            let message = "this host's UEFI firmware has another size than the VM's: the VM starts with new UEFI \
-                           variables, without its boot entries and its own keys";
-            let remedy = "copy the file in <loader> of `virsh dumpxml VM` from the other site into this host's folder of \
-                          UEFI firmware, at the same path; or choose the guest's boot loader at its console";
-            self.note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
+            self.note_other_variables();
         }
         match same {
             Some(_) if is_own => {}
@@ -65,14 +76,26 @@ impl Deriving<'_> {
         }
         if os.of_child("loader", "stateless") != Some("yes") && (bytes.is_some() || !self.own) {
             let variables = os.ensure("nvram");
-            let own = variables.of_child("source", "file").unwrap_or(variables.text.trim());
-            if !self.terms.own_disks.is_empty() && self.result.keeps_variables && (self.size)(own).is_some() {
-                self.result.own_variables = Some(own.into());
+            if !self.terms.own_disks.is_empty() && self.result.own_variables.is_some() {
                 return;
             }
             variables.unset(&["type"]);
             (variables.text, variables.children) = (self.wanted.variables.to_string_lossy().into_owned(), Vec::new());
         }
+    }
+
+    fn note_other_variables(&mut self) {
+        if self.result.own_variables.is_some() {
+            let message = "the VM had UEFI firmware of another size at the other site: it gets the variables that it had \
+                           here, without the boot entries and keys that it has added there";
+            let remedy = "add them again in the guest, if it has changed any";
+            return self.note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
+        }
+        let message = "this host's UEFI firmware has another size than the VM's: the VM starts with new UEFI \
+                       variables, without its boot entries and its own keys";
+        let remedy = "copy the file in <loader> of `virsh dumpxml VM` from the other site into this host's folder of \
+                      UEFI firmware, at the same path; or choose the guest's boot loader at its console";
+        self.note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
     }
 
     /// Lets the firmware be chosen by what it can do: its files have other paths on another distribution.

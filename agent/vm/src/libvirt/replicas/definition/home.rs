@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::adapters::{ATTACHMENT, ATTACHMENT_ATTRIBUTES, mac_of, unplug};
+use super::host_devices::HostDevice;
 use super::merge::{differences, identity, merge};
-use super::portable::{pci_address, remove_ours};
+use super::portable::remove_ours;
 use super::tree::Element;
 use super::{Derived, Deriving, allowed, listed};
 use crate::codes;
@@ -98,13 +99,21 @@ impl Deriving<'_> {
         }
     }
 
-    /// Leaves out the PCI and USB devices that another node had, or that this one no longer has.
+    fn has_device(&self, device: &Element) -> bool {
+        match HostDevice::of(device) {
+            Some(HostDevice::Usb(product)) => self.terms.usb_products.as_ref().is_none_or(|all| all.contains(&product)),
+            Some(HostDevice::At(path)) => (self.size)(&path).is_some(),
+            None => true,
+        }
+    }
+
+    /// Leaves out the host's devices that another node had, or that this one no longer has.
     pub(super) fn own_devices(&mut self, domain: &mut Element, left_from_here: bool) {
         domain.ensure("devices").children.retain_mut(|device| {
             let is_adapter = device.name == "interface" && device.is("type", &["hostdev"]);
-            let is_there =
-                |address| self.is_lasting || (self.size)(&format!("/sys/bus/pci/devices/{address}")).is_some();
-            if device.name != "hostdev" && !is_adapter || left_from_here && pci_address(device).is_none_or(is_there) {
+
+            if device.name != "hostdev" && !is_adapter || left_from_here && (self.is_lasting || self.has_device(device))
+            {
                 return true;
             }
             self.stays_behind(device, "a device of the host that it had");

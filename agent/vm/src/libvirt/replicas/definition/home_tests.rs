@@ -152,3 +152,41 @@ fn a_description_has_the_disks_that_run_whatever_the_next_start_would_have() {
     assert_eq!(found, [("vda".to_owned(), Some("4")), ("vdb".to_owned(), None)]);
     assert!(stored.all("devices/controller").len() == 1 && stored.all("devices/disk/alias").is_empty());
 }
+
+#[test]
+fn a_device_that_home_has_lost_is_left_out_of_the_start_and_stays_in_the_definition() {
+    for (kind, source) in [
+        ("usb", "<vendor id='0x0529'/><product id='0x0001'/>"),
+        ("usb", "<address bus='1' device='12'/>"),
+        ("mdev", "<address uuid='a'/>"),
+        ("scsi", "<adapter name='scsi_host2'/><address bus='0' target='3' unit='0'/>"),
+    ] {
+        let xml = vm("", &format!("<hostdev mode='subsystem' type='{kind}'><source>{source}</source></hostdev>"));
+        let mut case = home(&xml, from_away(&xml, |xml| xml));
+        case.terms.usb_products = Some(vec!["0529:0001".to_owned()]);
+        case.has =
+            |path| ["/dev/bus/usb/001/012", "/sys/bus/mdev/devices/a", "/sys/bus/scsi/devices/2:0:3:0"].contains(&path);
+        assert!(case.derive().xml.contains("hostdev"), "{source}");
+        case.terms.usb_products = Some(Vec::new());
+        case.has = |_| false;
+        let derived = case.derive();
+        assert!(!derived.xml.contains("hostdev") && derived.lasting.unwrap().contains("hostdev"), "{source}");
+        assert!(Case::codes(&derived.notes).contains(&"device_left_out"));
+    }
+}
+
+#[test]
+fn the_firmware_at_home_gets_only_variables_of_its_size() {
+    const SMALL: u64 = 131_072;
+    let xml = vm("", "").replace("<os>", "<os><loader type='pflash'>/code</loader><nvram>/own</nvram>");
+    for (own, sent) in [(Some(SMALL), SMALL), (Some(SMALL), 540_672), (None, SMALL), (None, 540_672)] {
+        let mut case = home(&xml, from_away(&xml, |xml| xml));
+        case.machine.variables = Some(vec![0; sent as usize]);
+        case.terms.own_disks = vec!["vda".parse().unwrap()];
+        let size = |path: &str| if path == "/own" { own } else { Some(1_966_080) };
+        let derived = derive(&case.machine, &case.terms, &case.wanted, &case.host, &size).unwrap();
+        assert_eq!(derived.keeps_variables, sent == SMALL);
+        assert_eq!(derived.xml.contains(">/own<"), own.is_some());
+        assert_eq!(Case::codes(&derived.notes).contains(&"uefi_variables_left_out"), sent != SMALL);
+    }
+}

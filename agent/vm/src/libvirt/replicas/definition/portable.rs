@@ -4,6 +4,7 @@ use landfall_proto::refusal::quoted;
 
 use super::adapters::{mac_of, unplug};
 use super::files::{self, Kind, is_medium};
+use super::host_devices::{pci_address, usb_product};
 use super::tree::Element;
 use super::{Deriving, SEED};
 use crate::codes;
@@ -93,6 +94,7 @@ impl Deriving<'_> {
 
     pub(super) fn stays_behind(&mut self, device: &Element, what: &str) {
         let which = pci_address(device).map(|address| format!("PCI {address}"));
+        let which = which.or_else(|| usb_product(device).map(|product| format!("USB {product}")));
         let which = which.or_else(|| device.of_child("target", "dir").map(quoted));
         let which = which.map(|which| format!(" ({which})")).unwrap_or_default();
         let message = format!("{what}{which} stays behind: a failed-over VM starts without it");
@@ -166,11 +168,4 @@ pub(super) fn terminal(device: &mut Element) {
     if !device.is("type", &["vc", "null"]) {
         device.set("type", "pty");
     }
-}
-
-/// The address of the host's PCI device that `device` passes on, as the kernel writes it.
-pub(super) fn pci_address(device: &Element) -> Option<String> {
-    let address = device.child("source")?.child("address")?;
-    let part = |name| u32::from_str_radix(address.get(name)?.trim_start_matches("0x"), 16).ok();
-    Some(format!("{:04x}:{:02x}:{:02x}.{}", part("domain")?, part("bus")?, part("slot")?, part("function")?))
 }

@@ -4,6 +4,7 @@ use landfall_proto::refusal::quoted;
 
 use super::tree::Element;
 use super::{Deriving, listed};
+use crate::admission::Demand;
 use crate::codes;
 
 /// The enlightenments that libvirt has learnt late, with the version that first takes each (its NEWS file).
@@ -22,6 +23,16 @@ fn kibibytes(number: &str, unit: Option<&str>) -> Option<u64> {
     let power = "bkmgt".find(unit.chars().next()?)? as u32;
     let base: u64 = if unit.len() == 2 { 1000 } else { 1024 };
     Some(number.trim().parse::<u64>().ok()?.checked_mul(base.pow(power))?.div_ceil(1024))
+}
+
+/// The memory that `domain` takes.
+pub(in crate::libvirt::replicas) fn demand(domain: &Element) -> Demand {
+    let memory = domain.child("memory").and_then(|memory| kibibytes(&memory.text, memory.get("unit"))).unwrap_or(0);
+    let page_kib = domain.all("memoryBacking/hugepages").first().map(|pages| {
+        let size = pages.all("page").into_iter().find_map(|page| kibibytes(page.get("size")?, page.get("unit")));
+        size.filter(|size| *size > 0).unwrap_or(USUAL_HUGE_PAGE)
+    });
+    Demand { bytes: memory.saturating_mul(1024), page_kib }
 }
 
 impl Deriving<'_> {
@@ -106,21 +117,14 @@ impl Deriving<'_> {
     }
 
     fn huge_pages(&mut self, domain: &mut Element) {
-        let memory = domain.child("memory").and_then(|memory| kibibytes(&memory.text, memory.get("unit"))).unwrap_or(0);
-        let Some(backing) = domain.child_mut("memoryBacking").filter(|backing| backing.child("hugepages").is_some())
-        else {
-            return;
-        };
-        let size =
-            backing.all("hugepages/page").into_iter().find_map(|page| kibibytes(page.get("size")?, page.get("unit")));
-        let size = size.filter(|size| *size > 0).unwrap_or(USUAL_HUGE_PAGE);
-        let needed = memory.div_ceil(size);
+        let Demand { bytes, page_kib: Some(size) } = demand(domain) else { return };
+        let needed = (bytes >> 10).div_ceil(size);
         let all_free = &self.host.offers.free_huge_pages;
         let free = all_free.get(&size).copied().unwrap_or(0);
         if self.host.huge_pages && (free >= needed || all_free.is_empty() || self.is_lasting) {
             return;
         }
-        backing.remove(&["hugepages"]);
+        domain.ensure("memoryBacking").remove(&["hugepages"]);
         let message = format!(
             "the VM's memory is {needed} huge pages of {size} KiB, and this host has {free} free: it gets usual ones"
         );

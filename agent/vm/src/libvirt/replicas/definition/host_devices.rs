@@ -1,0 +1,74 @@
+//! The devices of its host that a definition passes on. They are looked for, not tried: a trial would take them from the host.
+
+use std::fs;
+use std::path::Path;
+
+use super::tree::Element;
+
+/// One of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::libvirt) enum HostDevice {
+    /// Any USB device of this `vendor:product`.
+    Usb(String),
+    /// The one that the kernel shows at this path.
+    At(String),
+}
+
+impl HostDevice {
+    pub(super) fn of(device: &Element) -> Option<Self> {
+        usb_product(device).map(Self::Usb).or_else(|| path_of(device).map(Self::At))
+    }
+
+    /// Those of the domain `xml`.
+    pub(in crate::libvirt) fn all_in(xml: &str) -> Vec<Self> {
+        let Some(Ok(domain)) = xml.contains("hostdev").then(|| Element::domain(xml)) else { return Vec::new() };
+        let adapters = domain.all("devices/interface").into_iter().filter(|adapter| adapter.is("type", &["hostdev"]));
+        domain.all("devices/hostdev").into_iter().chain(adapters).filter_map(Self::of).collect()
+    }
+
+    /// Its name, if this host lacks it. Blocks briefly.
+    pub(in crate::libvirt) fn absent(&self) -> Option<String> {
+        match self {
+            Self::Usb(product) => (!usb_products(Path::new("/")).contains(product)).then(|| format!("USB {product}")),
+            Self::At(path) => (!Path::new(path).exists()).then(|| path.clone()),
+        }
+    }
+}
+
+/// The address of the host's PCI device that `device` passes on, as the kernel writes it.
+pub(super) fn pci_address(device: &Element) -> Option<String> {
+    let address = device.child("source")?.child("address")?;
+    let part = |name| u32::from_str_radix(address.get(name)?.trim_start_matches("0x"), 16).ok();
+    Some(format!("{:04x}:{:02x}:{:02x}.{}", part("domain")?, part("bus")?, part("slot")?, part("function")?))
+}
+
+/// The vendor and product of the host's USB device that `device` passes on.
+pub(super) fn usb_product(device: &Element) -> Option<String> {
+    let part =
+        |name| u16::from_str_radix(device.child("source")?.of_child(name, "id")?.trim_start_matches("0x"), 16).ok();
+    Some(format!("{:04x}:{:04x}", part("vendor")?, part("product")?))
+}
+
+/// Where the kernel shows the device of the host that `device` names by its address.
+fn path_of(device: &Element) -> Option<String> {
+    let source = device.child("source")?;
+    let address = |part| source.of_child("address", part);
+    Some(match device.get("type")? {
+        "usb" => format!("/dev/bus/usb/{:0>3}/{:0>3}", address("bus")?, address("device")?),
+        "mdev" => format!("/sys/bus/mdev/devices/{}", address("uuid")?),
+        "scsi" => {
+            let host = source.of_child("adapter", "name")?.strip_prefix("scsi_host")?;
+            format!("/sys/bus/scsi/devices/{host}:{}:{}:{}", address("bus")?, address("target")?, address("unit")?)
+        }
+        _ => format!("/sys/bus/pci/devices/{}", pci_address(device)?),
+    })
+}
+
+/// The USB devices of the host with this `root`, each as `lsusb` names its vendor and product. Blocks briefly.
+pub(in crate::libvirt) fn usb_products(root: &Path) -> Vec<String> {
+    let product = |device: fs::DirEntry| {
+        let read = |name| fs::read_to_string(device.path().join(name)).ok();
+        Some(format!("{}:{}", read("idVendor")?.trim(), read("idProduct")?.trim()))
+    };
+    fs::read_dir(root.join("sys/bus/usb/devices")).into_iter().flatten().flatten().filter_map(product).collect()
+}

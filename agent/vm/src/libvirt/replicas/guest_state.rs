@@ -1,0 +1,100 @@
+//! Puts a point's UEFI variables and TPM state where the VM finds them. At its home these replace files that its guest has
+//! written, so each of those is copied first (R15).
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_replica::image::durable::{fault, sync_folder};
+
+use super::definition::tree::Element;
+use super::machine_disk::{read_folder, tpm_folder, variables_file, within};
+use super::run_files;
+use crate::service::Terms;
+
+/// The folder for the files with which `vm` has left, if this is its home.
+pub(super) fn folder(replicas: &Path, vm: VmId, terms: &Terms) -> Option<PathBuf> {
+    let left_by = terms.left_by.as_deref().unwrap_or("0");
+    terms.retired.is_some().then(|| replicas.join("replaced").join(format!("{vm}.{left_by}")))
+}
+
+/// The folders of one start. Every call blocks, and may be repeated.
+pub(super) struct Places {
+    /// The root of libvirt's daemon.
+    pub(super) root: PathBuf,
+    /// That of the run's images.
+    pub(super) images: PathBuf,
+    /// At home: its [`folder`].
+    pub(super) replaced: Option<PathBuf>,
+}
+
+impl Places {
+    /// Gives the domain `xml` the point's variables if there are `fitting` ones, and else those in its `own` file.
+    pub(super) fn put_variables(&self, xml: &str, fitting: Option<&[u8]>, own: Option<PathBuf>) -> Result<(), Refusal> {
+        let beside_images = |bytes: &[u8]| run_files::place_once(&run_files::variables(&self.images), bytes);
+        let Some(own) = own else { return fitting.map_or(Ok(()), beside_images) };
+        let file = within(&self.root, &own);
+        let before = fs::read(&file).map_err(|error| fault("read", &file, &error))?;
+        if variables_file(&Element::domain(xml)?) != Some(own) {
+            return beside_images(fitting.unwrap_or(&before));
+        }
+        let Some(changed) = fitting.filter(|bytes| *bytes != before) else { return Ok(()) };
+        self.retain("nvram", &before)?;
+        run_files::overwrite(&file, changed)
+    }
+
+    /// Gives it the point's TPM state. A VM that had no TPM while it was away keeps the state that it has at home.
+    pub(super) fn put_tpm(&self, xml: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<(), Refusal> {
+        if let Some(own) = tpm_folder(&Element::domain(xml)?).filter(|_| self.replaced.is_some()) {
+            read_folder(&within(&self.root, &own))?.iter().try_for_each(|(name, bytes)| self.retain(name, bytes))?;
+            if files.is_empty() {
+                return Ok(());
+            }
+        }
+        run_files::place_tpm(&self.root, xml, files)
+    }
+
+    fn retain(&self, name: &str, bytes: &[u8]) -> Result<(), Refusal> {
+        let Some(folder) = &self.replaced else { return Ok(()) };
+        // They have the guest's keys.
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+        made.map_err(|error| fault("create", folder, &error))?;
+        folder.ancestors().skip(1).take(2).try_for_each(sync_folder)?;
+        run_files::place_once(&folder.join(name), bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const XML: &str = "<domain><os><nvram>/own</nvram></os><devices><tpm><backend type='emulator'>\
+                       <source type='dir' path='/tpm'/></backend></tpm></devices></domain>";
+
+    #[test]
+    fn what_the_guest_has_written_at_home_is_never_lost() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
+        let places = Places { root: root.into(), images: root.into(), replaced: Some(root.join("replaced/vm")) };
+        let read = |file: &str| fs::read_to_string(root.join(file)).unwrap();
+        fs::create_dir(root.join("tpm")).unwrap();
+        for file in ["own", "tpm/tpm2-00.permall"] {
+            fs::write(root.join(file), "old").unwrap();
+        }
+
+        places.put_variables(XML, None, Some("/own".into())).unwrap();
+        places.put_variables(&XML.replace("/own", "/machine.nvram"), None, Some("/own".into())).unwrap();
+        places.put_tpm(XML, &BTreeMap::new()).unwrap();
+        assert_eq!(["own", "machine.nvram", "tpm/tpm2-00.permall"].map(read), ["old"; 3]);
+
+        for _ in 0..2 {
+            places.put_variables(XML, Some(b"new"), Some("/own".into())).unwrap();
+            places.put_tpm(XML, &[("tpm2-00.permall".to_owned(), b"new".to_vec())].into()).unwrap();
+        }
+        assert_eq!(["own", "tpm/tpm2-00.permall"].map(read), ["new"; 2]);
+        assert_eq!(["replaced/vm/nvram", "replaced/vm/tpm2-00.permall"].map(read), ["old"; 2]);
+    }
+}

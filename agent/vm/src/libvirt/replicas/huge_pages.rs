@@ -1,0 +1,71 @@
+//! The huge pages of VMs that are defined, but not started yet. The kernel still lists them as free, so VMs that start
+//! together would all count on the same ones.
+
+use std::collections::BTreeMap;
+
+use landfall_proto::id::VmId;
+use tokio::sync::{Mutex, MutexGuard};
+
+use crate::admission::Demand;
+
+/// The claims on the huge pages of this host.
+#[derive(Debug, Default)]
+pub(super) struct Claims {
+    claims: parking_lot::Mutex<BTreeMap<VmId, Demand>>,
+    /// Held while pages are counted, and while QEMU takes them.
+    pub(super) turn: Mutex<()>,
+}
+
+impl Claims {
+    /// Takes what VMs other than `vm` have claimed out of the `free` pages.
+    pub(super) fn subtract(&self, vm: VmId, free: &mut BTreeMap<u64, u64>) {
+        for (_, Demand { bytes, page_kib }) in self.claims.lock().iter().filter(|(other, _)| **other != vm) {
+            if let Some(size) = page_kib
+                && let Some(free) = free.get_mut(size)
+            {
+                *free = free.saturating_sub((bytes >> 10).div_ceil(*size));
+            }
+        }
+    }
+
+    pub(super) fn claim(&self, vm: VmId, demand: Demand) {
+        match demand.page_kib {
+            Some(_) => _ = self.claims.lock().insert(vm, demand),
+            None => self.release(vm),
+        }
+    }
+
+    pub(super) fn release(&self, vm: VmId) {
+        self.claims.lock().remove(&vm);
+    }
+
+    /// Ends the claim of a VM that starts now. Nobody counts until the result is dropped.
+    pub(super) async fn redeem(&self, vm: VmId) -> Option<MutexGuard<'_, ()>> {
+        self.claims.lock().get(&vm)?;
+        let turn = self.turn.lock().await;
+        self.release(vm);
+        Some(turn)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn pages_are_promised_to_one_vm_until_it_has_taken_them() {
+        let [first, second] = [1, 2].map(|number| VmId(uuid::Uuid::from_u128(number)));
+        let claims = Claims::default();
+        let free_for = |vm| {
+            let mut free = BTreeMap::from([(2048, 100)]);
+            claims.subtract(vm, &mut free);
+            free[&2048]
+        };
+        claims.claim(first, Demand { bytes: 128 << 20, page_kib: Some(2048) });
+        assert_eq!([first, second].map(free_for), [100, 36]);
+        let starting = claims.redeem(first).await;
+        assert!(claims.turn.try_lock().is_err() && claims.redeem(second).await.is_none());
+        drop(starting);
+        assert_eq!(free_for(second), 100);
+    }
+}

@@ -1,0 +1,120 @@
+//! The instructions that a guest has where it runs, and lacks on another host. Its definition does not say, and QEMU starts
+//! without them; but a guest that was built for them does not boot.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+
+use landfall_proto::id::VmId;
+use roxmltree::Document;
+
+use super::definition::tree::Element;
+use super::machine_disk::Machine;
+use crate::codes;
+use crate::instant::Note;
+
+/// The file of a `machine` disk that lists them.
+pub(in crate::libvirt) const FEATURES: &str = "cpu-features";
+/// The features of x86 that programs are commonly built for, as the kernel names them. Most others differ between any two
+/// hosts, and no guest misses them.
+const INSTRUCTIONS: &str = "ssse3 sse4_1 sse4_2 popcnt cx16 aes avx avx2 bmi1 bmi2 f16c fma abm movbe \
+                            avx512f avx512bw avx512cd avx512dq avx512vl";
+/// How many of libvirt's models may be based on each other.
+const MODELS_MAX: usize = 16;
+
+/// Those of the host with this `root`; `None` if it is no x86. Blocks briefly.
+fn of_host(root: &Path) -> Option<Vec<&'static str>> {
+    let mut lines = BufReader::new(fs::File::open(root.join("proc/cpuinfo")).ok()?).lines().map_while(Result::ok);
+    Some(known(&lines.find(|line| line.starts_with("flags"))?).collect())
+}
+
+fn known(words: &str) -> impl Iterator<Item = &'static str> {
+    INSTRUCTIONS.split(' ').filter(|name| words.split_whitespace().any(|word| word == *name))
+}
+
+/// The features of one of libvirt's models.
+fn of_model(root: &Path, name: &str, depth: usize) -> Option<BTreeSet<String>> {
+    (depth < MODELS_MAX && !name.contains('/')).then_some(())?;
+    let text = fs::read_to_string(root.join(format!("usr/share/libvirt/cpu_map/x86_{name}.xml"))).ok()?;
+    let document = Document::parse(&text).ok()?;
+    let mut features = BTreeSet::new();
+    for part in document.root_element().first_element_child()?.children() {
+        let Some(name) = part.attribute("name") else { continue };
+        match part.tag_name().name() {
+            "model" => features.extend(of_model(root, name, depth + 1)?),
+            "feature" => _ = features.insert(name.replace('.', "_")),
+            _ => {}
+        }
+    }
+    Some(features)
+}
+
+/// The content of [`FEATURES`] for a domain of this host. An emulated processor does not depend on its host's.
+pub(in crate::libvirt) fn of_guest(root: &Path, domain: &Element) -> Option<String> {
+    let processor = domain.child("cpu").filter(|_| domain.is("type", &["kvm"]))?;
+    let model = match processor.get("mode") {
+        None | Some("custom") => Some(of_model(root, processor.child("model")?.text.trim(), 0)?),
+        Some(_) => None,
+    };
+    let mut features = of_host(root)?;
+    features.retain(|name| {
+        let is_it = |feature: &&Element| feature.get("name").is_some_and(|own| own.replace('.', "_") == *name);
+        match processor.all("feature").into_iter().find(is_it) {
+            Some(feature) => !feature.is("policy", &["disable", "forbid"]),
+            None => model.as_ref().is_none_or(|model| model.contains(*name)),
+        }
+    });
+    Some(features.join(" "))
+}
+
+/// The note on what the VM of `machine` has, and this host lacks.
+pub(super) fn loss(root: &Path, vm: VmId, machine: &Machine) -> Option<Note> {
+    let had = str::from_utf8(machine.files.get(FEATURES)?).ok()?;
+    let here = of_host(root)?;
+    let lacking: Vec<&str> = known(had).filter(|name| !here.contains(name)).collect();
+    (!lacking.is_empty()).then(|| Note {
+        vm,
+        code: codes::CPU_FEATURES.to_owned(),
+        message: format!("the VM loses CPU features that this host lacks: {}", lacking.join(", ")),
+        remedy: format!(
+            "`landfall failover test {vm}` shows whether its guest runs without them; then give the VM a CPU model that \
+             both sites have: `virsh edit {vm}`"
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn host(flags: &str) -> tempfile::TempDir {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("proc")).unwrap();
+        fs::write(root.path().join("proc/cpuinfo"), format!("processor\t: 0\nflags\t\t: {flags}\n")).unwrap();
+        std::os::unix::fs::symlink("/usr", root.path().join("usr")).unwrap();
+        root
+    }
+
+    fn lost(processor: &str) -> Option<String> {
+        let [home, away] = ["fpu sse4_2 avx2 avx512f md_clear", "fpu"].map(host);
+        let domain = Element::domain(&format!("<domain type='kvm'>{processor}</domain>")).unwrap();
+        let files = [(FEATURES.to_owned(), of_guest(home.path(), &domain)?.into_bytes())].into();
+        let machine = Machine { files, ..Machine::default() };
+        assert_eq!(loss(home.path(), Note::HOST, &machine), None);
+        Some(loss(away.path(), Note::HOST, &machine)?.message.split_once(": ")?.1.to_owned())
+    }
+
+    #[test]
+    fn only_instructions_that_the_guest_had_are_missed() {
+        assert_eq!(lost(""), None);
+        assert_eq!(lost("<cpu mode='host-passthrough'/>").unwrap(), "sse4_2, avx2, avx512f");
+        let without = "<cpu mode='host-model'><feature policy='disable' name='sse4.2'/></cpu>";
+        assert_eq!(lost(without).unwrap(), "avx2, avx512f");
+        for model in ["Haswell", "Haswell-v2"] {
+            if Path::new(&format!("/usr/share/libvirt/cpu_map/x86_{model}.xml")).exists() {
+                assert_eq!(lost(&format!("<cpu><model>{model}</model></cpu>")).unwrap(), "sse4_2, avx2");
+            }
+        }
+    }
+}
