@@ -69,7 +69,7 @@ landfall_proto::declare_codes! {
     PRIMARY_HEARD = "primary_heard", Stays, "The VM's site cannot be asked, but has just sent something.";
     PROGRAM_REPLACED = "program_replaced", Stays, "The program was upgraded, but the old one still runs.";
     RECORD = "record", Stays, "The sender's own record cannot be read or written.";
-    REPLICA_NOT_STARTABLE = "replica_not_startable", Stays, "The replica could not be started at the other site.";
+    REPLICA_NOT_STARTABLE = "replica_not_startable", Stays, "The VM could not be started from its replica, or from the second copy.";
     REPLICA_UNUSABLE = "replica_unusable", Stays, "The replica's host cannot use it.";
     REPLICATION_STOPPED = "replication_stopped", Stays, "The replication is stopped.";
     RUN_UNDER_WAY = "run_under_way", Stays, "The run has no result yet.";

@@ -6,6 +6,7 @@
 //! makes that a failure).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
+mod admission;
 mod application;
 mod backups;
 mod clustering;

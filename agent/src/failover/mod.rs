@@ -5,6 +5,7 @@
 //!
 //! | folder | what happens there |
 //! |---|---|
+//! | `admission` | a host says whether a VM would start on it |
 //! | `running` | a replica runs as a VM, for a test or for good, and that is ended again |
 //! | `leaving` | a planned failover stops a VM, and hands it to the other site |
 //! | `reversal` | the replication goes the other way after a failover |
@@ -30,6 +31,7 @@
 //! Files are removed only on evidence (`landfall_replica::evidence`): those of a test that has ended, of a branch whose
 //! date has come or that an operator discards, and of a run whose VM has left, if a point has exactly their content.
 
+pub mod admission;
 mod hosts;
 pub mod leaving;
 mod own_disks;
@@ -88,6 +90,7 @@ pub struct Failover {
     /// Completed failovers elsewhere whose point alone is listed here, too.
     kept: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,
     turns: Arc<Semaphore>,
+    verdicts: admission::host::Verdicts,
     locks: hosts::locks::Locks,
     strays: hosts::strays::Strays,
     telling: two_versions::divergence::Telling,
@@ -115,6 +118,7 @@ impl Failover {
             strays: Default::default(),
             telling: Default::default(),
             homecomings: Arc::default(),
+            verdicts: Arc::default(),
             asked_to_stop: Arc::default(),
             guards: Default::default(),
             first_starts: Arc::default(),

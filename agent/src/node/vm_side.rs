@@ -12,6 +12,7 @@ use landfall_proto::id::{Revision, StorageName, VmId};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
+use landfall_vm::admission::is_loss;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
@@ -98,6 +99,8 @@ pub struct VmSide {
     pub own_points: Arc<Mutex<Vec<Note>>>,
     /// What is wrong with the trails of this node.
     pub trails: Arc<Mutex<Vec<Note>>>,
+    /// What a start on this node would change in the VMs of its replicas.
+    pub forecasts: Arc<Mutex<Vec<Note>>>,
     /// The folder of the operator's steps, which it runs.
     pub steps: Option<std::path::PathBuf>,
     abilities: Arc<OnceCell<Abilities>>,
@@ -117,6 +120,7 @@ impl VmSide {
             strays: Arc::default(),
             own_points: Arc::default(),
             trails: Arc::default(),
+            forecasts: Arc::default(),
             steps: None,
             abilities: Arc::default(),
         }
@@ -161,12 +165,14 @@ impl VmSide {
         let bars = [self.strays.lock().clone(), self.bars.lock().clone(), self.own_points.lock().clone()].concat();
         let trails = self.trails.lock().clone();
         let notes = bars.into_iter().chain(service.notes().await.unwrap_or_default()).chain(trails);
+        let notes = notes.chain(self.forecasts.lock().clone());
+        let is_finding = |note: &Note| note.is_finding() || is_loss(note) || note.code == codes::REPLICA_NOT_STARTABLE;
         let mut bytes = 0;
         let fits = |note: &Note| {
             bytes += size_of::<Note>() + note.code.len() + note.message.len() + note.remedy.len();
             bytes < landfall_proto::limits::CONTROL_FRAME_MAX / 2
         };
-        notes.filter(|note| vm.map_or_else(|| note.is_finding(), |vm| note.vm == vm)).take_while(fits).collect()
+        notes.filter(|note| vm.map_or_else(|| is_finding(note), |vm| note.vm == vm)).take_while(fits).collect()
     }
 
     /// Starts a VM or shuts it down, and returns once the reports show that.

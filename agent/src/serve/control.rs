@@ -15,7 +15,7 @@ use crate::cluster::membership::rotation;
 use crate::cluster::owner;
 use crate::codes;
 use crate::decide::cluster::proposing;
-use crate::failover::running::rehearsal;
+use crate::failover::admission::peer;
 use crate::failover::two_versions::rights;
 use crate::node::Node;
 use crate::node::admission;
@@ -82,7 +82,7 @@ impl AgentContext {
                     release::answer(self, cap, asked).await
                 }
                 ControlRequest::Runs(vm) => release::runs(self, cap, vm).await,
-                ControlRequest::Rehearsal(_, vm) => rehearsal::answer(&self.node, cap, vm).await,
+                ControlRequest::Rehearsal(_, vm) => peer::answer_older(&self.node, cap, vm).await,
                 ControlRequest::Return { vm, back, parent, check } => {
                     sibling::retain_replica(self, cap, sibling::ReturnRequest { vm, back, parent, check }).await
                 }

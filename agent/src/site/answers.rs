@@ -13,6 +13,7 @@ use landfall_vm::site::FilesQuestion;
 
 use super::{arriving, commit, connecting, fitting, history, moving, removing, screens, signs, steps};
 use crate::codes;
+use crate::failover::admission;
 use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::vms::actions::rewinding;
@@ -75,6 +76,9 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
             let (load, needs) = context.failover.needs_of_departure(vm, to).await?;
             MemberAnswer::Departure(Form, load, needs)
         }
+        MemberRequest::Verdict(_, vm, freshness) => {
+            MemberAnswer::Verdict(Form, Box::new(context.failover.verdict(vm, freshness).await))
+        }
         MemberRequest::Arrival(_, load, from) => {
             MemberAnswer::Arrival(Form, context.failover.needs_of_arrival(load, from).await?)
         }
@@ -124,6 +128,9 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
         }
         SiteRequest::Needs(_, loads) => {
             return Ok(Some(SiteAnswer::Needs(Form, fitting::needs_here(context, from, loads).await?)));
+        }
+        SiteRequest::Admit { vm, overcommit, .. } => {
+            return admission::peer::answer(&context.failover, from, vm, overcommit).await.map(Some);
         }
         SiteRequest::Half(token) => {
             return Ok(Some(SiteAnswer::Half(half(token).map(|(_, run)| run.clone().bounded()))));

@@ -15,8 +15,9 @@ use super::large::{self, in_turns};
 use super::moving::{DEADLINE, related};
 use super::starting::{self, Selection};
 use crate::codes;
+use crate::decide::failover::admission;
 use crate::decide::failover::hosts::host_of_images;
-use crate::failover::running::rehearsal;
+use crate::failover::admission::Start;
 use crate::node::answers::fits;
 use crate::node::{sight, sightings};
 use crate::vms::context::AgentContext;
@@ -89,11 +90,9 @@ pub(super) async fn arrive(
         warnings: Vec::new(),
         blockers: Vec::new(),
     };
-    starting::give_nodes(context, &state, &mut plan, theirs.options.force);
+    // The admission refuses a VM that fits nowhere.
+    starting::give_nodes(context, &state, &mut plan, true, |vm| state.replicas.get(&vm));
     for row in &mut plan.run.vms {
-        plan.blockers.extend(
-            row.progress.fault.clone().map(|why| Refusal { message: format!("{}: {}", row.name, why.message), ..why }),
-        );
         // At home it goes to the node that has its images.
         row.progress.node.take_if(|_| state.homes.contains(&row.vm));
     }
@@ -113,10 +112,27 @@ pub(super) async fn arrive(
         plan.notes = in_turns(coming.iter().map(|vm| notes(context, &state, from, vm, disks.get(&vm.id))).collect())
             .await
             .concat();
+        admit(context, &state, &theirs, &mut plan).await;
     } else if plan.blockers.is_empty() {
         large::begin(&context.node, plan.run.clone()).await?;
     }
     Ok(within_a_frame(plan))
+}
+
+/// Adds to `plan` what the hosts say that would start its VMs. Each is asked again before the first VM stops.
+async fn admit(context: &AgentContext, state: &State, theirs: &SiteRun, plan: &mut RunPlan) {
+    let start = |row: &RunVm| {
+        let chosen = row.progress.node.as_ref().and_then(|node| state.member_named(node));
+        let host = chosen.map(|member| member.id).or_else(|| host_for(context, state, &state.vm(row.vm)))?;
+        Some(Start { vm: row.vm, host, stays_off: theirs.row(row.vm)?.progress.stays_off })
+    };
+    let starts: Vec<Start> = plan.run.vms.iter().filter_map(start).collect();
+    for (start, admitted) in starts.iter().zip(context.failover.admit(&starts, theirs.options.force).await) {
+        let Some(row) = plan.run.row(start.vm) else { continue };
+        plan.notes.extend(admission::warnings(&admitted).into_iter().map(|text| (row.vm, text)));
+        let named = |why: Refusal| Refusal { message: format!("{}: {}", row.name, why.message), ..why };
+        plan.blockers.extend(admitted.obstacles.into_iter().map(named));
+    }
 }
 
 /// The node that has the old copy of a VM that comes here, or else its replica.
@@ -126,7 +142,7 @@ pub(super) fn host_for(context: &AgentContext, state: &State, vm: &VmRecord<'_>)
     vm.primary.and_then(|primary| primary.sender).or(of_replica)
 }
 
-/// What happens to the old copy of a VM that comes here, and what changes in its definition.
+/// What happens to the old copy of a VM that comes here.
 pub(super) async fn notes(
     context: &AgentContext,
     state: &State,
@@ -153,8 +169,6 @@ pub(super) async fn notes(
     if vm.primary.is_some() && node.is_none() {
         notes.push("no host has its old copy any more, so it gets a first copy, and new images".to_owned());
     }
-    if let Some(replica) = vm.replica {
-        notes.extend(rehearsal::here(&context.node, replica).await);
-    }
+
     notes.into_iter().map(|note| (vm.id, note)).collect()
 }

@@ -203,7 +203,8 @@ pub async fn begin(
         let mut plan = starting::plan(context, run, &selection, overcommit).await;
         plan.blockers.extend(started_too_late(context, &state, &plan.run).await);
         if check && goal == Goal::Failover {
-            plan.notes.extend(starting::adaptations(context, &state, &plan.run).await);
+            // Memory was counted when the hosts were chosen.
+            plan.notes.extend(context.failover.forewarn(&starting::starts(&state, &plan.run), true).await);
         }
         plan
     };

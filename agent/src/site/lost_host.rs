@@ -227,8 +227,25 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
         let why = row.progress.fault.clone()?;
         Some(Refusal { message: format!("no VM would start; {}: {}", row.name, why.message), ..why })
     });
-    let plan = RunPlan { run, notes: Vec::new(), warnings: vec![warning], blockers: Vec::from_iter(blockers) };
-    if request.dry_run { Ok(planned(context, &state, plan)) } else { carry_out(context, &state, plan).await }
+    let lacks = what_hosts_lack(context, &state, &run).await;
+    let plan = RunPlan {
+        run,
+        notes: Vec::new(),
+        warnings: [vec![warning], lacks.clone()].concat(),
+        blockers: Vec::from_iter(blockers),
+    };
+    if request.dry_run {
+        return Ok(planned(context, &state, plan));
+    }
+    let mut begun = carry_out(context, &state, plan).await?;
+    begun.warnings.extend(lacks);
+    Ok(begun)
+}
+
+/// What the new hosts lack for the VMs of `run`. They start all the same.
+async fn what_hosts_lack(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<String> {
+    let warnings = context.failover.forewarn(&super::starting::starts(state, run), false).await;
+    warnings.into_iter().filter_map(|(vm, text)| Some(format!("{} {text}.", run.row(vm)?.name))).collect()
 }
 
 async fn carry_out(context: &AgentContext, state: &State, mut plan: RunPlan) -> Result<RunStatus, Refusal> {

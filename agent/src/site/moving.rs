@@ -22,6 +22,7 @@ use super::starting::{self, Selection};
 use super::{ask_peer, fitting, is_new_enough, protecting, rerouting};
 use crate::codes;
 use crate::decide::site;
+use crate::failover::admission;
 use crate::node::answers::{fits, mismatched};
 use crate::node::levels::known_everywhere;
 use crate::node::{question, sightings};
@@ -121,6 +122,7 @@ pub(super) async fn leave(
         .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));
     Box::pin(fitting::check(context, &state, &mut plan)).await;
     plan.warnings.extend(sightings::silence(&context.node).await);
+    plan.warnings.extend(admission::peer::too_old(&state, &peer));
     plan.notes.extend(stopped_with_them(context, &state, &run).await);
     if run.goal == Goal::Failback {
         plan.warnings.extend(homeward::offer(context, &run).await);
@@ -180,8 +182,11 @@ async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown:
         let asked = if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < feature::ORIGINS) {
             SiteRequest::Arrive { run: known, check: true }
         } else {
-            let local = census(&context.node).await.local.into_iter();
-            let unsent = local.filter(|(vm, _)| state.vm(*vm).is_failed_over() && known.row(*vm).is_some());
+            let local = census(&context.node).await.local;
+            for row in &mut known.vms {
+                row.progress.stays_off = local.get(&row.vm).is_some_and(|(_, found)| !found.running);
+            }
+            let unsent = local.into_iter().filter(|(vm, _)| state.vm(*vm).is_failed_over() && known.row(*vm).is_some());
             let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
             // Rows fill the frame of a large run.
             disks.truncate(if known.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { fits(&disks) });
@@ -204,7 +209,12 @@ pub(super) async fn blockers(context: &AgentContext, state: &State, row: &RunVm,
     let mut found = match (vm.promotion, vm.primary) {
         (Some(promotion), _) if promotion.state.is_over() => known(State::not_final(promotion).into_iter().collect()),
         (_, Some(primary)) if primary.to == *to => {
-            known(failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await)
+            let mut blockers = failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await;
+            // The half of such a site has no admission.
+            if admission::peer::too_old(state, to).is_some() {
+                blockers.extend(Box::pin(admission::peer::ask(&context.node, state, primary, true)).await.obstacles);
+            }
+            known(blockers)
         }
         _ => rerouting::prospect(context, state, row.vm, to).await.unwrap_or_else(|silent| known(vec![silent])),
     };

@@ -24,7 +24,7 @@ use crate::decide::site;
 use crate::decide::site::capacity;
 use crate::decide::site::run::repeating::{EXCEPTED, may_go_back};
 use crate::decide::vms::verb::runs_from_later;
-use crate::failover::running::rehearsal;
+use crate::failover::admission::Start;
 use crate::node::{heard, question, sight};
 use crate::vms::actions::{failover, rewinding};
 use crate::vms::context::AgentContext;
@@ -156,7 +156,7 @@ pub(super) async fn plan(context: &AgentContext, run: SiteRun, selection: &Selec
     }
     // A VM that is here already stays where it is, and only a drill needs memory for it once more.
     replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
-    give_nodes_of(context, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
+    give_nodes(context, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
     plan.warnings.extend(short_room(context).await);
     if plan.run.taking_part().next().is_none() {
         let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
@@ -170,13 +170,10 @@ pub(super) async fn plan(context: &AgentContext, run: SiteRun, selection: &Selec
     plan
 }
 
-/// What the hosts would change in the VMs of `run`.
-pub(super) async fn adaptations(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
-    let of_vm = async |replica: &Replica| {
-        let notes = rehearsal::here(&context.node, replica).await.into_iter();
-        notes.map(|note| (replica.vm.id, note)).collect::<Vec<_>>()
-    };
-    in_turns(run.taking_part().filter_map(|row| state.replicas.get(&row.vm)).map(of_vm).collect()).await.concat()
+/// The VMs of `run` that have a host, each with that host.
+pub(super) fn starts(state: &State, run: &SiteRun) -> Vec<Start> {
+    let start = |row: &RunVm| Some(Start::on(state.member_named(row.progress.node.as_ref()?)?.id, row.vm));
+    run.taking_part().filter_map(start).collect()
 }
 
 /// Keeps as many `rows` as a run takes, and says so: at night a part is better than a refusal.
@@ -329,12 +326,8 @@ async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan)
     }
 }
 
-/// Gives each VM that has a replica here its node. One that fits nowhere fails, unless memory is to be overcommitted.
-pub(super) fn give_nodes(context: &AgentContext, state: &State, plan: &mut RunPlan, overcommit: bool) {
-    give_nodes_of(context, state, plan, overcommit, |vm| state.replicas.get(&vm));
-}
-
-fn give_nodes_of<'a>(
+/// Gives each VM that has a `replica` its node. One that fits nowhere fails, unless memory is to be overcommitted.
+pub(super) fn give_nodes<'a>(
     context: &AgentContext,
     state: &'a State,
     plan: &mut RunPlan,

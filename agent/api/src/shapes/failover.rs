@@ -51,7 +51,8 @@ pub struct FailoverRequest {
     #[serde(default)]
     pub yes: bool,
     /// For `unplanned`: fails over although the primary answers and runs, or the point is damaged. For `cancel`: takes
-    /// the failover back without the node that runs the VM, which does not answer and is gone for good.
+    /// the failover back without the node that runs the VM, which does not answer and is gone for good. For `planned`:
+    /// moves the VM although memory is short at the other site.
     #[serde(default)]
     pub force: bool,
     /// Begins from a point that nobody has read back without reading it first. For `test` and `unplanned` only.

@@ -49,6 +49,9 @@ pub struct Restart {
     pub from: Option<NodeName>,
     /// The new host, which must have the second copy. By default it is the host that has that.
     pub to: Option<NodeName>,
+    /// Moves them although memory is short on the new host.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub overcommit: bool,
     /// Wait until the VMs are started there.
     pub wait_seconds: Option<WaitSeconds>,
 }

@@ -54,6 +54,9 @@ pub(crate) enum Verb {
         vm: VmSelector,
         #[command(flatten)]
         sure: Confirmation,
+        /// Moves the VM although memory is short at the other site. Default: off.
+        #[arg(long)]
+        overcommit: bool,
         /// Only shows what would be done, and what prevents it. Default: off.
         #[arg(long)]
         dry_run: bool,
@@ -204,9 +207,9 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 FailoverRequest { point, branch, skip_verify, dry_run, wait_seconds, ..FailoverAction::Test.into() };
             (vm, request, "starting the test")
         }
-        Verb::Planned { vm, sure, dry_run, waiting } => {
+        Verb::Planned { vm, sure, overcommit: force, dry_run, waiting } => {
             let (wait_seconds, Confirmation { yes, name }) = (waiting.limit(), sure);
-            let request = FailoverRequest { yes, name, dry_run, wait_seconds, ..FailoverAction::Planned.into() };
+            let request = FailoverRequest { yes, name, force, dry_run, wait_seconds, ..FailoverAction::Planned.into() };
             (vm, request, "moving the VM")
         }
         Verb::Unplanned { vm, lost_host: Some(host), sure, dry_run, waiting, .. } => {

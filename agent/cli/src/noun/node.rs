@@ -35,6 +35,9 @@ pub(crate) enum Verb {
         /// Shuts the failed-over VMs of the host down, and starts them on other hosts without loss. Default: off.
         #[arg(long)]
         restart: bool,
+        /// With --restart: starts them although memory is short. Default: off.
+        #[arg(long, requires = "restart")]
+        overcommit: bool,
         #[command(flatten)]
         waiting: Waiting<HOUR>,
     },
@@ -65,10 +68,11 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let answer = session.ask(Method::DELETE, &path, None::<&()>, wait, "removing").await?;
             session.print::<NodeRemoved>(&answer)
         }
-        Verb::Drain { node, restart, waiting } => {
+        Verb::Drain { node, restart, overcommit, waiting } => {
             let wait = waiting.limit();
             if restart {
                 let mut request = Restart::default();
+                request.overcommit = overcommit;
                 (request.from, request.wait_seconds) = (Some(node.clone()), wait);
                 super::restart::move_all(request, session).await?;
             }

@@ -176,6 +176,9 @@ pub(crate) enum Verb {
         /// Moves a failed-over VM: it shuts down, and starts on that host without loss. Default: off.
         #[arg(long)]
         restart: bool,
+        /// With --restart: starts it although memory is short. Default: off.
+        #[arg(long, requires = "restart")]
+        overcommit: bool,
         #[command(flatten)]
         waiting: Waiting<{ 15 * MINUTE }>,
     },
@@ -266,12 +269,13 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let answer = session.ask(Method::DELETE, &path, None::<&()>, waiting.limit(), "disabling").await?;
             session.report(&answer, |ended| disabled(&vm, ended))
         }
-        Verb::Move { vm, to, restart: true, waiting } => {
+        Verb::Move { vm, to, restart: true, overcommit, waiting } => {
             let mut request = Restart::default();
+            request.overcommit = overcommit;
             (request.vm, request.to, request.wait_seconds) = (Some(vm.to_string()), Some(to), waiting.limit());
             super::restart::move_vm(request, session).await
         }
-        Verb::Move { vm, to, restart: false, waiting } => {
+        Verb::Move { vm, to, restart: false, waiting, .. } => {
             move_replica(&vm, VmMove { to, wait_seconds: waiting.limit() }, session).await
         }
         Verb::Pause { vm } => pause(&vm, session).await,

@@ -1,5 +1,6 @@
 //! What a failover does next, and what it starts.
 
+pub mod admission;
 pub mod hosts;
 pub mod network;
 pub mod next_task;

@@ -57,6 +57,11 @@ pub fn in_order<'a>(state: &'a State, peer: &Fqdn) -> Vec<&'a Replica> {
     replicas
 }
 
+/// The memory of `vm` by the site's plan; 0 if that does not have it.
+pub fn memory(state: &State, vm: VmId) -> u64 {
+    need(state, vm).0
+}
+
 fn need(state: &State, vm: VmId) -> (u64, u32) {
     state.site.plans.get(&vm).map_or((0, 0), |plan| (plan.profile.memory, plan.profile.processors))
 }

@@ -14,6 +14,7 @@ use super::there::{There, ask_there};
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::{is_held, last_content, learned, obstacles, pending_start, wish_for};
+use crate::failover::admission::peer;
 use crate::failover::own_disks::pending_starts;
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
@@ -131,6 +132,9 @@ impl Failover {
                 self.senders.hurry(vm);
                 return Err(fault);
             }
+            if report.state == VmState::Running && !self.is_admitted(departure, primary).await? {
+                return Ok(());
+            }
         }
         self.stop_primary(vm).await?;
         let stopped = self.stopped(vm).await?;
@@ -167,6 +171,19 @@ impl Failover {
         let message = format!("{} is handed over to {} at point {}", primary.vm.name, primary.to, point.sequence);
         self.node.events.record(Happening::info("failover_released", message).vm(vm).node(&self.node.name));
         Ok(())
+    }
+
+    /// Whether the VM may be stopped now. The plan has counted its memory, but may be hours old, or older than the trial.
+    async fn is_admitted(&self, departure: &Departure, primary: &Primary) -> Result<bool, Refusal> {
+        let vm = primary.vm.id;
+        let admission = Box::pin(peer::ask(&self.node, &self.node.state(), primary, true)).await;
+        if self.node.state().vm(vm).departure != Some(departure) {
+            return Ok(false);
+        }
+        match admission.obstacles.into_iter().next() {
+            Some(why) => self.give_up_departure(vm, departure, why).await.map(|()| false),
+            None => admission.pending.map_or(Ok(true), Err),
+        }
     }
 
     fn backlog_of_running(&self, vm: VmId) -> Option<Refusal> {

@@ -13,6 +13,7 @@ use landfall_proto::Refusal;
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
+use landfall_proto::message::control::Consistency;
 use landfall_proto::message::site::Signs;
 use landfall_proto::model::{Command, PointName, PromotionId, Replica, RunStep, SiteChange};
 use landfall_proto::seam::Time;
@@ -27,9 +28,11 @@ use parking_lot::Mutex;
 use super::choice::regained;
 use super::growth::Growth;
 use super::writing::{Pass, Unwritten, run_ended};
+use crate::decide::failover::admission;
 use crate::decide::failover::next_task::Task;
 use crate::decide::site::run::moving_in::from_replica;
 use crate::failover::Failover;
+use crate::failover::admission::Start;
 use crate::failover::running::runs::Wanted;
 use crate::node::blocking::blocking;
 use crate::node::sightings;
@@ -43,6 +46,8 @@ pub(in crate::failover) type Homecomings = Arc<Mutex<BTreeMap<VmId, Homecoming>>
 #[derive(Default)]
 pub(in crate::failover) struct Homecoming {
     pub(in crate::failover) signs: Signs,
+    /// Whether the run will start the VM here, so that its memory is spoken for.
+    pub(in crate::failover) will_start: bool,
     written_at: Option<Time>,
     /// The point that the images hold: with it the next differences are known without reading them.
     pub(in crate::failover) base: Option<PinnedPoint>,
@@ -99,9 +104,7 @@ impl Failover {
         sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         // Home could not judge the VM before its replication was reversed. It still runs at the other site now.
         if self.node.state().vm(vm).promotion.is_none() {
-            let obstacle = self.look_for_program(replica).await?;
-            self.change_home(vm, |home| home.signs.fault.clone_from(&obstacle));
-            obstacle.map_or(Ok(()), Err)?;
+            self.admit_arrival(vm).await?;
         }
         let written = match self.refuse_moving_in(replica).await {
             Ok(()) => self.write_home(replica, &Pass::Ahead).await,
@@ -121,6 +124,18 @@ impl Failover {
             home.written_at = Some(self.node.outside.clock.now());
         });
         Ok(())
+    }
+
+    /// Refuses unless this host admits `vm`, together with the VMs of its run that have come before it.
+    async fn admit_arrival(&self, vm: VmId) -> Result<(), Refusal> {
+        let points = self.replicas.figures(vm).await.map(|figures| figures.points).unwrap_or_default();
+        let stays_off = points.last().is_some_and(|point| point.consistency == Consistency::Off);
+        self.change_home(vm, |home| home.will_start = !stays_off);
+        let overcommit = self.node.state().site.run_of(vm).is_some_and(|(run, _)| run.options.force);
+        let admitted =
+            admission::require(self.admit_one(Start { vm, host: self.node.me, stays_off }, overcommit).await);
+        self.change_home(vm, |home| home.signs.fault = admitted.clone().err());
+        admitted
     }
 
     /// Decides once which disks of a run are the VM's own images, and writes the last differences into them.

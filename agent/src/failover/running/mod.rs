@@ -2,7 +2,7 @@
 //!
 //! - `runs` makes the `images`, registers the VM on this site's `terms` and starts it;
 //! - `network`, `seed_image` and `drill_network` connect it;
-//! - `obstacles` and `rehearsal` say beforehand what would keep it from running, or would change;
+//! - `obstacles` watches what keeps it from running, or would;
 //! - `cancelling` ends a failover, `unwanted` a test, and `ending` removes their files on evidence;
 //! - `restarting` moves it to another host, `giving_back` returns one that does not start, and `losing` one without images;
 //! - `staying_off` records that it is off on purpose;
@@ -20,7 +20,6 @@ pub(super) mod kept;
 mod losing;
 pub(super) mod network;
 pub(super) mod obstacles;
-pub mod rehearsal;
 mod restarting;
 pub(super) mod runs;
 pub(super) mod seed_image;

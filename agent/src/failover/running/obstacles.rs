@@ -1,7 +1,6 @@
 //! Checks what keeps a replica here from running, both in advance and after a failover.
 //!
-//! The program that a VM is started with comes with its description, from the other cluster. Whether it is on this node
-//! shows only here, and must be known before the VM is stopped there.
+//! Every host with a copy asks its VM service on quiet days, also while the VM is failed over to another host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,11 +12,10 @@ use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use tokio::time::timeout;
+use landfall_vm::admission::{Freshness, refusal};
 
-use super::runs::silent;
 use crate::decide::failover::not_running;
-use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::failover::Failover;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
@@ -44,20 +42,26 @@ impl Failover {
         for replica in state.replicas.values().filter(|replica| kept(replica.vm.id)) {
             let vm = replica.vm.id;
             let was_found = found.contains_key(&vm);
-            if state.vm(vm).is_failed_over() {
+            if self.standby(&state, vm).is_none() {
                 found.remove(&vm);
                 self.note(replica, self.why_not_running(&state, replica), "failover_not_running");
             } else if !was_found {
                 // The VM may have left before the cluster could commit its definition.
                 drop(self.share_definition(vm).await);
                 // If the VM service does not answer, the next round asks again.
-                let Ok(obstacle) = self.look_for_program(replica).await else { break };
-                if obstacle.is_none() {
+                let verdict = match self.try_out(replica, Freshness::Recent).await {
+                    Ok(verdict) => verdict,
+                    Err(silent) if silent.class == Class::Unreachable => break,
+                    Err(_) => continue,
+                };
+                let obstacle = refusal(&verdict);
+                if obstacle.is_none() && verdict.pending.is_none() {
                     found.insert(vm, now);
                 }
                 self.note(replica, obstacle, "replica_not_startable");
             }
         }
+        self.publish_verdicts();
     }
 
     /// As [`Failover::figures`]. Obstacles are checked afresh: a VM may just have come, or its program may just have
@@ -69,18 +73,10 @@ impl Failover {
         let runs_elsewhere = state.vm(vm).promotion.is_some_and(|promotion| promotion.holder != self.node.me);
         let at_rest = !state.vm(vm).is_pinned() || runs_elsewhere;
         let Some(replica) = replica.filter(|_| at_rest) else { return self.figures(vm) };
-        // Why a test does not start.
-        let of_test = self
-            .node
-            .runs
-            .lock()
-            .get(&vm)
-            .filter(|run| run.fault.is_some() && Step::of(&run.step).is_some_and(Step::is_starting))
-            .cloned();
-        if of_test.is_some() && state.vm(vm).test.is_some() {
-            return of_test;
+        if let Some(of_test) = self.failing_test(&state, vm) {
+            return Some(of_test);
         }
-        match self.look_for_program(replica).await {
+        match self.try_out(replica, Freshness::Recent).await.map(|verdict| refusal(&verdict)) {
             Ok(Some(fault)) => Some(RunFigures { fault: Some(fault), ..self.figures(vm).unwrap_or_default() }),
             Ok(None) => self.figures(vm).filter(|figures| figures.fault.is_none()),
             Err(_) => self.figures(vm),
@@ -93,19 +89,11 @@ impl Failover {
             .filter(|_| !state.stays_off(replica.vm.id))
     }
 
-    /// Why the VM's program cannot be started here; `Err` if the VM service does not answer.
-    pub(in crate::failover) async fn look_for_program(&self, replica: &Replica) -> Result<Option<Refusal>, Refusal> {
-        let (service, command) = (self.node.vms.service()?, &replica.vm.launch.command);
-        if command.is_empty() {
-            return Ok(None);
-        }
-        let terms = self.terms(replica).await?;
-        match timeout(SERVICE_DEADLINE, service.can_run_with(replica.vm.id, command, &terms)).await {
-            Ok(Ok(())) => Ok(None),
-            Ok(Err(refusal)) if refusal.class == Class::Refused => Ok(Some(refusal)),
-            Ok(Err(refusal)) => Err(refusal),
-            Err(_) => Err(silent("say whether a VM can be started")),
-        }
+    /// The figures of a test of `vm` that does not start here.
+    pub(in crate::failover) fn failing_test(&self, state: &State, vm: VmId) -> Option<RunFigures> {
+        state.vm(vm).test?;
+        let is_failing = |run: &&RunFigures| run.fault.is_some() && Step::of(&run.step).is_some_and(Step::is_starting);
+        self.node.runs.lock().get(&vm).filter(is_failing).cloned()
     }
 
     fn note(&self, replica: &Replica, obstacle: Option<Refusal>, kind: &'static str) {

@@ -22,7 +22,6 @@ use super::planned;
 use super::proofs::START_FIRST_SECONDS;
 use crate::codes;
 use crate::decide::vms::verb::{self, Choice, no_replica};
-use crate::failover::running::rehearsal;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
@@ -77,6 +76,7 @@ pub async fn verb(
         request.point = held_point(context, id, request.action, request.force).await;
     }
     let mut prepared = prepare(context, id, &request).await;
+    prepared.blockers.extend(Box::pin(planned::admit(context, &request, &mut prepared.plan)).await);
     if let Some(branch) = &branch {
         prepared.plan.steps.insert(0, branch.step());
         prepared.blockers.extend(branch.refuse_elsewhere(id, prepared.node(&context.node.state(), id)).err());
@@ -253,9 +253,6 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             let Prepared { plan, blockers, .. } = &mut prepared;
             planned::prepare(&state, vm, plan, blockers);
             planned::prepare_there(context, &state, vm, plan, blockers).await;
-            if request.dry_run && blockers.is_empty() {
-                plan.warnings.extend(rehearsal::there(&context.node, &state, vm).await);
-            }
         }
         FailoverAction::Reverse => {
             super::resolving::prepare_reverse(context, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
@@ -314,9 +311,6 @@ async fn prepare_replica(
     prepared.plan.warnings.extend(warnings);
     prepared.blockers.extend(at_rest(state, replica, request.action));
     if request.action == FailoverAction::Unplanned {
-        if request.dry_run {
-            prepared.plan.warnings.extend(rehearsal::here(&context.node, replica).await);
-        }
         prepared.blockers.extend(state.refuse_unknown(vm).err());
     }
     match release::holder_of(context, state, replica).await {

@@ -9,15 +9,15 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
-use crate::decide::failover::{obstacles, paused};
-use crate::failover::leaving::there::{There, ask_there};
+use crate::decide::failover::{admission, obstacles, paused};
+use crate::failover::admission::{Start, peer};
 use crate::node::Node;
 use crate::node::{notes, question, sightings};
 use crate::send::left_out;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use crate::vms::status::reports::if_down;
-use landfall_api::shapes::failover::FailoverPlan;
+use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest};
 use landfall_vm::instant::Note;
 use landfall_vm::launching::Starter;
 use landfall_vm::naming;
@@ -64,7 +64,7 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
     }
 }
 
-/// What stands in the way at the VM's node and at the other cluster, as long as the VM runs here.
+/// What stands in the way at the VM's node, as long as the VM runs here.
 pub(crate) async fn prepare_there(
     context: &AgentContext,
     state: &State,
@@ -81,12 +81,8 @@ pub(crate) async fn prepare_there(
             name(state, sender)
         ));
     }
-    let (notes, figures, there, silence) = tokio::join!(
-        sender_notes(node, primary),
-        sender_figures(context, primary),
-        ask_there(node, state, primary),
-        sightings::silence(node)
-    );
+    let (notes, figures, silence) =
+        tokio::join!(sender_notes(node, primary), sender_figures(context, primary), sightings::silence(node));
     let left_out = figures.as_ref().and_then(|figures| figures.reading.0.left_out.as_ref());
     blockers.extend(left_out.map(|reason| left_out::obstacle(primary, reason)));
     match figures.and_then(|figures| figures.fault) {
@@ -102,14 +98,21 @@ pub(crate) async fn prepare_there(
     plan.warnings.extend(notes.iter().filter(|note| note.code == PACEMAKER_GROUP).map(|note| note.message.clone()));
     blockers.extend(obstacles(&primary.vm, notes));
     plan.warnings.extend(super::network::way_home(state, vm));
-    match there {
-        There::Kept(refusal) => blockers.push(refusal),
-        There::Silent => {
-            let message = format!("{} does not answer: it is unknown whether the VM can be started there", primary.to);
-            plan.warnings.push(message);
-        }
-        There::Runs | There::Off | There::Untold => {}
+}
+
+/// Adds what the host says that would start the VM of `plan`, and returns the obstacles. A run asks for all its VMs together.
+pub(super) async fn admit(context: &AgentContext, request: &FailoverRequest, plan: &mut FailoverPlan) -> Vec<Refusal> {
+    let state = context.node.state();
+    let vm = state.vm(plan.uuid);
+    if let Some(replica) = vm.replica.filter(|_| request.action == FailoverAction::Unplanned && request.dry_run) {
+        let warnings = context.failover.forewarn(&[Start::on(replica.holder, vm.id)], false).await;
+        plan.warnings.extend(warnings.into_iter().map(|(_, text)| text));
     }
+    let is_planned = request.action == FailoverAction::Planned && vm.departure.is_none();
+    let Some(primary) = vm.primary.filter(|_| is_planned) else { return Vec::new() };
+    let admitted = peer::ask(&context.node, &state, primary, request.force).await;
+    plan.warnings.extend(admission::warnings(&admitted));
+    admitted.obstacles
 }
 
 /// What the VM's node knows as its sender, if that node answers.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_api::shapes::restart::{Restart, RestartedVm};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_api::shapes::words::Step;
@@ -15,10 +16,12 @@ use landfall_store::State;
 use tokio::time::{sleep, timeout};
 
 use crate::codes;
+use crate::decide::failover::admission;
 use crate::decide::failover::own_points::other_hosts;
 use crate::decide::failover::paused;
 use crate::decide::vms::next_step::without_host;
 use crate::decide::vms::verb::stay_command;
+use crate::failover::admission::Start;
 use crate::node::levels::known_everywhere;
 use crate::node::sight;
 use crate::vms::context::AgentContext;
@@ -103,12 +106,30 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
         .field("to")
         .remedy(format!("`landfall node restore {host}` takes it back into use")));
     }
-    if let Some(fault) = run_figures(context, state, to, vm).await?.and_then(|figures| figures.fault) {
-        return Err(Refusal { message: format!("{vm_name} would not start on {host}: {}", fault.message), ..fault });
-    }
     let step = StayStep::PlanRestart { id: PromotionId(context.node.outside.random.u128()), to };
     state.check_history(vm, &HistoryStep::Stay(Form, step.clone()))?;
     Ok(Move { vm, to, step })
+}
+
+/// Refuses unless the new hosts admit all VMs. The command has no plan, so its warnings become events.
+async fn admit(context: &AgentContext, state: &State, moves: &[Move], overcommit: bool) -> Result<(), Refusal> {
+    let starts: Vec<Start> = moves.iter().map(|one| Start::on(one.to, one.vm)).collect();
+    let mut events = Vec::new();
+    for (one, admitted) in moves.iter().zip(context.failover.admit(&starts, overcommit).await) {
+        let name = state.vm(one.vm).spec().map_or_else(|| one.vm.to_string(), |spec| spec.name.to_string());
+        events.extend(
+            admitted
+                .warnings
+                .iter()
+                .map(|text| Happening::warning("failover", format!("{name} restarts {text}")).vm(one.vm)),
+        );
+        admission::require(admitted)
+            .map_err(|why| Refusal { message: format!("{name} is not moved: {}", why.message), ..why })?;
+    }
+    for event in events {
+        context.node.events.record(event);
+    }
+    Ok(())
 }
 
 /// Checks all VMs first, so that none stops if one cannot move.
@@ -124,6 +145,7 @@ pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<Res
     for replica in replicas.iter().filter(|replica| Some(replica.holder) == to) {
         call_off(context, &state, replica).await?;
     }
+    admit(context, &state, &moves, request.overcommit).await?;
     for one in &moves {
         context.node.proposer.commit(stay_command(one.vm, one.step.clone())).await?;
     }

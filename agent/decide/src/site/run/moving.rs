@@ -6,13 +6,13 @@ use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
 use landfall_proto::model::{FailoverStep, Goal, Progress, PromotionState, RunStep, RunVm, SiteRun};
 use landfall_store::state::{Phase, departure_in};
-use landfall_vm::service::{MISSING_AT_REPLICA, TRIAL_FAILED};
 
 use super::{
     FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, Other, SILENT_MINUTES, Situation, advance, ended_otherwise, failure,
     last_step, node_silent, see_status,
 };
 use crate::codes;
+use crate::failover::admission;
 use crate::failover::hosts::host_of_images;
 
 /// A percentage is committed in steps of this size.
@@ -186,7 +186,10 @@ impl Situation<'_> {
             let minutes = if step == RunStep::Stopped { SILENT_MINUTES } else { FOR_EVER };
             return self.unless(row, self.silence(FAULT_MINUTES).as_ref(), minutes);
         };
+        let refusal = self.signs.get(&row.vm).and_then(|signs| signs.fault.clone()).filter(admission::is_refusal);
         match step {
+            // Its host has changed while the run waited for its time.
+            RunStep::Prepared if refusal.is_some() && there.step <= step => self.fail(row, refusal?),
             _ if there.step.is_over() => self.fail(row, there.fault.clone().unwrap_or_else(|| ended_otherwise(row))),
             RunStep::Waiting => advance(row, self.at(row, RunStep::Protecting), None),
             RunStep::Protecting if there.step >= RunStep::Prepared && vm.phase() == Phase::Receiving => {
@@ -218,10 +221,13 @@ impl Situation<'_> {
 
     pub(super) fn writing(&self, row: &RunVm) -> Option<Order> {
         let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), FOR_EVER) };
-        if let Some(obstacle) =
-            signs.fault.as_ref().filter(|fault| [MISSING_AT_REPLICA, TRIAL_FAILED].contains(&&*fault.code))
-        {
+        if let Some(obstacle) = signs.fault.as_ref().filter(|fault| admission::is_refusal(fault)) {
             return self.fail(row, obstacle.clone());
+        }
+        if let Some(pending) =
+            signs.fault.as_ref().filter(|fault| fault.code == codes::TRIAL_PENDING && signs.written_percent.is_none())
+        {
+            return self.held_up(row, pending, FOR_EVER);
         }
         let progress = match signs.written_percent {
             Some(100) => Progress { note: signs.note.clone(), branch: signs.branch, ..self.at(row, RunStep::Prepared) },

@@ -1,0 +1,192 @@
+//! Whether running VMs may be stopped, by the verdicts of the hosts that would start them (R19).
+
+use std::collections::BTreeMap;
+
+use landfall_proto::message::admission::{Admission, Demand, Supply, Verdict};
+use landfall_proto::message::reading::Note;
+use landfall_proto::{Class, Refusal};
+use landfall_vm::admission::refusal;
+
+use crate::codes;
+
+/// What a VM gets of a host's memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Share {
+    /// What it wants.
+    Whole,
+    /// Usual pages instead of huge ones.
+    UsualPages,
+    /// Too little: only so many bytes are left.
+    Short(u64),
+}
+
+/// Takes `demand` out of `supply`. Free huge pages are of no use to a VM with usual ones.
+pub fn take(supply: &mut Supply, demand: Demand) -> Share {
+    let set_aside = supply.huge_pages.iter().map(|(kib, count)| kib.saturating_mul(*count).saturating_mul(1024));
+    let usual = supply.bytes.map(|bytes| set_aside.fold(bytes, u64::saturating_sub));
+    supply.bytes = supply.bytes.map(|bytes| bytes.saturating_sub(demand.bytes));
+    let mut share = Share::Whole;
+    if let Some(kib) = demand.page_kib
+        && let Some(free) = supply.huge_pages.get_mut(&kib)
+    {
+        if let Some(left) = free.checked_sub((demand.bytes >> 10).div_ceil(kib.max(1))) {
+            *free = left;
+            return Share::Whole;
+        }
+        share = Share::UsualPages;
+    }
+    usual.filter(|usual| *usual < demand.bytes).map_or(share, Share::Short)
+}
+
+/// Judges VMs that start together, one after the other.
+#[derive(Debug)]
+pub struct Together {
+    overcommit: bool,
+    earlier: BTreeMap<String, Vec<Demand>>,
+}
+
+impl Together {
+    /// With `overcommit`, short memory is no obstacle.
+    pub fn new(overcommit: bool) -> Self {
+        Self { overcommit, earlier: BTreeMap::new() }
+    }
+
+    /// The admission of the next VM, by the `verdict` of its `host`.
+    pub fn admit(&mut self, host: &str, mut verdict: Verdict) -> Admission {
+        let on_host = |text: &str| format!("on {host}: {text}");
+        let mut admission = Admission::default();
+        admission.obstacles.extend(refusal(&verdict).map(|why| Refusal { message: on_host(&why.message), ..why }));
+        // The refusal names the first thing that is missing.
+        let notes = verdict.missing.iter().skip(usize::from(verdict.obstacle.is_none())).chain(&verdict.notes);
+        admission.warnings = notes.map(|note| on_host(&note.message)).collect();
+        admission.pending = verdict.pending.as_ref().map(|why| pending(host, why));
+        let earlier = self.earlier.entry(host.to_owned()).or_default();
+        for demand in earlier.iter() {
+            take(&mut verdict.supply, *demand);
+        }
+        earlier.push(verdict.demand);
+        match take(&mut verdict.supply, verdict.demand) {
+            Share::Short(left) if !self.overcommit => {
+                let message = format!(
+                    "the VM needs {} MiB of memory, and {} MiB are left",
+                    verdict.demand.bytes >> 20,
+                    left >> 20
+                );
+                let remedy = format!("stop other VMs on {host}, or move fewer VMs; --overcommit starts it anyway");
+                admission
+                    .obstacles
+                    .push(Refusal::new(Class::Refused, codes::NO_MEMORY, on_host(&message)).remedy(remedy));
+            }
+            Share::UsualPages => {
+                admission.warnings.push(on_host("other VMs take the huge pages, so it gets usual ones"))
+            }
+            Share::Whole | Share::Short(_) => {}
+        }
+        admission
+    }
+}
+
+/// Why a VM is not stopped while the host or site `who` has not tried it.
+pub fn pending(who: &str, why: &str) -> Refusal {
+    Refusal::new(Class::Failed, codes::TRIAL_PENDING, format!("{who} has not tried yet whether the VM starts: {why}"))
+        .remedy(format!("the VM keeps running meanwhile; if this lasts, run `landfall doctor` at {who}"))
+}
+
+/// Fits `verdict` to a VM that only changes its host, and has the `present` notes. It may lack what it lacks already. It must
+/// not lose a network or its boot entries, because no plan would announce that.
+pub fn compare_hosts(verdict: &mut Verdict, present: &[Note]) {
+    let is_new = |note: &Note| present.iter().all(|known| known.message != note.message);
+    verdict.missing.retain(is_new);
+    verdict.notes.retain(is_new);
+    let is_needed =
+        |note: &mut Note| [codes::ADAPTER_UNCONNECTED, codes::UEFI_VARIABLES_LEFT_OUT].contains(&&*note.code);
+    verdict.missing.extend(verdict.notes.extract_if(.., is_needed));
+}
+
+/// Whether `fault` says that a host does not admit a VM. No waiting mends that.
+pub fn is_refusal(fault: &Refusal) -> bool {
+    const CODES: [&str; 9] = [
+        codes::MISSING_AT_REPLICA,
+        codes::NO_EMULATOR,
+        codes::NO_HYPERVISOR,
+        codes::NO_MEMORY,
+        codes::NO_TPM,
+        codes::NO_UEFI,
+        codes::OTHER_VM_SERVICE,
+        codes::PROGRAM_MISSING,
+        codes::TRIAL_FAILED,
+    ];
+    CODES.contains(&fault.code.as_str())
+}
+
+/// What a plan says beside its blockers.
+pub fn warnings(admission: &Admission) -> Vec<String> {
+    let waits = admission.pending.iter().map(|why| format!("{}; the VM is stopped only after that trial", why.message));
+    waits.chain(admission.warnings.iter().cloned()).collect()
+}
+
+/// The same for a failover after a loss, which nothing blocks.
+pub fn warnings_after_loss(admission: Admission) -> Vec<String> {
+    admission.obstacles.into_iter().map(|why| why.message).chain(admission.warnings).collect()
+}
+
+/// Refuses unless the VM may be stopped now.
+pub fn require(admission: Admission) -> Result<(), Refusal> {
+    admission.obstacles.into_iter().next().or(admission.pending).map_or(Ok(()), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    fn code(together: &mut Together, host: &str, verdict: &Verdict) -> String {
+        require(together.admit(host, verdict.clone())).err().map(|why| why.code).unwrap_or_default()
+    }
+
+    #[test]
+    fn vms_that_start_on_one_host_share_its_memory() {
+        let mut verdict = Verdict::default();
+        verdict.demand.bytes = 6 * GIB;
+        verdict.supply.bytes = Some(10 * GIB);
+        for (overcommit, last) in [(false, "no_memory"), (true, "")] {
+            let mut together = Together::new(overcommit);
+            assert_eq!(["r1", "r2", "r1"].map(|host| code(&mut together, host, &verdict)), ["", "", last]);
+        }
+    }
+
+    #[test]
+    fn huge_pages_are_counted_once_and_only_for_vms_that_use_them() {
+        let mut supply = Supply { bytes: Some(11 * GIB), huge_pages: [(GIB >> 10, 6)].into() };
+        assert_eq!(take(&mut supply.clone(), Demand { bytes: 6 * GIB, page_kib: None }), Share::Short(5 * GIB));
+        let demands = [Demand { bytes: 4 * GIB, page_kib: Some(GIB >> 10) }; 3];
+        assert_eq!(demands.map(|one| take(&mut supply, one)), [Share::Whole, Share::UsualPages, Share::Short(GIB)]);
+    }
+
+    #[test]
+    fn a_trial_that_is_to_come_admits_nothing_and_a_host_without_trials_warns() {
+        let mut together = Together::new(true);
+        assert_eq!(code(&mut together, "r1", &Verdict::pending("busy")), "trial_pending");
+        let mut verdict = Verdict::default();
+        verdict.notes.push(landfall_vm::admission::untried(Note::HOST, "old"));
+        let admission = together.admit("r1", verdict);
+        assert!(warnings(&admission)[0].contains("could not try") && require(admission).is_ok());
+    }
+
+    #[test]
+    fn another_host_may_lack_only_the_networks_that_the_present_one_lacks() {
+        let lacks = |network: &str| Note {
+            vm: Note::HOST,
+            code: codes::ADAPTER_UNCONNECTED.to_owned(),
+            message: network.to_owned(),
+            remedy: String::new(),
+        };
+        for (present, expected) in [("office", ""), ("lab", "missing_at_replica")] {
+            let mut verdict = Verdict::default();
+            verdict.notes.push(lacks("office"));
+            compare_hosts(&mut verdict, &[lacks(present)]);
+            assert_eq!(code(&mut Together::new(false), "r2", &verdict), expected);
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! This host's verdict on a VM that it may have to start. The last one stays, for `doctor` and for the night.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::message::admission::{Demand, Freshness, Verdict};
+use landfall_proto::message::reading::Note;
+use landfall_proto::model::Replica;
+use landfall_store::State;
+use landfall_vm::admission::{self, Candidate};
+use landfall_vm::service::VmState;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use super::Start;
+use crate::codes;
+use crate::decide::failover::admission::take;
+use crate::decide::site::capacity;
+use crate::failover::running::runs::silent;
+use crate::failover::{Failover, SERVICE_DEADLINE};
+
+/// The last verdict of the VM service on each VM.
+pub(in crate::failover) type Verdicts = Arc<Mutex<BTreeMap<VmId, Verdict>>>;
+
+impl Failover {
+    /// The replica of `vm`, if this host has a copy from which it may have to start the VM.
+    pub(in crate::failover) fn standby<'a>(&self, state: &'a State, vm: VmId) -> Option<&'a Replica> {
+        let runs_here = state.vm(vm).promotion.is_some_and(|promotion| promotion.holder == self.node.me);
+        state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me) && !runs_here)
+    }
+
+    /// Whether `vm` would start here.
+    pub async fn verdict(&self, vm: VmId, freshness: Freshness) -> Verdict {
+        let state = self.node.state();
+        let mut verdict = match self.standby(&state, vm) {
+            Some(_) if freshness == Freshness::Recent => self.verdicts.lock().get(&vm).cloned().unwrap_or_default(),
+            Some(replica) => self.try_out(replica, freshness).await.unwrap_or_else(|why| Verdict::pending(why.message)),
+            None if state.replicas.get(&vm).is_some_and(|replica| !replica.is_kept_at(self.node.me)) => {
+                Verdict::pending("it has no copy of the VM")
+            }
+            None => self.verdict_on_old_copy(vm).await,
+        };
+        verdict.obstacle = verdict.obstacle.take().or_else(|| self.failing_test(&state, vm)?.fault);
+        let mut verdict = self.with_known_memory(Start::on(self.node.me, vm), verdict);
+        if self.has_memory(vm) {
+            verdict.demand = Demand::default();
+        }
+        for other in state.replicas.keys().filter(|other| **other != vm && self.is_on_its_way(&state, **other)) {
+            let tried = self.verdicts.lock().get(other).map(|known| known.demand).filter(|demand| demand.bytes > 0);
+            take(
+                &mut verdict.supply,
+                tried.unwrap_or(Demand { bytes: capacity::memory(&state, *other), page_kib: None }),
+            );
+        }
+        verdict
+    }
+
+    /// Until a failback has reversed its replication, home has no point to try. It knows what the old copy lacks.
+    async fn verdict_on_old_copy(&self, vm: VmId) -> Verdict {
+        let mut verdict = Verdict::default();
+        verdict.notes.extend(self.node.vms.notes(Some(vm)).await.into_iter().filter(admission::is_loss));
+        verdict
+    }
+
+    /// Whether `vm` or its old copy runs here, so that this host's offer counts it.
+    fn has_memory(&self, vm: VmId) -> bool {
+        self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running)
+    }
+
+    /// Whether a run or an earlier command is about to start `vm` here.
+    fn is_on_its_way(&self, state: &State, vm: VmId) -> bool {
+        let is_restarted = state.planned_restart(vm).is_some_and(|planned| planned.to == self.node.me);
+        (is_restarted || self.homecomings.lock().get(&vm).is_some_and(|home| home.will_start)) && !self.has_memory(vm)
+    }
+
+    /// Asks the VM service, and records its verdict. `Err` if it does not answer.
+    pub(in crate::failover) async fn try_out(
+        &self,
+        replica: &Replica,
+        freshness: Freshness,
+    ) -> Result<Verdict, Refusal> {
+        let vm = replica.vm.id;
+        let command = replica.vm.launch.command.clone();
+        let verdict = if command.is_empty() {
+            // A person starts it.
+            Verdict::default()
+        } else {
+            let folder = self.replicas.folder(&replica.storage, vm)?;
+            let candidate = Candidate::new(command, self.terms(replica).await?, folder, freshness);
+            let asked = timeout(SERVICE_DEADLINE, self.node.vms.service()?.admit(vm, &candidate)).await;
+            asked.unwrap_or_else(|_| Err(silent("say whether a VM can be started")))?
+        };
+        // That a service knows no trials is for a plan to say, not for `doctor`.
+        if freshness == Freshness::Recent || !verdict.notes.iter().any(|note| note.code == codes::NOT_TRIED) {
+            self.verdicts.lock().insert(vm, verdict.clone());
+        }
+        Ok(verdict)
+    }
+
+    /// Has `vm show` and `doctor` show the verdicts, and forgets those on VMs that have left or started.
+    pub(in crate::failover) fn publish_verdicts(&self) {
+        let state = self.node.state();
+        let mut notes = Vec::new();
+        self.verdicts.lock().retain(|vm, verdict| {
+            let Some(replica) = self.standby(&state, *vm) else { return false };
+            // The holder's obstacle is part of the VM's health.
+            notes.extend(admission::refusal(verdict).filter(|_| replica.holder != self.node.me).map(|why| Note {
+                vm: *vm,
+                code: codes::REPLICA_NOT_STARTABLE.to_owned(),
+                message: format!("its second copy could not take over: {}", why.message),
+                remedy: why.remedy.unwrap_or_default(),
+            }));
+            notes.extend(admission::forecast(verdict));
+            true
+        });
+        *self.node.vms.forecasts.lock() = notes;
+    }
+}

@@ -1,0 +1,133 @@
+//! The one admission (R19): before a running VM is stopped to start elsewhere, the host that will start it is asked.
+//!
+//! This file asks the hosts of this site, `host` is their answer, and `peer` asks the other site. `decide::failover::admission`
+//! judges the answers.
+
+pub(super) mod host;
+pub mod peer;
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use landfall_proto::feature;
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::admission::{Admission, Demand, Freshness, Verdict};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use landfall_vm::admission::untried;
+use tokio::time::{Instant, timeout_at};
+
+use super::Failover;
+use crate::decide::failover::admission::{Together, compare_hosts, warnings_after_loss};
+use crate::decide::site::capacity;
+use crate::keep::receive::barred;
+use crate::node::{notes, question, sight};
+
+/// How long the hosts may take for all VMs of a command: longer than a VM service waits for a trial.
+const DEADLINE: Duration = Duration::from_secs(10);
+/// How long they may take to say what they know already.
+const RECALL_DEADLINE: Duration = Duration::from_millis(1_500);
+/// About how many VMs they are asked at a time.
+const AT_A_TIME: usize = 8;
+
+/// A VM, and the host that would start it.
+#[derive(Clone, Copy, Debug)]
+pub struct Start {
+    /// The VM.
+    pub vm: VmId,
+    /// The host.
+    pub host: MemberId,
+    /// Whether the VM is only defined there, and so takes no memory.
+    pub stays_off: bool,
+}
+
+impl Start {
+    /// That of a VM that is to run.
+    pub fn on(host: MemberId, vm: VmId) -> Self {
+        Self { vm, host, stays_off: false }
+    }
+}
+
+impl Failover {
+    /// Whether running VMs may be stopped for these `starts`, which are counted together. One answer for each.
+    pub async fn admit(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
+        self.judge(starts, overcommit, Freshness::Now).await
+    }
+
+    /// The same for one VM.
+    pub async fn admit_one(&self, start: Start, overcommit: bool) -> Admission {
+        self.admit(&[start], overcommit).await.remove(0)
+    }
+
+    /// What a failover after a loss warns of. It waits for no trial.
+    pub async fn forewarn(&self, starts: &[Start], overcommit: bool) -> Vec<(VmId, String)> {
+        let admissions = starts.iter().zip(self.judge(starts, overcommit, Freshness::Recent).await);
+        admissions.flat_map(|(start, one)| warnings_after_loss(one).into_iter().map(|text| (start.vm, text))).collect()
+    }
+
+    async fn judge(&self, starts: &[Start], overcommit: bool, freshness: Freshness) -> Vec<Admission> {
+        let until = Instant::now() + if freshness == Freshness::Now { DEADLINE } else { RECALL_DEADLINE };
+        let asked: Vec<_> = starts.iter().map(|start| Box::pin(self.verdict_on(*start, freshness, until))).collect();
+        let verdicts: Vec<Verdict> = stream::iter(asked).buffered(AT_A_TIME).collect().await;
+        let state = self.node.state();
+        let name = |host| state.members.get(&host).map_or("a removed host", |member| member.node.as_str());
+        let mut together = Together::new(overcommit);
+        starts.iter().zip(verdicts).map(|(start, verdict)| together.admit(name(start.host), verdict)).collect()
+    }
+
+    async fn verdict_on(&self, start: Start, freshness: Freshness, until: Instant) -> Verdict {
+        let state = self.node.state();
+        let record = state.vm(start.vm);
+        let answer = match Instant::now() < until {
+            true => timeout_at(until, self.ask_host(start, freshness)).await.ok().flatten(),
+            false => None,
+        };
+        let mut verdict =
+            answer.unwrap_or_else(|| self.with_known_memory(start, Verdict::pending("it has not answered in time")));
+        if start.stays_off {
+            verdict.demand = Demand::default();
+        }
+        match record.promotion {
+            _ if freshness == Freshness::Recent => {}
+            Some(runs) => {
+                compare_hosts(&mut verdict, &notes::of_member(&self.node, runs.holder, Some(start.vm), DEADLINE).await)
+            }
+            // Its last changes would not be taken.
+            None => verdict.obstacle = verdict.obstacle.take().or_else(|| barred::paused(record.replica?)),
+        }
+        verdict
+    }
+
+    async fn ask_host(&self, start: Start, freshness: Freshness) -> Option<Verdict> {
+        let Start { vm, host, .. } = start;
+        if host == self.node.me {
+            return Some(self.verdict(vm, freshness).await);
+        }
+        if self.node.state().level >= feature::ADMISSION {
+            let asked = question::member(MemberRequest::Verdict(Form, vm, freshness));
+            let MemberAnswer::Verdict(_, verdict) = asked.answer_of(&self.node, host, DEADLINE).await? else {
+                return None;
+            };
+            return Some(*verdict);
+        }
+        let figures = question::run(vm).answer_of(&self.node, host, DEADLINE).await?;
+        let mut verdict = Verdict::default();
+        if self.node.state().replicas.contains(&vm) {
+            verdict.obstacle = figures.and_then(|figures| figures.fault);
+            verdict.notes = notes::of_member(&self.node, host, Some(vm), RECALL_DEADLINE).await;
+        }
+        if freshness == Freshness::Now {
+            verdict.notes.push(untried(vm, "a host of its site runs an older version"));
+        }
+        Some(self.with_known_memory(start, verdict))
+    }
+
+    /// Completes `verdict` by the site's plan and the host's offer.
+    fn with_known_memory(&self, start: Start, mut verdict: Verdict) -> Verdict {
+        if verdict.demand.bytes == 0 {
+            verdict.demand.bytes = capacity::memory(&self.node.state(), start.vm);
+        }
+        verdict.supply.bytes = sight::offers(&self.node).remove(&start.host).flatten().map(|offer| offer.memory);
+        verdict
+    }
+}
