@@ -135,7 +135,8 @@ pub(crate) enum Verb {
         port: Option<u16>,
     },
     /// Ends the replication of a VM. At the primary's site, this ends it on both sides; at the replica's site,
-    /// only there. No file is removed. If the replica's site does not answer, replication ends there automatically
+    /// only there, and a primary that still sends places the replica again.
+    /// No file is removed. If the replica's site does not answer, replication ends there automatically
     /// once it answers. If the VM runs here after a completed failover and the other site does not answer, the VM
     /// becomes this site's own and keeps running. Under `site protect` the VM is exempt until `vm enable`.
     Disable {

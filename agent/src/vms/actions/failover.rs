@@ -383,7 +383,7 @@ fn judge(state: &State, replica: &Replica, point: &Point, request: &FailoverRequ
     }
 }
 
-fn no_point(points: &[Point], asked: Option<u64>) -> Refusal {
+pub(super) fn no_point(points: &[Point], asked: Option<u64>) -> Refusal {
     let listed = points.iter().filter(|point| point.state != PointState::Unreachable);
     let listed: Vec<String> = listed.map(|point| point.sequence.to_string()).collect();
     let asked = asked.map_or_else(|| "newest".to_owned(), |point| point.to_string());

@@ -47,7 +47,7 @@ pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
 
 /// Has the sender compare both sides before it sends anything more.
 pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = sending(context, vm).await?.vm.id;
+    let id = sending_now(context, vm).await?.vm.id;
     context.node.proposer.commit(Command::Resync(id)).await?;
     record_event(context, id, "resync_asked", "will be compared with its replica");
     show(context, &id.into()).await
@@ -55,7 +55,7 @@ pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
 
 /// Has the sender count from zero.
 pub async fn reset_statistics(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let sending = sending(context, vm).await?;
+    let sending = sending_now(context, vm).await?;
     let id = sending.vm.id;
     let (node, state) = (&context.node, context.node.state());
     let sender = sending.sender.ok_or_else(|| {
@@ -106,4 +106,21 @@ pub(crate) async fn sending(context: &AgentContext, vm: &VmSelector) -> Result<P
             .field("vm")
             .remedy(format!("run the command at the primary's site, {site}"))
     })
+}
+
+/// The same for a command that needs a sender at work. An old copy has none.
+async fn sending_now(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
+    let sending = sending(context, vm).await?;
+    let state = context.node.state();
+    let record = state.vm(sending.vm.id);
+    if record.is_released() || record.rival.is_some() {
+        return Err(Refusal::new(
+            Class::Refused,
+            codes::NO_SENDER,
+            format!("{vm} is failed over, so this site does not send it"),
+        )
+        .field("vm")
+        .remedy(format!("run the command at {}", sending.to)));
+    }
+    Ok(sending)
 }

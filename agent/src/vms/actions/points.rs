@@ -8,6 +8,7 @@ use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, HolderFigure
 use landfall_proto::{Class, Refusal};
 
 use super::exports::{self, ENDLESS};
+use super::failover::no_point;
 use crate::codes;
 use crate::decide::keep::dating::name_of;
 use crate::decide::vms::verb::no_replica;
@@ -124,11 +125,7 @@ fn point_of(points: &[Point], asked: Option<u64>) -> Result<&Point, Refusal> {
         Some(sequence) => points.iter().find(|point| point.sequence == sequence),
         None => newest(points),
     };
-    point.ok_or_else(|| {
-        let listed: Vec<String> = points.iter().map(|point| point.sequence.to_string()).collect();
-        let asked = asked.map_or_else(|| "newest".to_owned(), |point| point.to_string());
-        Refusal::not_found("point", &asked).remedy(format!("the points are: {}", listed.join(", ")))
-    })
+    point.ok_or_else(|| no_point(points, asked))
 }
 
 /// Does `work` with the replica, its holder and the point `asked`. By default that is the newest, and its successor if
@@ -205,10 +202,7 @@ pub async fn diff(context: &AgentContext, vm: &VmSelector, request: PointDiff) -
     }
     for (field, asked) in [("from", from), ("to", to)] {
         if !holder.points.iter().any(|point| point.sequence == asked) {
-            let listed: Vec<String> = holder.points.iter().map(|point| point.sequence.to_string()).collect();
-            return Err(Refusal::not_found("point", &asked.to_string())
-                .field(field)
-                .remedy(format!("the points are: {}", listed.join(", "))));
+            return Err(no_point(&holder.points, Some(asked)).field(field));
         }
     }
     let disks = if member == node.me {

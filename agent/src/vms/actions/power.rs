@@ -52,7 +52,10 @@ pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Re
             Ok(vec![done])
         }
         [] if state.replicas.contains(&id) && !state.vm(id).is_failed_over() => {
-            refused(codes::VM_IS_REPLICA, "is a replica at this site", if_down(context, id).await.unwrap_or_default())
+            let site = state.vm(id).peer().map(ToString::to_string).unwrap_or_default();
+            let otherwise =
+                if_down(context, id).await.filter(|_| on).map(|step| format!("; {step}")).unwrap_or_default();
+            refused(codes::VM_IS_REPLICA, "is a replica at this site", format!("run the command at {site}{otherwise}"))
         }
         [] if state.vm(id).is_failed_over() => {
             refused(codes::NO_NODE, "is on no host that answers", if_down(context, id).await.unwrap_or_default())

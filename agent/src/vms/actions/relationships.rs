@@ -76,6 +76,14 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, request: VmEnable) 
              first, which also ends its recovery points there",
         ));
     }
+    if let Some(replica) = state.replicas.get(&id).filter(|replica| replica.primary == request.to) {
+        let remedy = match state.vm(id).is_failed_over() {
+            true => format!("`landfall failover status {vm}` names the step that protects it again"),
+            false => "no action is needed: this site keeps its replica".to_owned(),
+        };
+        let message = format!("{vm} is replicated from {} to this site", replica.primary);
+        return Err(Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, message).field("vm").remedy(remedy));
+    }
     let (host, local) = measured(node, vm, id, &request).await?;
     if !state.peers.contains(&request.to) {
         let known: Vec<&str> = state.peers.keys().map(|cap| cap.as_str()).collect();

@@ -45,16 +45,27 @@ fn receiver(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberI
     state.replicas.get(&id).map(|replica| replica.receiver()).ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm}"))
             .field("vm")
-            .remedy(
-                "enable its replication first (`landfall vm enable VM --to CAP --start +7d`), then import the \
-             seed at the replica's site",
-            )
+            .remedy(match state.vm(id).peer() {
+                Some(site) => format!("run the command at the replica's site, {site}"),
+                None => "enable its replication first (`landfall vm enable VM --to CAP --start +7d`), then import the \
+                         seed at the replica's site"
+                    .to_owned(),
+            })
     })
 }
 
 /// The node that has the VM.
 async fn host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
     let state = context.node.state();
+    if state.vm(id).is_failed_over() {
+        return Err(Refusal::new(
+            Class::NotFound,
+            codes::NOT_FOUND,
+            format!("{vm} is failed over, and has no first copy to send"),
+        )
+        .field("vm")
+        .remedy(format!("`landfall point export {vm} DIR` writes its disks to a folder")));
+    }
     let census = census(&context.node).await;
     let found = census.local.get(&id).and_then(|(node, _)| state.member_named(node));
     found.map(|member| member.id).ok_or_else(|| {
