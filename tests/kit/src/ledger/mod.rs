@@ -4,13 +4,15 @@
 //!
 //! - A VM or a point holds a state that the VM has had, never a mixture of two.
 //! - A VM starts with all that it wrote. Only a command that says so sets it back, and no further than it announces.
-//! - A restore gives each disk only its own past, and by a time nothing that a failover has left behind.
+//! - Unless a person chose an older point, a start loses nothing that a reachable host has in a point of its lineage.
+//! - A restore gives each disk only its own past, by a time only what the VM held then, and drops no disk unannounced.
 //! - A VM runs twice only after an unplanned failover, or on a host that could not know better.
 //! - Each write stays in a disk, a point or a branch, until that very branch is discarded.
 //! - A VM that Landfall has stopped is owed a start.
 //!
 //! Times count from the beginning of the history.
 
+mod lineage;
 mod starts;
 #[cfg(test)]
 mod tests;
@@ -85,8 +87,10 @@ struct Vm {
     arrived_at: Duration,
     left: Vec<Left>,
     permits: Vec<Permit>,
-    /// The writes that restores have taken back. Unlike those that a failover has left behind, they are the VM's own past.
-    taken_back: Content,
+    /// What each restore has replaced. Unlike what a failover has left behind, that is the VM's own past.
+    replaced: Vec<lineage::Replaced>,
+    /// The disks that the plan of its restore has not named.
+    promised: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -145,7 +149,8 @@ impl Ledger {
             arrived_at: at,
             left: Vec::new(),
             permits: Vec::new(),
-            taken_back: Content::new(),
+            replaced: Vec::new(),
+            promised: Vec::new(),
         });
         self.vms.len() - 1
     }

@@ -81,21 +81,6 @@ impl Vm {
             disks.iter().all(|(name, content)| content_of(last, name).is_none_or(|last| content.is_subset(last)))
         })
     }
-
-    /// Judges what a restore has made of the disks that the VM `had`. A VM that is failed over gets all disks of its point.
-    fn judge_restore(&mut self, had: &Disks, start: &Start, is_by_time: bool) -> Result<(), String> {
-        if !start.may_be_failed_over && !had.keys().eq(start.disks.keys()) {
-            return Err(format!("a restore has overwritten another disk: {} had {}", self.name, shown(had)));
-        }
-        self.taken_back.extend(had.values().flatten());
-        let of_own_disks = start.disks.iter().filter(|(name, _)| content_of(had, name).is_some());
-        match of_own_disks.flat_map(|(_, content)| content).find(|write| !self.taken_back.contains(write)) {
-            Some(write) if is_by_time => {
-                Err(format!("{} is restored to an abandoned lineage: write {write}", self.name))
-            }
-            _ => Ok(()),
-        }
-    }
 }
 
 impl Ledger {
@@ -183,6 +168,10 @@ impl Ledger {
         if index < vm.versions.len() {
             return Self::start_old_copy(vm, version, start).map(Some);
         }
+        if vm.permits.contains(&Permit::Restart { site: place.site }) {
+            // Its point happens to have all that it wrote, and the lost host has an old copy all the same.
+            vm.left.push(Left { site: place.site, head });
+        }
         vm.versions.push(version);
         Ok(Some(Arrival::Resumed))
     }
@@ -235,7 +224,7 @@ impl Ledger {
             let ended = vm.versions.iter().rposition(|version| version.runs_on.is_none() && version.site == place.site);
             let ended = ended.map(|index| vm.versions.remove(index));
             replaced = ended.map(|version| vm.moments[version.head].disks.clone());
-            replaced.iter().try_for_each(|had| vm.judge_restore(had, start, before.is_some()))?;
+            replaced.iter().try_for_each(|had| vm.judge_restore(had, start, before, self.tolerance))?;
             let is_back = |write: &&usize| replaced.iter().flat_map(Disks::values).all(|had| !had.contains(write));
             disks.values().flatten().filter(is_back).for_each(|write| self.writes[write - 1].back_at = *at);
         }

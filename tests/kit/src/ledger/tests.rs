@@ -100,3 +100,45 @@ fn a_vm_that_landfall_has_stopped_is_owed_a_start() {
     ledger.stopped(0, AWAY.host, Stopper::Other);
     assert_eq!(ledger.owed_a_start(), [""; 0]);
 }
+
+#[test]
+fn a_start_has_all_that_a_reachable_point_has_of_its_lineage() {
+    let mut ledger = failed_over();
+    let older = disks(&[1], &[2]);
+    let newest = disks(&[1, 4], &[2]);
+    assert!(ledger.check_newest(0, &older, &newest).unwrap_err().contains("{4}"));
+    assert_eq!(ledger.of_outage(0, &newest), Content::from([4]));
+    assert_eq!(ledger.check_newest(0, &newest, &disks(&[1, 3], &[2])), Ok(()), "that point is abandoned");
+    ledger.permit(0, Permit::Return);
+    assert_eq!(ledger.check_newest(0, &older, &newest), Ok(()));
+}
+
+#[test]
+fn what_a_restore_has_replaced_returns_only_by_a_time_before_that_restore() {
+    let restored_again = |before| {
+        let mut ledger = stopped();
+        ledger.permit(0, Permit::Restore { before: Some(at(15)) });
+        start(&mut ledger, HOME, disks(&[1], &[])).unwrap();
+        ledger.stopped(0, HOME.host, Stopper::Landfall);
+        ledger.permit(0, Permit::Restore { before: Some(at(before)) });
+        start(&mut ledger, HOME, disks(&[1, 3], &[2]))
+    };
+    assert!(restored_again(50).is_ok());
+    assert!(restored_again(150).unwrap_err().contains("abandoned"));
+}
+
+#[test]
+fn a_restore_drops_only_a_disk_that_its_plan_has_named() {
+    let restored = |plan| {
+        let mut ledger = failed_over();
+        let mut grown = ledger.disks(0).clone();
+        grown.insert("vdc".to_owned(), Content::new());
+        ledger.changed_disks(0, AWAY.host, grown, at(120));
+        ledger.restore_planned(0, plan);
+        ledger.stopped(0, AWAY.host, Stopper::Landfall);
+        ledger.permit(0, Permit::Restore { before: None });
+        start(&mut ledger, AWAY, disks(&[1], &[2]))
+    };
+    assert!(restored("db loses vdc").is_ok());
+    assert!(restored("db restarts").unwrap_err().contains("unannounced"));
+}
