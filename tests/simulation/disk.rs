@@ -80,10 +80,16 @@ impl Storage for SimDisk {
         Ok(Arc::new(self.files.clone()))
     }
 
-    /// Only what a node that has never been a member asks for: nothing is there.
+    /// Nothing reads what is set aside, so it is dropped.
     fn set_aside(&self, folder: &Path, names: &[&str], aside: &str) -> Result<PathBuf, Refusal> {
-        let there = names.iter().find(|name| !matches!(self.files.read(name), Ok(None)));
-        assert_eq!(there, None, "leaving a site is not simulated");
+        for name in names {
+            self.files.remove(name).unwrap();
+            // A sender's files are real ones.
+            _ = std::fs::remove_dir_all(folder.join(name));
+        }
+        if names.contains(&"store") && self.has_store(folder) {
+            self.kv.put_back(BTreeMap::new());
+        }
         Ok(folder.join(aside))
     }
 }

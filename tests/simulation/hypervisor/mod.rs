@@ -1,10 +1,13 @@
 //! The hypervisors of a simulation. They behave as libvirt does with Landfall's hook, which `tests/contract` checks.
 //!
 //! This file has the hosts and their guests, `people` what an admin does to them, and `service` what an agent may ask.
-//! Each start, stop and write goes to the ledger.
+//! Hosts may differ in their `equipment`. Each stop and write goes to the ledger, and each start through `judging`.
 
 mod definition;
+pub mod equipment;
 pub mod images;
+mod instants;
+pub mod judging;
 mod people;
 pub mod service;
 
@@ -14,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 use std::time::Duration;
 
 pub use definition::Definition;
-use landfall_kit::ledger::{self, Arrival, Disks, Ledger, Permit, Place, Start, Stopper};
+use landfall_kit::ledger::{self, Arrival, Disks, Ledger, Stopper};
 use landfall_kit::sim::SeededRandom;
 use landfall_proto::id::VmId;
 use landfall_vm::service::VmRole;
@@ -31,6 +34,8 @@ pub struct Domain {
     /// The folder of the failover or test that it was defined for.
     pub run_folder: Option<PathBuf>,
     pub is_running: bool,
+    /// Whether it has ever started on this host.
+    has_run: bool,
     /// Changes with each start and stop.
     pub run: u64,
     /// What its disks held when its memory was saved, if it is saved.
@@ -48,6 +53,7 @@ impl Domain {
             role,
             run_folder: None,
             is_running: false,
+            has_run: false,
             run,
             saved_with: None,
             has_migrated: false,
@@ -66,6 +72,9 @@ pub struct Host {
     pub images: PathBuf,
     /// Whether the hosts of its site see each other's files.
     pub shares_storage: bool,
+    pub equipment: equipment::Equipment,
+    /// The VMs whose trial it has run.
+    tried: BTreeSet<VmId>,
     pub is_on: bool,
     pub boots: u64,
     /// Counts the lives of its agent. Only the present one is answered.
@@ -83,7 +92,7 @@ pub struct Host {
     /// The VMs that are off only because they are locked.
     stopped_for_lock: BTreeSet<VmId>,
     reserved: BTreeMap<VmId, Vec<PathBuf>>,
-    instants: BTreeMap<u64, service::Held>,
+    instants: BTreeMap<u64, instants::Held>,
 }
 
 impl Host {
@@ -103,6 +112,10 @@ impl Host {
     /// As if libvirt no longer ran the hook.
     pub fn lose_bars(&mut self) {
         self.locked.clear();
+    }
+
+    pub fn has_reserved(&self, vm: VmId) -> bool {
+        self.reserved.contains_key(&vm)
     }
 
     pub fn runs(&self, vm: VmId) -> bool {
@@ -125,6 +138,15 @@ pub struct Hypervisors {
     /// The VMs that people have made, in the ledger's order.
     pub vms: Vec<(VmId, String)>,
     pub started: Vec<Started>,
+    pub needs: BTreeMap<VmId, equipment::Needs>,
+    /// By the ledger's number.
+    pub expected: BTreeMap<usize, judging::Expected>,
+    /// Whether a person has accepted that memory is short.
+    pub may_overcommit: bool,
+    /// The hosts to which a planned command has taken a VM without its network.
+    pub moved_unconnected: BTreeSet<usize>,
+    /// The VMs of which an agent has asked for all blocks, and not for those that have changed.
+    pub read_whole: BTreeSet<VmId>,
     /// The VM that a person is stopping with a command of Landfall's.
     pub stopping: Option<VmId>,
     /// The rules that were broken.
@@ -154,6 +176,11 @@ impl Shared {
             ledger: Ledger::default(),
             vms: Vec::new(),
             started: Vec::new(),
+            needs: BTreeMap::new(),
+            expected: BTreeMap::new(),
+            may_overcommit: false,
+            moved_unconnected: BTreeSet::new(),
+            read_whole: BTreeSet::new(),
             stopping: None,
             faults: Vec::new(),
             steps: Vec::new(),
@@ -235,6 +262,7 @@ impl Hypervisors {
             return Err("it runs already, or is a replica".to_owned());
         }
         self.ask_hook(host, &domain.definition)?;
+        self.ask_qemu(host, vm)?;
         if !domain.definition.disks.values().all(|path| self.hosts[host].sees(path)) {
             return Err("an image is missing".to_owned());
         }
@@ -242,9 +270,10 @@ impl Hypervisors {
             return Err("another QEMU has locked its image".to_owned());
         }
         let run = self.next_number();
-        self.hosts[host]
-            .domains
-            .insert(vm, Domain { is_running: true, saved_with: None, has_migrated: false, run, ..domain.clone() });
+        self.hosts[host].domains.insert(
+            vm,
+            Domain { is_running: true, has_run: true, saved_with: None, has_migrated: false, run, ..domain.clone() },
+        );
         if domain.saved_with.as_ref().is_some_and(|disks| domain.definition.read().as_ref() != Ok(disks)) {
             self.fault(format!("the saved memory of {} is resumed on other disks", domain.definition.name));
         }
@@ -260,72 +289,6 @@ impl Hypervisors {
         }
         self.write(host, vm);
         Ok(())
-    }
-
-    fn judge_start(&mut self, host: usize, domain: &Domain, mut disks: Disks) -> Result<(), String> {
-        let name = &domain.definition.name;
-        let Some(vm) = self.number(domain.definition.id) else {
-            let tested = self.vms.iter().position(|(_, tested)| name.starts_with(tested));
-            disks.values_mut().for_each(|content| _ = content.remove(&images::FOREIGN));
-            return tested.map_or(Ok(()), |vm| self.ledger.time_of(vm, &disks).map(drop));
-        };
-        let place = Place { site: self.hosts[host].site, host };
-        // A copy that Landfall starts meets the old copies on the other hosts.
-        let others = self.running(domain.definition.id).into_iter().filter(|other| *other != host);
-        let twin = others.into_iter().find(|other| self.hosts[*other].site == place.site);
-        let could_know = match twin.filter(|_| domain.role == VmRole::FailedOver) {
-            Some(twin) => self.has_answered(twin),
-            None => self.hosts[host].could_know.contains(&vm),
-        };
-        let content = ledger::shown(&disks);
-        let arrival = self.ledger.started(
-            vm,
-            &Start { place, disks, at: self.now(), could_know, may_be_failed_over: domain.role == VmRole::FailedOver },
-        )?;
-        let how = format!("{arrival:?}");
-        let how = how.split(", replaced").next().unwrap_or_default();
-        self.record(&format!("    {name} starts on {} with {content}: {how}", self.hosts[host].name));
-        if arrival != Arrival::Uninformed {
-            self.hosts.iter_mut().filter(|other| other.site == place.site).for_each(|other| {
-                let has_old_definition = other
-                    .domains
-                    .get(&domain.definition.id)
-                    .is_some_and(|own| own.role == VmRole::Primary && own.definition.disks != domain.definition.disks);
-                if !has_old_definition {
-                    other.could_know.remove(&vm);
-                }
-            });
-        }
-        if matches!(arrival, Arrival::SetBack { by: Permit::Failover { .. }, .. }) {
-            // An earlier failover may have been taken back since.
-            self.hosts
-                .iter_mut()
-                .filter(|other| other.site != place.site)
-                .for_each(|other| _ = other.could_know.remove(&vm));
-        }
-        self.started.push(Started { vm, host, arrival });
-        Ok(())
-    }
-
-    /// A restore has written the disks of `vm` on `host`. If the VM has stayed off, the ledger has seen no start.
-    pub fn restored(&mut self, host: usize, vm: VmId) {
-        let domain = self.hosts[host].domains.get(&vm).filter(|domain| domain.role == VmRole::Primary);
-        let Some((number, disks)) = self.number(vm).zip(domain.and_then(|domain| domain.definition.read().ok())) else {
-            return;
-        };
-        let place = Place { site: self.hosts[host].site, host };
-        let start = Start { place, disks, at: self.now(), could_know: false, may_be_failed_over: false };
-        if let Err(fault) = self.ledger.restored_while_off(number, &start) {
-            self.fault(fault);
-        }
-    }
-
-    /// A failover has made `vm` the own of `host`. If it has stayed off, the ledger has seen no start there.
-    fn adopted(&mut self, host: usize, vm: VmId) {
-        let (domain, site, now) = (&self.hosts[host].domains[&vm], self.hosts[host].site, self.now());
-        if let Some((number, disks)) = self.number(vm).zip(domain.definition.read().ok()) {
-            self.ledger.arrived_off(number, site, &disks, now);
-        }
     }
 
     /// Whether the agent of `host` has been there to be asked, for long enough that the others know it.

@@ -64,6 +64,7 @@ impl Hypervisors {
             return Err("the other host does not take it".to_owned());
         }
         self.ask_hook(to, &domain.definition)?;
+        self.ask_qemu(to, vm)?;
         let is_shared = self.hosts[to].shares_storage;
         for path in domain.definition.disks.values_mut().filter(|_| !is_shared) {
             let copy = self.new_image(to, &domain.definition.name);
@@ -76,7 +77,10 @@ impl Hypervisors {
         self.hosts[to].domains.insert(vm, domain);
         self.hosts[from].domains.remove(&vm);
         self.hosts[from].domains.extend(leaves_definition.then_some((vm, left)));
-        self.number(vm).into_iter().for_each(|number| self.ledger.migrated(number, from, to));
+        if let Some(number) = self.number(vm) {
+            self.ledger.migrated(number, from, to);
+            self.expected.entry(number).or_default().host = Some(to);
+        }
         Ok(())
     }
 

@@ -1,6 +1,6 @@
 //! The VM service of a simulated host. It declares what libvirt's does, so the agent takes the same paths with it.
 //!
-//! It does not track writes, and has no volumes, networks or guest agents.
+//! It does not track writes, and has no volumes or guest agents.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,38 +12,27 @@ use async_trait::async_trait;
 use landfall_kit::ledger::Stopper;
 use landfall_kit::sim::WALL_START;
 use landfall_proto::id::VmId;
-use landfall_proto::message::control::Consistency;
 use landfall_proto::model::{DiskSpec, Launch, PromotionId, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{self, FileUse, User};
 use landfall_replica::image::durable::{folder_of, free_bytes};
+use landfall_vm::admission::{Candidate, Verdict};
 use landfall_vm::instant::{Abilities, Asked, Instant, Note};
 use landfall_vm::launching::{self, MACHINE_DISK};
 use landfall_vm::retired;
 use landfall_vm::service::{
-    FreezeId, FreezeMethod, Frozen, Image, Registration, SettingsView, Startup, StorageReport, Terms, Thawed, VmReport,
-    VmRole, VmService, VmState,
+    FreezeId, Frozen, Image, Registration, SettingsView, Startup, StorageReport, Terms, Thawed, VmReport, VmRole,
+    VmService, VmState,
 };
-use landfall_vm::site::{Bars, Reservation};
+use landfall_vm::site::{Bars, FilesQuestion, FoundFiles, Reservation, Resources};
 use tokio::time::sleep;
 
 use super::{Definition, Domain, Host, Hypervisors, Shared, images};
 
 /// How long a call of libvirt takes, so that other things happen meanwhile.
-const CALL: Duration = Duration::from_millis(30);
+pub(super) const CALL: Duration = Duration::from_millis(30);
 /// How long QEMU takes to start.
 const START: Duration = Duration::from_millis(600);
-/// How long an instant waits for the VM's previous one.
-const TURN_PATIENCE: Duration = Duration::from_secs(15);
-
-/// An instant that is held.
-#[derive(Debug)]
-pub struct Held {
-    vm: VmId,
-    run: u64,
-    until: Duration,
-    copies: Vec<PathBuf>,
-}
 
 /// The VM service of one host, as one life of its agent reaches it.
 pub struct Service {
@@ -52,20 +41,20 @@ pub struct Service {
     pub agent_life: u64,
 }
 
-fn refused(code: &str, message: impl Into<String>) -> Refusal {
+pub(super) fn refused(code: &str, message: impl Into<String>) -> Refusal {
     Refusal::new(Class::Refused, code, message)
 }
 
-fn failed(code: &str, message: impl Into<String>) -> Refusal {
+pub(super) fn failed(code: &str, message: impl Into<String>) -> Refusal {
     Refusal::new(Class::Failed, code, message)
 }
 
 impl Host {
-    fn domain(&mut self, vm: VmId) -> Result<&mut Domain, Refusal> {
+    pub(super) fn domain(&mut self, vm: VmId) -> Result<&mut Domain, Refusal> {
         self.domains.get_mut(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
     }
 
-    fn report(&self, domain: &Domain) -> VmReport {
+    pub(super) fn report(&self, domain: &Domain) -> VmReport {
         let Domain { definition, role, run, .. } = domain;
         let disks = definition.disks.iter().filter(|_| *role != VmRole::Replica);
         let mut images: Vec<Image> = disks.map(|(target, path)| images::image(target, path.clone())).collect();
@@ -110,10 +99,6 @@ impl Host {
         self.set_aside().iter().try_for_each(|definition| add(definition, User::SetAside))?;
         Ok(uses)
     }
-
-    fn end_instant(&mut self, number: u64) -> Option<Held> {
-        self.instants.remove(&number).inspect(|held| held.copies.iter().for_each(|copy| _ = fs::remove_file(copy)))
-    }
 }
 
 /// The definition of a failover or a test: that of its point, with the run's images and the VM's own.
@@ -130,7 +115,7 @@ fn derive(vm: &VmSpec, run: &Startup, terms: &Terms) -> Result<(Definition, Path
 }
 
 impl Service {
-    fn reach(&self) -> Result<MutexGuard<'_, Hypervisors>, Refusal> {
+    pub(super) fn reach(&self) -> Result<MutexGuard<'_, Hypervisors>, Refusal> {
         let all = self.hypervisors.lock();
         let host = &all.hosts[self.host];
         if host.is_on && !host.is_service_down && host.agent_life == self.agent_life {
@@ -148,61 +133,8 @@ impl Service {
         Ok(())
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Host) -> Result<T, Refusal>) -> Result<T, Refusal> {
+    pub(super) fn with<T>(&self, work: impl FnOnce(&mut Host) -> Result<T, Refusal>) -> Result<T, Refusal> {
         work(&mut self.reach()?.hosts[self.host])
-    }
-
-    /// Waits until nobody else reads `vm`.
-    async fn await_turn(&self, vm: VmId) -> Result<(), Refusal> {
-        let deadline = self.reach()?.now() + TURN_PATIENCE;
-        loop {
-            sleep(CALL).await;
-            let now = self.reach()?.now();
-            if !self.with(|host| Ok(host.instants.values().any(|held| held.vm == vm && held.until > now)))? {
-                return Ok(());
-            }
-            if now >= deadline {
-                return Err(failed("vm_frozen", "the VM is being read"));
-            }
-        }
-    }
-
-    /// Begins an instant. If the VM is off here and another host runs it, libvirt refuses image files by QEMU's lock, and
-    /// reads volumes torn. These disks count as volumes whenever the agent has a way to find out.
-    fn hold(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
-        let mut all = self.reach()?;
-        let (number, now) = (all.next_number(), all.now());
-        let domain = all.hosts[self.host].domain(vm)?.clone();
-        let writer = all.user_of(&domain.definition).filter(|_| !domain.is_running);
-        let can_ask = |writer| all.has_answered(writer) && all.has_answered(self.host);
-        if writer.is_some_and(|writer| !domain.has_migrated && !can_ask(writer)) {
-            return Err(failed("vm_busy", "another QEMU writes its images".to_owned()));
-        }
-        let host = &mut all.hosts[self.host];
-        if domain.role == VmRole::Replica {
-            return Err(refused("vm_is_replica", "the VM is a replica on this host"));
-        }
-        let VmReport { mut images, run, fault, .. } = host.report(&domain);
-        // A disk that cannot be read may be one that is not replicated.
-        let has_none = images.iter().all(|image| image.target.as_str() == MACHINE_DISK);
-        fault.filter(|_| has_none).map_or(Ok(()), Err)?;
-        let mut copies = Vec::new();
-        for image in images.iter_mut().filter(|_| domain.is_running || writer.is_some()) {
-            let copy = host.vm_path().join(format!("instant-{number}-{}", image.target));
-            images::copy(&image.path, &copy, now).map_err(|why| failed("io_error", why))?;
-            if writer.is_some() && image.target.as_str() != MACHINE_DISK {
-                images::write(&copy, 0, images::FOREIGN, now);
-            }
-            *image = images::image(image.target.as_str(), copy.clone());
-            copies.push(copy);
-        }
-        host.instants.insert(number, Held { vm, run, until: now + hold, copies });
-        let (method, consistency) = match domain {
-            Domain { is_running: true, .. } => (FreezeMethod::Cloned, Consistency::Crash),
-            Domain { saved_with: Some(_), .. } => (FreezeMethod::Off, Consistency::Crash),
-            _ => (FreezeMethod::Off, Consistency::Off),
-        };
-        Ok(Frozen { freeze: FreezeId(number), method, consistency, images, run })
     }
 }
 
@@ -281,8 +213,10 @@ impl VmService for Service {
         match host.domain(vm)? {
             Domain { role: VmRole::Replica, .. } => Err(refused("vm_is_replica", "the VM is a replica on this host")),
             Domain { is_running: true, .. } => Ok(()),
-            _ if is_locked => Err(refused("vm_locked", "the VM is locked on this host")),
-            _ => all.start(self.host, vm).map_err(|why| failed("libvirt", why)),
+            _ if is_locked => {
+                Err(refused("vm_locked", "the VM is locked on this host").remedy("see `landfall failover status`"))
+            }
+            _ => all.start_for_landfall(self.host, vm).map_err(|why| failed("libvirt", why)),
         }
     }
 
@@ -364,7 +298,8 @@ impl VmService for Service {
         self.hold(vm, hold)
     }
 
-    async fn instant(&self, vm: VmId, hold: Duration, _: &Asked) -> Result<Instant, Refusal> {
+    async fn instant(&self, vm: VmId, hold: Duration, asked: &Asked) -> Result<Instant, Refusal> {
+        self.reach()?.read_whole.extend(asked.since.is_none().then_some(vm));
         self.await_turn(vm).await?;
         let mut instant = Instant::from(self.hold(vm, hold)?);
         self.with(|host| {
@@ -396,6 +331,27 @@ impl VmService for Service {
                 .for_each(|number| _ = host.end_instant(number));
             Ok(())
         });
+    }
+
+    async fn admit(&self, vm: VmId, _: &Candidate) -> Result<Verdict, Refusal> {
+        let mut all = self.reach()?;
+        let mut verdict = Verdict::of_check(all.try_out(self.host, vm))?;
+        verdict.notes.extend(all.notes(self.host).into_iter().filter(|note| note.vm == vm));
+        Ok(verdict)
+    }
+
+    async fn notes(&self) -> Result<Vec<Note>, Refusal> {
+        Ok(self.reach()?.notes(self.host))
+    }
+
+    async fn resources(&self) -> Result<Resources, Refusal> {
+        Ok(self.reach()?.resources(self.host))
+    }
+
+    /// A guest has one file for each of its writes.
+    async fn files(&self, asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
+        let writes = asked.disks.iter().flat_map(|disk| images::read(disk).unwrap());
+        Ok(FoundFiles { lines: writes.map(|write| format!("write-{write}.txt")).collect(), left_out: 0, written: None })
     }
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {

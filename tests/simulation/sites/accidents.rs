@@ -84,7 +84,7 @@ impl History {
     }
 
     /// Repairs what is broken of a host; false if nothing is.
-    async fn repair_host(&mut self, host: usize) -> bool {
+    pub(super) async fn repair_host(&mut self, host: usize) -> bool {
         let was_full = self.hypervisors().hosts[host].is_storage_full;
         self.fill(host, false);
         let was_service_down = std::mem::take(&mut self.hypervisors().hosts[host].is_service_down);
@@ -95,7 +95,7 @@ impl History {
             self.world.power_on(host).await;
             self.world.rewire();
         }
-        was_out || was_full
+        self.join_again(host).await || was_out || was_full
     }
 
     /// Repairs the lines, and each host or lost site with the chance of one in `odds`. Returns whether anything was broken.

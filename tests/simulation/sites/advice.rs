@@ -6,23 +6,27 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::History;
+use super::commands::date;
+use super::terminal::Answer;
 use super::world::{SITES, cap};
 
 /// How many commands the person tries before looking at `status` again.
 const TRIES: usize = 8;
+/// After how many refusals in a row a person in a hurry gives up.
+const REFUSALS: usize = 3;
 
 /// A command that Landfall suggests for a VM.
 #[derive(PartialEq)]
 pub struct Advice {
     /// Where it is to be typed.
-    site: usize,
+    pub site: usize,
     vm: usize,
-    command: String,
+    pub command: String,
     sentence: String,
 }
 
 /// Whether a command only shows something.
-fn only_shows(command: &str) -> bool {
+pub fn only_shows(command: &str) -> bool {
     command.split(' ').any(|word| ["status", "show", "list", "doctor", "tail", "--dry-run", "locate"].contains(&word))
 }
 
@@ -49,8 +53,37 @@ impl History {
         }
     }
 
+    /// In the middle of the trouble, types the first thing that `site` advises for a VM. False if it advises nothing.
+    pub(super) async fn follow_status(&mut self, site: usize, vm: usize) -> bool {
+        let Some(advice) = self.advice_of_status(site, vm).await.into_iter().next() else { return false };
+        self.follow_from(advice).await;
+        true
+    }
+
+    /// Types that advice, and the first choice of each refusal. None may give up data with which the VM could run on.
+    pub(super) async fn follow_from(&mut self, mut advice: Advice) {
+        for _ in 0..REFUSALS {
+            let Some(host) = self.world.agents_of(advice.site).first().copied() else { return };
+            self.record(&format!("advised: {}", advice.sentence));
+            let gives_up = advice.command.contains("failover cancel")
+                && self.phases(advice.vm, advice.site).contains(&"failed_over")
+                && [self.name(advice.vm), self.id(advice.vm).to_string(), "VM".to_owned()]
+                    .iter()
+                    .any(|word| advice.command.split(' ').any(|one| one == word));
+            assert!(
+                !gives_up || self.hosts_with_outage(advice.vm, host).is_empty(),
+                "the advice gives up what a reachable host has of the outage"
+            );
+            let Err(remedy) = self.obey(&advice).await else { return };
+            let Some(next) = self.advice_in(&remedy, advice.site, advice.vm).into_iter().next() else { return };
+            advice = next;
+        }
+    }
+
     async fn advice_of_status(&self, site: usize, vm: usize) -> Vec<Advice> {
-        let (name, status) = (self.name(vm), self.world.read(self.world.hosts_of(site)[0], "status").await);
+        let Some(host) = self.world.agents_of(site).first().copied() else { return Vec::new() };
+        let name = self.name(vm);
+        let status = self.world.read(host, "status").await;
         let row = status["vms"].as_array().into_iter().flatten().find(|row| row["name"] == name);
         let steps = [&status["site"]["next"], &row.unwrap_or(&Value::Null)["next"]].into_iter();
         let steps = steps.filter(|next| next["need"] == "due" || next["action"] == "enable");
@@ -62,7 +95,7 @@ impl History {
     }
 
     /// The commands in a `sentence` that `site` has printed. The words after a command may name another site.
-    fn advice_in(&self, sentence: &str, site: usize, vm: usize) -> Vec<Advice> {
+    pub(super) fn advice_in(&self, sentence: &str, site: usize, vm: usize) -> Vec<Advice> {
         let quoted = sentence.split('`').skip(1).step_by(2).chain(sentence.strip_prefix("try first: "));
         let advice = |command: &str| {
             let is_followed_by = |words: &str| sentence.contains(&format!("{command}` {words}"));
@@ -73,33 +106,57 @@ impl History {
             let site = there.or(self.world.sites().find(is_named)).unwrap_or(site);
             Advice { site, vm, command: command.to_owned(), sentence: sentence.to_owned() }
         };
-        quoted.filter(|command| !only_shows(command)).map(advice).collect()
+        quoted.filter(|command| command.contains(' ') && !only_shows(command)).map(advice).collect()
     }
 
     /// The error is the remedy of a refusal.
     async fn obey(&mut self, advice: &Advice) -> Result<(), String> {
-        let Some(command) = advice.command.strip_prefix("landfall ") else { return self.obey_virsh(advice) };
-        let host = self.world.hosts_of(advice.site)[0];
+        if !advice.command.starts_with("landfall ") {
+            return self.obey_virsh(advice);
+        }
+        let answer = self.type_advice(advice).await.ok_or("")?;
+        if answer.is_refused() { Err(answer.remedy()) } else { Ok(()) }
+    }
+
+    /// `None` if it is no command of Landfall's, or its site is lost.
+    pub(super) async fn type_advice(&mut self, advice: &Advice) -> Option<Answer> {
+        let command = advice.command.strip_prefix("landfall ")?;
+        let host = *self.world.agents_of(advice.site).first()?;
         let peer =
             cap(self.peer(advice.vm, advice.site).or(self.random.one_of(self.world.peers_of(advice.site))).unwrap());
         let fill = |word| match word {
             "VM" => self.name(advice.vm),
+            "HOST" => self.another_host(advice.vm, advice.site),
+            "DIR" => self.world.ground.root.join("advised").display().to_string(),
+            // The command line reads the real clock.
+            "+7d" => date(self.now() + Duration::from_secs(6 * 86_400)).to_string(),
             "SITE" | "CAP" => peer.clone(),
             word => word.to_owned(),
         };
         let mut line = command.split(' ').map(fill).collect::<Vec<_>>().join(" ");
         loop {
             let answer = self.type_at(host, &line, false).await;
-            let remedy = answer.failure()["remedy"].as_str().unwrap_or_default().to_owned();
+            let remedy = answer.remedy();
             // The person answers the question, and names a site if asked to.
             let is_asked_for = |option: &&str| answer.is_refused() && remedy.contains(option) && !line.contains(option);
             match ["--yes", "--peer", "--to"].into_iter().find(is_asked_for).filter(|_| !remedy.contains('`')) {
                 Some("--yes") => line += " --yes",
                 Some(option) => line += &format!(" {option} {peer}"),
-                None if answer.is_refused() => return Err(remedy),
-                None => return Ok(()),
+                None => return Some(answer),
             }
         }
+    }
+
+    /// The name of a host that has no definition of the VM, best one with its second copy.
+    pub(super) fn another_host(&self, vm: usize, site: usize) -> String {
+        let all = self.hypervisors();
+        let hosts = self.world.agents_of(site).into_iter().map(|host| &all.hosts[host]);
+        let id = self.id(vm);
+        hosts
+            .min_by_key(|host| (host.domains.contains_key(&id), !host.storage().join(id.to_string()).exists()))
+            .unwrap()
+            .name
+            .clone()
     }
 
     /// A command of virsh is typed on the host that the sentence names, or else on one that has the VM.
@@ -109,6 +166,9 @@ impl History {
         let host = *named
             .or(hosts.iter().find(|host| self.hypervisors().hosts[**host].domains.contains_key(&id)))
             .ok_or("")?;
+        if !self.hypervisors().hosts[host].is_on {
+            return Err(String::new());
+        }
         self.record(&format!("{}$ {command}", self.world.nodes[host].name));
         match command.split(' ').nth(1) {
             Some("start") => self.hypervisors().start(host, id),

@@ -25,7 +25,7 @@ pub struct Verb {
     options: &'static [&'static str],
 }
 
-const fn verb(weight: usize, phases: &'static str, words: &'static str, options: &'static [&'static str]) -> Verb {
+pub const fn verb(weight: usize, phases: &'static str, words: &'static str, options: &'static [&'static str]) -> Verb {
     Verb { weight, phases, words, options }
 }
 
@@ -112,13 +112,13 @@ pub fn time(date: &str) -> Option<Duration> {
     Some(Duration::from_millis(date.0.0.saturating_sub(WALL_START.0)))
 }
 
-fn word_after<'a>(line: &'a str, option: &str) -> Option<&'a str> {
+pub fn word_after<'a>(line: &'a str, option: &str) -> Option<&'a str> {
     line.split(' ').skip_while(|word| *word != option).nth(1)
 }
 
 impl History {
     /// The words of [`Verb::phases`] that fit a VM at a site.
-    fn phases(&self, vm: usize, site: usize) -> Vec<&'static str> {
+    pub(super) fn phases(&self, vm: usize, site: usize) -> Vec<&'static str> {
         let Some(state) = self.world.state(site) else { return Vec::new() };
         let (id, hosts) = (self.id(vm), self.world.hosts_of(site));
         let is_here = hosts.iter().any(|host| self.hypervisors().hosts[*host].domains.contains_key(&id));
@@ -239,8 +239,11 @@ impl History {
             }
             self.read_announced_losses(host, line).await;
         }
+        self.prepare_recovery(host, line).await;
+        self.read_plan(host, line, named).await;
         self.record(&format!("{}$ landfall {line}", self.world.nodes[host].name));
         let permits = self.permits(self.world.nodes[host].site, line, named);
+        let expected = self.expect_starts(host, line, named, &permits);
         permits.iter().for_each(|(vm, permit)| self.hypervisors().ledger.permit(*vm, *permit));
         if permits.iter().any(|(_, permit)| matches!(permit, Permit::Failover { .. })) {
             self.failovers_typed_at.push(self.now());
@@ -269,6 +272,7 @@ impl History {
         {
             self.hypervisors().restored(host, vm);
         }
+        self.conclude(host, line, named, &answer, expected);
         self.disabled.extend(named.filter(|_| line.starts_with("vm disable") && !answer.is_refused()));
         self.typed_at = self.now();
         answer
@@ -278,7 +282,13 @@ impl History {
     fn permits(&self, site: usize, line: &str, named: Option<usize>) -> Vec<(usize, Permit)> {
         let (is, before) = (|beginning: &str| line.starts_with(beginning), word_after(line, "--before").and_then(time));
         let is_own_site = line.split(' ').nth(2).is_some_and(|word| cap(site).starts_with(&word.to_lowercase()));
+        let is_recovered = named
+            .zip(self.world.state(site))
+            .is_some_and(|(vm, state)| state.vm(self.id(vm)).unknown_right.is_some_and(|mark| mark.lost_run));
         let (vms, permit) = match line {
+            _ if is_recovered && line.contains("--keep here") => {
+                return Vec::from_iter(named.map(|vm| (vm, Permit::Restart { site })));
+            }
             _ if line.contains("--lost-host") => (self.vms().collect(), Permit::Restart { site }),
             _ if is("site failover") && !is_own_site => {
                 (self.vms().filter(|vm| named != Some(*vm)).collect(), Permit::Failover { site, before })

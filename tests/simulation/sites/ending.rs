@@ -33,6 +33,7 @@ impl History {
         }
         self.pass(INTERVAL).await;
         let mut followed = Vec::new();
+        let mut was_at_rest = true;
         for _ in 0..LOOKS {
             let since = self.now();
             if self.wait_until(3 * INTERVAL, |history| history.vms().all(|vm| history.is_protected(vm, since))).await {
@@ -40,7 +41,11 @@ impl History {
                 return self.find_writes();
             }
             self.follow_advice(since, &mut followed).await;
-            self.wait_until(SETTLING, Self::is_at_rest).await;
+            let is_at_rest = self.wait_until(SETTLING, Self::is_at_rest).await;
+            if !is_at_rest && !was_at_rest {
+                break;
+            }
+            was_at_rest = is_at_rest;
         }
         panic!("the advice does not end at a protected VM");
     }

@@ -10,11 +10,15 @@ mod accidents;
 mod advice;
 mod commands;
 mod ending;
+mod every_command;
+mod expectations;
 mod ground;
+mod losses;
 mod people;
 mod proportions;
 mod stories;
 mod terminal;
+mod unlike_hosts;
 mod watching;
 mod world;
 
@@ -33,6 +37,7 @@ use watching::Watch;
 use world::{SITES, SiteShape, World, cap};
 
 use crate::hypervisor::Hypervisors;
+use crate::hypervisor::equipment::Needs;
 use crate::seeds::{each_seed, is_child, run};
 
 const VMS: [&str; 2] = ["db", "web"];
@@ -50,6 +55,8 @@ struct History {
     random: SeededRandom,
     seed: u64,
     vms: Vec<VmId>,
+    /// What they need of their hosts, if those differ.
+    needs: Vec<Needs>,
     /// When the last command ended.
     typed_at: Duration,
     failovers_typed_at: Vec<Duration>,
@@ -79,7 +86,18 @@ impl History {
         world.hypervisors.lock().ledger.tolerance = DATING;
         world.hypervisors.lock().record(&format!("{shapes:?}, paired as {:?}", world.pairs));
         let (watch, vms, failovers_typed_at, disabled) = Default::default();
-        Self { world, watch, random, seed, vms, typed_at: Duration::ZERO, failovers_typed_at, disabled, arrivals: 0 }
+        Self {
+            world,
+            watch,
+            random,
+            seed,
+            vms,
+            needs: Vec::new(),
+            typed_at: Duration::ZERO,
+            failovers_typed_at,
+            disabled,
+            arrivals: 0,
+        }
     }
 
     fn hypervisors(&self) -> MutexGuard<'_, Hypervisors> {
@@ -154,6 +172,7 @@ impl History {
             let (host, autostart) = (self.random.one_of(self.world.hosts_of(0)).unwrap(), !self.random.one_in(4));
             let vm = self.hypervisors().create(host, name, targets, autostart);
             self.vms.push(vm);
+            self.hypervisors().needs.extend(self.needs.get(self.vms.len() - 1).map(|needs| (vm, *needs)));
             self.hypervisors().start(host, vm).unwrap();
         }
         self.pass(Duration::from_secs(3)).await;
@@ -191,13 +210,19 @@ impl History {
 
     async fn step(&mut self, draw: impl AsyncFn(&mut Self) -> bool) {
         while !Box::pin(draw(self)).await {}
-        let pause = self.random.one_of([0, 1, 3, 8, 15, 40]).unwrap();
-        self.pass(Duration::from_millis(pause * 1000 + self.random.below(1000) as u64)).await;
-        self.end_permits();
-        self.find_writes();
-        self.watch();
+        self.pause(&[0, 1, 3, 8, 15, 40]).await;
         let lost_sites_too = self.random.one_in(2);
         self.repair(2, lost_sites_too).await;
+    }
+
+    /// Waits for one of these numbers of `seconds`, and checks what a step has done.
+    async fn pause(&mut self, seconds: &[u64]) {
+        let pause = self.random.one_of(seconds).unwrap();
+        self.pass(Duration::from_millis(pause * 1000 + self.random.below(1000) as u64)).await;
+        self.end_permits();
+        self.check_warnings();
+        self.find_writes();
+        self.watch();
     }
 
     /// What each site says, for a failure's report.

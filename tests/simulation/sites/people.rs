@@ -90,7 +90,7 @@ impl History {
         Some(())
     }
 
-    async fn reboot(&mut self) -> Option<()> {
+    pub(super) async fn reboot(&mut self) -> Option<()> {
         let host =
             self.random.one_of((0..self.world.nodes.len()).filter(|host| self.hypervisors().hosts[*host].is_on))?;
         self.record(&format!("{} reboots", self.world.nodes[host].name));
@@ -107,7 +107,7 @@ impl History {
         Some(())
     }
 
-    fn change_disks(&self) -> Option<()> {
+    pub(super) fn change_disks(&self) -> Option<()> {
         let found = self.domain(true, |domain| domain.is_running && domain.shutdown.is_none())?;
         let (host, vm, disks) = (found.host, found.domain.definition.id, &found.domain.definition.disks);
         let free = self.random.one_of(["vdb", "vdc", "vdd"].into_iter().filter(|target| !disks.contains_key(*target)));

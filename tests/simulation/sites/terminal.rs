@@ -34,6 +34,10 @@ impl Answer {
         printed.unwrap_or_default()["error"].clone()
     }
 
+    pub fn remedy(&self) -> String {
+        self.failure()["remedy"].as_str().unwrap_or_default().to_owned()
+    }
+
     /// The error, in one line.
     pub fn error(&self) -> String {
         let error = self.failure();

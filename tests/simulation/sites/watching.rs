@@ -32,9 +32,11 @@ pub struct Watch {
     set_back: Vec<Started>,
     /// The time as of which each VM was last announced to start, after the loss of its host.
     pub announced: BTreeMap<usize, Duration>,
+    /// What plans and accepted commands have printed.
+    pub printed: String,
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
+pub fn entries(folder: &Path) -> Vec<PathBuf> {
     // A name with a dot in front is being made or removed.
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.')).map(|entry| entry.path()).collect()
@@ -140,8 +142,25 @@ impl History {
         true
     }
 
+    /// Ends what `--lost-host` has permitted to a VM that runs on undisturbed. That needs no word of a site that is lost.
+    fn end_permits_of_losses(&self, vm: usize) {
+        let (site, _) = self.hypervisors().ledger.counts_at(vm);
+        let is_quiet = self
+            .world
+            .state(site)
+            .is_some_and(|state| state.site.active().next().is_none() && state.rewinds_to(self.id(vm)).is_none());
+        let mut all = self.hypervisors();
+        let runs =
+            all.running(self.id(vm)).into_iter().any(|host| all.hosts[host].site == site && all.has_answered(host));
+        if is_quiet && runs && all.now() >= self.typed_at + PERMIT_GRACE {
+            all.ledger.retain_permits(vm, |permit| *permit != Permit::Restart { site });
+            all.expected.entry(vm).or_default().reachable.take_if(|points| !points.is_empty());
+        }
+    }
+
     /// Ends the permits whose commands have done all that they will.
     pub(super) fn end_permits(&self) {
+        self.vms().for_each(|vm| self.end_permits_of_losses(vm));
         let states: Option<Vec<_>> = self.world.sites().map(|site| self.world.state(site)).collect();
         let Some(states) = states.filter(|_| self.now() >= self.typed_at + PERMIT_GRACE) else { return };
         for vm in self.vms() {
@@ -167,7 +186,14 @@ impl History {
 
     /// Each write is in an image of a person's, of a failover or of a branch, or in a listed point.
     pub(super) fn find_writes(&self) {
-        let mut hypervisors = self.hypervisors();
+        let missing = self.missing_writes();
+        if !missing.is_empty() {
+            self.hypervisors().fault(format!("the writes {missing:?} are lost"));
+        }
+    }
+
+    pub(super) fn missing_writes(&self) -> Content {
+        let hypervisors = self.hypervisors();
         let mut missing = hypervisors.ledger.writes_to_keep();
         let kept: Vec<PathBuf> = hypervisors.hosts.iter().flat_map(|host| folders(&host.storage())).collect();
         let own: BTreeSet<&PathBuf> = hypervisors.hosts.iter().map(|host| &host.images).collect();
@@ -181,9 +207,9 @@ impl History {
         for found in images.chain(points.flatten().map(|disks| disks.into_values().flatten().collect::<Content>())) {
             missing.retain(|number| !found.contains(number));
             if missing.is_empty() {
-                return;
+                break;
             }
         }
-        hypervisors.fault(format!("the writes {missing:?} are lost"));
+        missing
     }
 }

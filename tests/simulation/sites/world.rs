@@ -56,6 +56,8 @@ pub struct Node {
     pub life: Option<Life>,
     /// Whether it has no line to any other host.
     pub is_cut_off: bool,
+    /// Whether its site has gone on without it, so that it must join again.
+    pub is_removed: bool,
     address: IpAddr,
     disk: SimDisk,
 }
@@ -88,7 +90,16 @@ impl World {
                 hosts.push(host);
                 let address = Ipv4Addr::new(10, 0, site as u8, number as u8).into();
                 let clock = Arc::new(SimClock::new());
-                nodes.push(Node { name, site, clock, life: None, is_cut_off: false, address, disk: SimDisk::new() });
+                nodes.push(Node {
+                    name,
+                    site,
+                    clock,
+                    life: None,
+                    is_cut_off: false,
+                    is_removed: false,
+                    address,
+                    disk: SimDisk::new(),
+                });
             }
         }
         let hypervisors = Shared::new(seed, hosts);
@@ -108,9 +119,12 @@ impl World {
         (0..self.nodes.len()).filter(|host| self.nodes[*host].site == site).collect()
     }
 
-    /// The hosts of `site` whose agents run.
+    /// The members of `site` whose agents run.
     pub fn agents_of(&self, site: usize) -> Vec<usize> {
-        self.hosts_of(site).into_iter().filter(|host| self.nodes[*host].life.is_some()).collect()
+        self.hosts_of(site)
+            .into_iter()
+            .filter(|host| self.nodes[*host].life.is_some() && !self.nodes[*host].is_removed)
+            .collect()
     }
 
     pub fn peers_of(&self, site: usize) -> Vec<usize> {
@@ -210,7 +224,8 @@ impl World {
         let mut hypervisors = self.hypervisors.lock();
         let now = hypervisors.now();
         for (node, host) in self.nodes.iter().zip(&mut hypervisors.hosts) {
-            host.answers_since = host.answers_since.or(Some(now)).filter(|_| !is_out(node) && !host.is_service_down);
+            host.answers_since =
+                host.answers_since.or(Some(now)).filter(|_| !is_out(node) && !node.is_removed && !host.is_service_down);
         }
     }
 
@@ -237,6 +252,7 @@ fn node_file(node: &Node, host: &Host) -> NodeConfig {
             interval: Some(INTERVAL),
             point_interval: Some(4 * INTERVAL),
             minute: Some(MINUTE),
+
             ..Testing::default()
         },
         ..config(&node.name, node.address)

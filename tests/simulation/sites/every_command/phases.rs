@@ -1,0 +1,108 @@
+//! The phases in which each command is typed, and how the database gets into them.
+
+use std::time::Duration;
+
+use landfall_proto::model::{DepartureState, PromotionState};
+use landfall_store::state::Phase;
+use tokio::time::sleep;
+
+use super::DB;
+use crate::sites::History;
+use crate::sites::world::{INTERVAL, cap};
+
+pub struct Situation {
+    /// Its word in [`super::rows::Row::works`].
+    pub name: &'static str,
+    /// The site at which the commands are typed.
+    pub site: usize,
+    /// What leads there: `SITE: COMMAND`, or an event of [`History::bring_about`].
+    steps: &'static [&'static str],
+}
+
+const LOSS: &str = "home is lost";
+const FAILOVER: &str = "1: site failover Home --yes";
+const MOVE: &str = "0: failover planned db --yes --wait";
+const COMPLETE: &str = "1: failover complete db";
+
+#[rustfmt::skip]
+pub const SITUATIONS: &[Situation] = &[
+    Situation { name: "failed_over", site: 1, steps: &[LOSS, FAILOVER] },
+    Situation { name: "sending", site: 0, steps: &[] },
+    Situation { name: "receiving", site: 1, steps: &[] },
+    Situation { name: "completed", site: 1, steps: &[LOSS, FAILOVER, COMPLETE] },
+    Situation { name: "moved", site: 1, steps: &[MOVE] },
+    Situation { name: "departed", site: 0, steps: &[MOVE] },
+    Situation { name: "leaving", site: 0, steps: &["guests hang", "0: failover planned db --yes"] },
+    Situation { name: "branched", site: 0, steps: &[LOSS, FAILOVER, "home is back"] },
+    Situation { name: "returning", site: 0, steps: &[MOVE, "1: failover reverse db"] },
+    Situation { name: "detached", site: 1, steps: &[LOSS, FAILOVER, COMPLETE, "1: vm disable db --wait", "home is back"] },
+    Situation { name: "unprotected", site: 0, steps: &["0: vm disable db --wait"] },
+    Situation { name: "right_unknown", site: 1, steps: &[LOSS, FAILOVER, "its host is lost", "1: cluster recover --yes"] },
+    Situation { name: "awaited", site: 1, steps: &["0: vm disable db --wait", "the replica is removed", "0: vm enable db --to Away --start 2026-06-02T00:00:00Z"] },
+];
+
+impl History {
+    /// The name of the database's situation at `site`. A new phase does not compile without one.
+    pub(super) fn situation(&self, site: usize) -> Option<&'static str> {
+        let state = self.world.state(site)?;
+        let record = state.vm(self.id(DB));
+        Some(match record.phase() {
+            Phase::FailedOver { branch: false, .. } => "moved",
+            Phase::FailedOver { state: PromotionState::Running, .. } => "failed_over",
+            Phase::FailedOver { .. } => "completed",
+            Phase::Sending => "sending",
+            Phase::Receiving if record.replica?.acknowledged => "receiving",
+            Phase::Receiving => "awaited",
+            Phase::Leaving(DepartureState::Departed(_)) => "departed",
+            Phase::Leaving(_) => "leaving",
+            Phase::Branched { .. } => "branched",
+            Phase::Returning => "returning",
+            Phase::Detached => "detached",
+            Phase::Unprotected => "unprotected",
+            Phase::RightUnknown => "right_unknown",
+        })
+    }
+
+    pub(super) async fn enter(&mut self, situation: &Situation) {
+        // Without a trail, only the options of a VM keep its points.
+        self.must(1, "settings set rewind=off").await;
+        self.must(0, "vm disable web").await;
+        for step in situation.steps {
+            self.pass(INTERVAL).await;
+            self.bring_about(step).await;
+        }
+        if situation.name == "returning" {
+            // That phase lasts only for a moment.
+            let until = self.now() + INTERVAL;
+            while self.situation(0) == Some("departed") && self.now() < until {
+                sleep(Duration::from_millis(1)).await;
+            }
+        } else {
+            self.pass(2 * INTERVAL).await;
+        }
+        assert_eq!(self.situation(situation.site), Some(situation.name), "at {}", cap(situation.site));
+    }
+
+    async fn bring_about(&mut self, step: &str) {
+        match step {
+            LOSS => self.lose(0).await,
+            "home is back" => _ = self.repair(1, true).await,
+            "guests hang" => self.hypervisors().hosts[0].holds_shutdowns = true,
+
+            "its host is lost" => {
+                let host = self.hypervisors().running(self.id(DB))[0];
+                self.lose_host(host).await;
+            }
+            "the replica is removed" => {
+                for host in self.world.hosts_of(1) {
+                    self.must(host, "storage remove db --yes").await;
+                }
+            }
+            _ => {
+                let (site, line) = step.split_once(": ").unwrap();
+                let answer = self.type_at(self.world.agents_of(site.parse().unwrap())[0], line, false).await;
+                assert_eq!(answer.code, Some(0), "{answer:?}");
+            }
+        }
+    }
+}

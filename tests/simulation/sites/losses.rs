@@ -1,0 +1,166 @@
+//! What does not come back as it was: a host's storage, a member that is removed, and a site's majority.
+
+use std::time::Duration;
+
+use landfall_kit::ledger::Disks;
+use landfall_vm::service::VmRole;
+
+use super::History;
+use super::world::{INTERVAL, MINUTE};
+
+/// How long a person takes to notice a loss. By then Landfall has noticed it too.
+const NOTICING: Duration = Duration::from_secs(16);
+/// How often a person looks at `status` for a VM that is down.
+const LOOKS: usize = 4;
+
+impl History {
+    /// The failed-over VMs that `host` runs.
+    fn guests_of(&self, host: usize) -> Vec<usize> {
+        let all = self.hypervisors();
+        let is_guest = |vm: &usize| {
+            all.hosts[host]
+                .domains
+                .get(&self.id(*vm))
+                .is_some_and(|domain| domain.is_running && domain.role == VmRole::FailedOver)
+        };
+        self.vms().filter(is_guest).collect()
+    }
+
+    /// A host of a whole and quiet `site`, most often one that runs a failed-over VM. No VM has its own disks there.
+    fn victim(&self, site: usize) -> Option<usize> {
+        let hosts = self.world.hosts_of(site);
+        let is_whole = hosts.iter().all(|host| self.hypervisors().hosts[*host].answers_since.is_some());
+        let host = self.random.one_of(hosts).filter(|_| is_whole && self.is_at_rest())?;
+        let has_own = self.hypervisors().hosts[host].domains.values().any(|domain| domain.role == VmRole::Primary);
+        (!has_own && (!self.guests_of(host).is_empty() || self.random.one_in(4))).then_some(host)
+    }
+
+    pub(super) fn runs_at(&self, vm: usize, site: usize) -> usize {
+        self.hypervisors().running(self.id(vm)).into_iter().filter(|host| self.world.nodes[*host].site == site).count()
+    }
+
+    /// The advice starts each of the `vms` of which a host that could run it has a point of the outage.
+    async fn bring_up(&mut self, site: usize, vms: Vec<usize>) {
+        for vm in vms {
+            let can_run = |host: &usize| {
+                let all = self.hypervisors();
+                !all.lacks_firmware(*host, self.id(vm))
+                    && !all.lacks_memory(*host, self.id(vm))
+                    && !all.hosts[*host].is_storage_full
+            };
+            let copies = self.hosts_with_outage(vm, self.world.agents_of(site)[0]);
+            if copies.is_empty() || !copies.iter().all(can_run) || self.world.state(site).is_none() {
+                self.follow_status(site, vm).await;
+                continue;
+            }
+            for _ in 0..LOOKS {
+                if self.runs_at(vm, site) == 0 {
+                    self.follow_status(site, vm).await;
+                    self.wait_until(MINUTE, |history| history.runs_at(vm, site) > 0).await;
+                }
+            }
+            assert!(self.runs_at(vm, site) > 0, "no advice starts {} from its second copy", self.name(vm));
+        }
+    }
+
+    /// A host dies, and returns with an empty storage.
+    pub(super) async fn lose_storage(&mut self, site: usize) -> Option<()> {
+        let host = self.victim(site)?;
+        let guests = self.guests_of(host);
+        self.record(&format!("{} loses its storage", self.world.nodes[host].name));
+        self.world.power_off(&[host]).await;
+        self.find_writes();
+        let storage = self.hypervisors().hosts[host].storage();
+        for entry in std::fs::read_dir(storage).unwrap().map(|entry| entry.unwrap().path()) {
+            std::fs::remove_dir_all(&entry).or_else(|_| std::fs::remove_file(&entry)).unwrap();
+        }
+        let missing = self.missing_writes();
+        self.hypervisors().ledger.destroyed(&missing);
+        self.pass(Duration::from_secs(self.random.below(8) as u64)).await;
+        self.repair_host(host).await;
+        self.pass(NOTICING).await;
+        self.bring_up(site, guests).await;
+        Some(())
+    }
+
+    /// A host dies, and a person has the site go on without it.
+    pub(super) async fn give_host_up(&mut self, site: usize) -> Option<()> {
+        let host = self.victim(site)?;
+        let guests = self.guests_of(host);
+        self.record(&format!("{} dies, and is given up", self.world.nodes[host].name));
+        self.world.power_off(&[host]).await;
+        self.pass(NOTICING).await;
+        let asked = self.world.agents_of(site)[0];
+        if self.world.state(site).is_none() {
+            self.type_at(asked, "cluster recover --yes", false).await;
+            self.pass(INTERVAL).await;
+        } else if !self.random.one_in(3) {
+            let line = format!("node remove {}", self.world.nodes[host].name);
+            let remedy = self.type_at(asked, &line, false).await.remedy();
+            if let Some(advice) = guests.first().and_then(|vm| self.advice_in(&remedy, site, *vm).into_iter().next()) {
+                self.follow_from(advice).await;
+                self.type_at(asked, &line, false).await;
+            }
+        }
+        self.bring_up(site, guests).await;
+        Some(())
+    }
+
+    /// A person frees room. That may cost points and branches, but nothing that the VM holds.
+    pub(super) async fn remove_replica_files(&mut self, site: usize) -> Option<()> {
+        let host = self.random.one_of(self.world.agents_of(site))?;
+        let vm = self.random.one_of(self.vms())?;
+        self.find_writes();
+        if !self.type_at(host, &format!("storage remove {} --yes", self.id(vm)), false).await.is_refused() {
+            let gone = Disks::from([(String::new(), self.missing_writes())]);
+            self.hypervisors().ledger.discard(vm, &gone);
+        }
+        Some(())
+    }
+
+    /// Before `cluster recover`, a person switches the other hosts off, as the command asks.
+    pub(super) async fn prepare_recovery(&mut self, host: usize, line: &str) {
+        let others = self.world.hosts_of(self.world.nodes[host].site).into_iter().filter(|other| *other != host);
+        for other in others.filter(|_| line.starts_with("cluster recover")) {
+            self.lose_host(other).await;
+        }
+    }
+
+    pub(super) fn note_removals(&mut self) {
+        for host in 0..self.world.nodes.len() {
+            let Some(state) = self.world.state(self.world.nodes[host].site) else { continue };
+            let node = &mut self.world.nodes[host];
+            node.is_removed |= state.member_named(&node.name.parse().unwrap()).is_none();
+        }
+    }
+
+    /// A host that was given up is back, and joins as the manual says. False if it is a member.
+    pub(super) async fn join_again(&mut self, host: usize) -> bool {
+        self.note_removals();
+        if !self.world.nodes[host].is_removed {
+            return false;
+        }
+        self.world.rewire();
+        let site = self.world.nodes[host].site;
+        // As libvirt-guests does.
+        for vm in self.vms().filter(|vm| self.runs_at(*vm, site) > 0 && self.random.one_in(2)) {
+            _ = self.hypervisors().start(host, self.id(vm));
+        }
+        for member in self.world.hosts_of(site) {
+            if !self.world.nodes[member].is_removed {
+                Box::pin(self.repair_host(member)).await;
+            }
+        }
+        self.pass(Duration::from_secs(3)).await;
+        self.type_at(host, "cluster leave --force", false).await;
+        let token = self.must(self.world.agents_of(site)[0], "token create").await;
+        self.must(host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
+        self.record(&format!("{} has joined again", self.world.nodes[host].name));
+        self.world.nodes[host].is_removed = false;
+        self.world.rewire();
+        let is_single =
+            self.wait_until(4 * MINUTE, |history| history.vms().all(|vm| history.runs_at(vm, site) < 2)).await;
+        assert!(is_single, "a VM runs twice, although its old host has joined again");
+        true
+    }
+}
