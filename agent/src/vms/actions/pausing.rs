@@ -59,7 +59,9 @@ pub async fn reset_statistics(context: &AgentContext, vm: &VmSelector) -> Result
     let id = sending.vm.id;
     let (node, state) = (&context.node, context.node.state());
     let sender = sending.sender.ok_or_else(|| {
-        Refusal::new(Class::Failed, codes::NO_SENDER, "no host of this site sends the VM now").field("vm")
+        Refusal::new(Class::Failed, codes::NO_SENDER, "no host of this site sends the VM now")
+            .field("vm")
+            .remedy(format!("`landfall vm show {vm}` shows why"))
     })?;
     if sender == node.me {
         context.senders.reset_statistics(id)?;
@@ -113,6 +115,15 @@ async fn sending_now(context: &AgentContext, vm: &VmSelector) -> Result<Primary,
     let sending = sending(context, vm).await?;
     let state = context.node.state();
     let record = state.vm(sending.vm.id);
+    if record.is_right_unknown() && sending.sender.is_none() {
+        return Err(Refusal::new(
+            Class::Refused,
+            codes::NO_SENDER,
+            format!("no host has sent {vm} since `cluster recover`"),
+        )
+        .field("vm")
+        .remedy(format!("`landfall failover status {vm}` names the next step")));
+    }
     if record.is_released() || record.rival.is_some() {
         return Err(Refusal::new(
             Class::Refused,

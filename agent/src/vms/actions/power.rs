@@ -34,6 +34,8 @@ pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Re
     // libvirt may have it defined on several nodes: a second one must never start it over the same disks.
     if places.iter().any(|(_, local)| local.running) {
         places.retain(|(_, local)| local.running);
+    } else if on && state.vm(id).returning.is_some() {
+        places.clear();
     } else if let Some(sender) = state.sending(id).and_then(|sending| sending.sender) {
         places.retain(|(member, _)| member.id == sender);
     }

@@ -275,7 +275,9 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
         node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Exempt(id)))).await?;
         named = vm.to_string();
     } else {
-        return Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated")).field("vm"));
+        return Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
+            .field("vm")
+            .remedy("no action is needed"));
     }
     node.events.record(Happening::info("replication_disabled", format!("{named} is no longer replicated")).vm(id));
     Ok(VmDisabled { uuid: id, name: named, replica_left, ends_by_itself })
@@ -289,7 +291,10 @@ pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) 
     let replica = state.replicas.get(&id).ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm}"))
             .field("vm")
-            .remedy("run the command at the replica's site")
+            .remedy(match state.vm(id).peer() {
+                Some(site) => format!("run the command at the replica's site, {site}"),
+                None => "enable its replication first: `landfall vm enable VM --to CAP`".to_owned(),
+            })
     })?;
     let target = state.members.values().find(|member| member.node == request.to).ok_or_else(|| {
         let known: BTreeSet<&str> = state.members.values().map(|member| member.node.as_str()).collect();

@@ -143,7 +143,7 @@ pub(crate) fn sent<'a>(state: &'a State, vm: VmId, command: &str) -> Result<&'a 
                 .remedy(format!("type `landfall {command}` at {}, which runs it", replica.primary))
         }
         None => Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("VM {vm} is not replicated"))
-            .remedy("protect it first: `landfall site protect`"),
+            .remedy("enable its replication first: `landfall vm enable VM --to CAP`"),
     })
 }
 

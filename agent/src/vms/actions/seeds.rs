@@ -68,7 +68,9 @@ async fn host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<Membe
     }
     let census = census(&context.node).await;
     let found = census.local.get(&id).and_then(|(node, _)| state.member_named(node));
-    found.map(|member| member.id).ok_or_else(|| {
+    // What is left here of a VM that has gone is an old copy.
+    let has_left = state.vm(id).is_released() || state.vm(id).returning.is_some();
+    found.filter(|_| !has_left).map(|member| member.id).ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("no live host of this site has the VM {vm}"))
             .field("vm")
             .remedy("run the command at the primary's site")
