@@ -99,7 +99,8 @@ impl History {
         let quoted = sentence.split('`').skip(1).step_by(2).chain(sentence.strip_prefix("try first: "));
         let advice = |command: &str| {
             let is_followed_by = |words: &str| sentence.contains(&format!("{command}` {words}"));
-            let there = self.peer(vm, site).filter(|_| is_followed_by("there"));
+            let there =
+                self.peer(vm, site).filter(|_| is_followed_by("there") || sentence.starts_with("at that site:"));
             let is_named = |other: &usize| {
                 [cap(*other), SITES[*other].to_owned()].iter().any(|name| is_followed_by(&format!("at {name}")))
             };

@@ -39,6 +39,12 @@ impl History {
         self.hypervisors().running(self.id(vm)).into_iter().filter(|host| self.world.nodes[*host].site == site).count()
     }
 
+    /// Whether the version that counts runs. A failback may have taken it home.
+    fn is_up(&self, vm: usize) -> bool {
+        let (site, _) = self.hypervisors().ledger.counts_at(vm);
+        self.runs_at(vm, site) > 0
+    }
+
     /// The advice starts each of the `vms` of which a host that could run it has a point of the outage.
     async fn bring_up(&mut self, site: usize, vms: Vec<usize>) {
         for vm in vms {
@@ -54,12 +60,12 @@ impl History {
                 continue;
             }
             for _ in 0..LOOKS {
-                if self.runs_at(vm, site) == 0 {
+                if !self.is_up(vm) {
                     self.follow_status(site, vm).await;
-                    self.wait_until(MINUTE, |history| history.runs_at(vm, site) > 0).await;
+                    self.wait_until(MINUTE, |history| history.is_up(vm)).await;
                 }
             }
-            assert!(self.runs_at(vm, site) > 0, "no advice starts {} from its second copy", self.name(vm));
+            assert!(self.is_up(vm), "no advice starts {} from its second copy", self.name(vm));
         }
     }
 

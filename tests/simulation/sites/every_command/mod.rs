@@ -6,6 +6,7 @@ mod phases;
 mod rows;
 
 use std::ops::Range;
+use std::time::Duration;
 
 use phases::{SITUATIONS, Situation};
 use rows::{ROWS, Row, Typed};
@@ -20,6 +21,8 @@ const DB: usize = 0;
 const OUTAGE: [&str; 3] = ["failed_over", "completed", "moved"];
 /// How many refusals may lie between a person and the effect.
 const REFUSALS: usize = 5;
+/// How long a person takes to get to the other site.
+const LOGGING_IN: Duration = Duration::from_secs(2);
 /// These begin the steps that the test reads from its processes.
 const WRONG: &str = "WRONG: ";
 const TYPED: &str = "ROW: ";
@@ -51,16 +54,16 @@ impl History {
                 return Ok(());
             } else if remedy.starts_with("run the command at") {
                 site = 1 - site;
+                self.pass(LOGGING_IN).await;
             } else if remedy.starts_with("add --") {
                 option = format!(" {}", remedy.split([' ', ':']).nth(1).unwrap());
-            } else if remedy.starts_with("wait ") {
-                // The person does not wait for a first copy that is scheduled.
-                self.type_at(0, "vm resume db", false).await;
+            } else if remedy.starts_with("wait ") && first.is_none() {
                 self.pass(2 * INTERVAL).await;
             } else if let Some(same) =
                 first.as_ref().filter(|advice| advice.command == format!("landfall {}", row.command))
             {
                 site = same.site;
+                self.pass(LOGGING_IN).await;
             } else if first.is_some() {
                 self.follow_remedy(&remedy, site, REFUSALS)
                     .await

@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use super::DB;
 use crate::sites::History;
+use crate::sites::commands::date;
 use crate::sites::world::{INTERVAL, cap};
 
 pub struct Situation {
@@ -38,7 +39,7 @@ pub const SITUATIONS: &[Situation] = &[
     Situation { name: "detached", site: 1, steps: &[LOSS, FAILOVER, COMPLETE, "1: vm disable db --wait", "home is back"] },
     Situation { name: "unprotected", site: 0, steps: &["0: vm disable db --wait"] },
     Situation { name: "right_unknown", site: 1, steps: &[LOSS, FAILOVER, "its host is lost", "1: cluster recover --yes"] },
-    Situation { name: "awaited", site: 1, steps: &["0: vm disable db --wait", "the replica is removed", "0: vm enable db --to Away --start 2026-06-02T00:00:00Z"] },
+    Situation { name: "awaited", site: 1, steps: &["0: vm disable db --wait", "the replica is removed", "0: vm enable db --to Away --start SOON"] },
 ];
 
 impl History {
@@ -67,6 +68,7 @@ impl History {
         // Without a trail, only the options of a VM keep its points.
         self.must(1, "settings set rewind=off").await;
         self.must(0, "vm disable web").await;
+        self.must(0, &format!("vm seed export db {}", self.folder("CARRIED").display())).await;
         for step in situation.steps {
             self.pass(INTERVAL).await;
             self.bring_about(step).await;
@@ -100,6 +102,7 @@ impl History {
             }
             _ => {
                 let (site, line) = step.split_once(": ").unwrap();
+                let line = &line.replace("SOON", &date(self.now() + 3 * INTERVAL).to_string());
                 let answer = self.type_at(self.world.agents_of(site.parse().unwrap())[0], line, false).await;
                 assert_eq!(answer.code, Some(0), "{answer:?}");
             }

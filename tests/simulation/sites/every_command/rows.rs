@@ -11,7 +11,7 @@ use super::DB;
 use crate::hypervisor::images;
 use crate::sites::History;
 use crate::sites::commands::{date, time, word_after};
-use crate::sites::watching::{entries, points_in, read_point};
+use crate::sites::watching::{entries, folders, points_in, read_point};
 use crate::sites::world::INTERVAL;
 
 pub struct Row {
@@ -33,7 +33,7 @@ pub const ROWS: &[Row] = &[
     row("vm show", "db --wide", "all"),
     row("vm locate", "db", "sending receiving outage"),
     row("vm seed export", "db SEED", "sending"),
-    row("vm seed import", "db SEED", "awaited"),
+    row("vm seed import", "db CARRIED", "awaited"),
     row("point create", "db --label update", "sending outage"),
     row("vm pause", "db", "sending receiving outage"),
     row("vm resume", "db", "sending receiving outage"),
@@ -49,7 +49,7 @@ pub const ROWS: &[Row] = &[
     row("vm stop", "db", "sending outage detached unprotected"),
     row("vm start", "db", "sending outage detached unprotected"),
     row("vm move", "db --to HOST --wait", "receiving"),
-    row("vm restore", "db --before TIME --yes", "sending outage"),
+    row("vm restore", "db --before TIME --yes", "sending failed_over completed"),
     row("vm unbar", "db --yes", ""),
     row("vm set", "db --recovery-points 0", "sending outage"),
     row("vm enable", "db --to PEER --wait", "unprotected"),
@@ -92,7 +92,7 @@ impl History {
         self.points().values().filter(|disks| self.hypervisors().ledger.time_of(DB, disks).unwrap() > time).count()
     }
 
-    fn folder(&self, name: &str) -> PathBuf {
+    pub(super) fn folder(&self, name: &str) -> PathBuf {
         self.world.ground.root.join(name)
     }
 
@@ -113,7 +113,7 @@ impl History {
         self.hypervisors().hosts[0].holds_shutdowns &= row.command != "vm stop";
         let points: Vec<u64> = self.points().into_keys().collect();
         let fill = |word| match word {
-            "SEED" | "FOLDER" => self.folder(word).display().to_string(),
+            "SEED" | "CARRIED" | "FOLDER" => self.folder(word).display().to_string(),
             "OLDEST" => points.first().unwrap_or(&1).to_string(),
             // The newest one is about to be replaced.
             "NEWER" => points.iter().rev().take(2).next_back().unwrap_or(&1).to_string(),
@@ -140,18 +140,29 @@ impl History {
             "vm pause" if matches!(self.situation(site), Some("departed" | "branched")) => {
                 typed.printed.contains("paused since")
             }
-            "vm disable" if self.situation(1 - site) == Some("sending") => self.host_at(site).is_none(),
+            "vm disable" if self.situation(1 - site) == Some("sending") => {
+                self.world.state(site).is_some_and(|state| state.vm(db).replica.is_none())
+            }
             "vm pause" | "vm disable" => {
                 let running = self.hypervisors().running(db);
                 self.pass(3 * INTERVAL).await;
                 self.points_after(at + INTERVAL / 2) == 0 && self.hypervisors().running(db) == running
             }
+            "vm resume" if self.hypervisors().running(db).is_empty() => !typed.printed.contains("paused since"),
             "vm resume" => self.wait_until(3 * INTERVAL, flows).await,
             "vm enable" => self.wait_until(3 * INTERVAL, |history| history.is_protected(DB, at)).await,
             "vm resync" => self.wait_until(3 * INTERVAL, flows).await && self.hypervisors().read_whole.contains(&db),
-            "vm seed import" => typed.points.is_empty() && !self.points().is_empty(),
+            "vm seed import" => {
+                let seed = images::bytes(&self.folder("CARRIED").join("vda.raw")).unwrap();
+                let storages =
+                    self.world.hosts_of(site).into_iter().map(|host| self.hypervisors().hosts[host].storage());
+                let mut files = storages.flat_map(|storage| folders(&storage)).flat_map(|folder| entries(&folder));
+                files.any(|file| images::bytes(&file).is_ok_and(|bytes| bytes == seed))
+            }
             "vm stop" => self.stays_off(site).await,
             "vm start" => self.runs_at(DB, site) == 1,
+            // A site of one host can only leave the replica where it is.
+            "vm move" if self.world.agents_of(site).len() == 1 => self.points() == typed.points,
             "vm move" => {
                 let is_there = |history: &Self| {
                     history.host_at(site).map(|host| history.world.nodes[host].name.as_str())
