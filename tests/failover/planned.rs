@@ -91,9 +91,9 @@ fn a_planned_failover_that_cannot_get_across_is_cancelled_and_the_vm_goes_on() {
     let (r1, p1) = (r.first(), p.first());
     r1.lose();
     failover(p1, &["planned", WORK, "--yes"]).unwrap();
-    let sending = at_step(p1, "sending");
-    assert_eq!(sending["right_to_run"], true, "nothing is released before it is acknowledged");
-    assert_eq!(guests(p1), 0);
+    eventually(LONG, "the failover to say why it waits", || !status(p1)["fault"].is_null());
+    assert_eq!(at_step(p1, "stopping")["right_to_run"], true);
+    assert_eq!(guests(p1), 1, "no VM is stopped for a site that has not admitted it");
     refused(p1, &["planned", WORK, "--yes"], "failing_over");
     failover(p1, &["cancel", WORK, "--timeout", "50s"]).unwrap();
     runs(p1);
@@ -104,7 +104,7 @@ fn a_planned_failover_that_cannot_get_across_is_cancelled_and_the_vm_goes_on() {
 }
 
 /// Two clusters with a replicated VM, and the way to the replica's agent: disks go past it. The VM does not stop
-/// before the file `gate` exists.
+/// before the file `gate` exists, and makes `gate.asked` when it is asked to.
 fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
     let mut spec = quick("r1");
     let relay = Relay::before(Port::Control, &mut spec);
@@ -118,7 +118,8 @@ fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(p1).start();
     pair(&p, &r);
     r.first().cli(["settings", "set", "replication_enabled=true"]);
-    let lingers = format!("sh -c 'trap \"\" TERM; until [ -e {} ]; do sleep 0.05; done' & true", gate.display());
+    let lingers =
+        format!("sh -c 'trap \": >{0}.asked\" TERM; until [ -e {0} ]; do sleep 0.05; done' & true", gate.display());
     workload(&lingers).create_in(&p.first().vm_path()).unwrap();
     runs(p.first());
     enable(&p, &["--timeout", "55s"]);
@@ -133,8 +134,13 @@ fn a_cancel_that_races_a_hand_over_whose_answer_was_lost_leaves_the_vm_at_one_si
     let (r, p, relay) = replicated_behind_a_relay(&gate);
     let (r1, p1) = (r.first(), p.first());
 
+    let begin = || {
+        failover(p1, &["planned", WORK, "--yes"]).unwrap();
+        eventually(LONG, "the shutdown", || std::fs::remove_file(gate.with_extension("asked")).is_ok());
+    };
+
     // R takes the right to run, and what it says of that is lost: the operator at P sees a release that nobody has taken.
-    failover(p1, &["planned", WORK, "--yes"]).unwrap();
+    begin();
     relay.leave_unanswered(p1);
     std::fs::write(&gate, "").unwrap();
     at_step(r1, "running");
@@ -144,14 +150,16 @@ fn a_cancel_that_races_a_hand_over_whose_answer_was_lost_leaves_the_vm_at_one_si
     relay.heal();
     at_step(p1, "departed");
     assert_eq!((guests(p1), guests(r1)), (0, 1), "the cancel came too late, and says so");
+    std::fs::remove_file(&gate).unwrap();
     failover(r1, &["cancel", WORK, "--yes", "--timeout", "50s"]).unwrap();
     runs(p1);
     goes_on(r1);
 
-    // R hears nothing at all: until it has declined, P cannot know that.
+    // R hears nothing of the release: until it has declined, P cannot know that.
+    begin();
     relay.lose_from(p1);
     relay.lose_to(p1);
-    failover(p1, &["planned", WORK, "--yes"]).unwrap();
+    std::fs::write(&gate, "").unwrap();
     at_step(p1, "released");
     failover(p1, &["cancel", WORK]).unwrap();
     at_step(p1, "recalling");
