@@ -148,10 +148,10 @@ impl Replicas {
                 verdict.obstacle = Some(does_not_start(vm, &said, Some(remedy)));
             }
             Some(Outcome::Unanswered(why)) if candidate.freshness == Freshness::Now => {
-                verdict.pending = Some(printable(&why, SAID_MAX))
+                verdict.pending = Some(shortened(&why))
             }
             Some(Outcome::Short(why) | Outcome::Untried(why) | Outcome::Unanswered(why)) => {
-                verdict.notes.push(admission::untried(vm, &printable(&why, SAID_MAX)))
+                verdict.notes.push(admission::untried(vm, &shortened(&why)))
             }
             None => verdict.pending = Some("the trial is under way".to_owned()),
         }
@@ -192,8 +192,16 @@ impl Replicas {
     }
 }
 
+/// libvirt's words without their middle, if they are long: the cause comes last.
+fn shortened(said: &str) -> String {
+    match said.char_indices().nth_back(SAID_MAX / 2).filter(|_| said.chars().count() > SAID_MAX) {
+        Some((end, _)) => format!("{} ... {}", printable(said, SAID_MAX / 2), printable(&said[end..], SAID_MAX)),
+        None => printable(said, SAID_MAX),
+    }
+}
+
 fn does_not_start(vm: VmId, said: &str, remedy: Option<String>) -> Refusal {
-    let said = printable(said, SAID_MAX);
+    let said = shortened(said);
     Refusal::new(
         Class::Refused,
         TRIAL_FAILED,
