@@ -28,7 +28,10 @@ pub(super) async fn lost_host(mut request: LostHost, waits: bool, session: &mut 
     if request.dry_run || !waits {
         return session.print::<RunStatus>(&answer);
     }
-    site_run::watch(answer.shape()?, session).await
+    let begun: RunStatus = answer.shape()?;
+    // The run's record does not keep them.
+    begun.warnings.iter().for_each(|warning| session.console().hint(&format!("Warning: {}", printable(warning))));
+    site_run::watch(begun, session).await
 }
 
 const RESTARTS: &str = "/v1/site/restarts";
