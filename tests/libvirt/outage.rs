@@ -88,7 +88,7 @@ fn a_failed_over_vm_is_tracked_from_its_start_and_keeps_its_autostart_through_a_
     p.first().lose();
     home.kill_qemu(MAIL);
 
-    typed(r.first(), "site failover Home --yes");
+    typed(r.first(), "site failover Cluster-P --yes");
     let shown = shows(r.first(), "its first cycle", |shown| reading(shown, "vda").is_some());
     assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read whole: {shown}");
 
