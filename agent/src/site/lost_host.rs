@@ -164,6 +164,9 @@ pub(super) async fn restart(context: &AgentContext, vm: VmId, to: MemberId) -> R
     if sight::live(node).get(&replica.holder) == Some(&true) {
         return give_up(context, replica.holder, vm, Some(to)).await;
     }
+    if replica.holder == to {
+        return Ok(());
+    }
     let step = StayStep::Restart { epoch: replica.epoch, id: PromotionId(node.outside.random.u128()), to };
     node.proposer.commit(stay_command(vm, step)).await.map(drop)
 }

@@ -231,7 +231,7 @@ fn network_changes() -> Vec<NetworkChange> {
     ]
 }
 
-fn spec() -> VmSpec {
+pub fn spec() -> VmSpec {
     let adapter =
         |kind, name: &str, network| Adapter { name: name.into(), kind, mac: "52:54:00:aa:bb:01".into(), network };
     VmSpec {

@@ -16,10 +16,10 @@ use landfall_proto::model::{
     Addresses, Attachment, Boot, Command, Dating, DiskSpec, FailoverStep, Frequency, Goal, GuestAdapter, GuestNetwork,
     HeldPoint, HistoryStep, HoldReason, ImageName, Label, Loss, Moment, NetworkRule, Overlap, Profile, Progress,
     Protection, Proven, Readdressing, Rewind, RuleServers, RunOptions, RunStep, RunVm, SameDisk, SeenDisk, SiteChange,
-    SiteRun, StayStep, StepFile, StepOutcome, TakenIn, VmPlan,
+    SiteRun, StayChange, StayStep, StepFile, StepOutcome, TakenIn, VmPlan,
 };
 
-use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, vm};
+use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, spec, vm};
 
 const BOOT: Boot = Boot { order: 2, port: Some(5432) };
 const PROVEN: Proven = Proven { at: UnixMillis(30), after_ms: 48_000 };
@@ -157,7 +157,8 @@ fn rewind() -> Box<Rewind> {
     })
 }
 
-fn history_steps() -> [HistoryStep; 17] {
+fn history_steps() -> [HistoryStep; 22] {
+    let changed = |change| HistoryStep::Stay(Form, StayStep::Change(Form, promotion_id(), change));
     let (id, point, node) = (promotion_id(), point_name(), MemberId::from_number(3));
     [
         HistoryStep::Recover(Box::new(FailoverStep::Start { id })),
@@ -182,6 +183,11 @@ fn history_steps() -> [HistoryStep; 17] {
         HistoryStep::Stay(Form, StayStep::RecallRestart(id)),
         HistoryStep::Stay(Form, StayStep::Restart { epoch: epoch(4), id, to: node }),
         HistoryStep::Stay(Form, StayStep::RestartFrom(id, point)),
+        changed(StayChange::Describe(Box::new(spec()))),
+        changed(StayChange::StayOff(true)),
+        changed(StayChange::HandOver(id)),
+        changed(StayChange::GiveBack(Box::new(refusal()))),
+        HistoryStep::Stay(Form, StayStep::Vacated(Form, id, "r1".parse().unwrap())),
     ]
 }
 
@@ -253,7 +259,7 @@ fn site_answers() -> [SiteAnswer; 4] {
     ]
 }
 
-fn job_requests() -> [MemberRequest; 22] {
+fn job_requests() -> [MemberRequest; 23] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         MemberRequest::Signs(vec![vm()]),
@@ -279,6 +285,7 @@ fn job_requests() -> [MemberRequest; 22] {
         MemberRequest::Verdict(Form, vm(), Freshness::Now),
         MemberRequest::Exports(Form, vm()),
         MemberRequest::StopExports(Form, vm()),
+        MemberRequest::GiveUpRun(Form, vm(), Some(MemberId::from_number(2))),
     ]
 }
 

@@ -322,13 +322,12 @@ impl Failover {
         if !run.test && folder.started_in().is_none() {
             self.track_from_start(vm.id, folder).await;
         }
-        if !run.test && self.node.state().start_of(vm.id) == Start::Never && folder.started_in().is_none() {
+        if self.is_left_off(run, folder, &boot).await? {
             // Stopping it tells the service that it is not to be started when it becomes this node's own.
             self.stop(service.as_ref(), run.vm()).await?;
             folder.record_start(&boot)?;
         }
-        let stays_off = !run.test && self.node.state().stays_off(vm.id);
-        if startable && !stays_off && folder.started_in().as_ref() != Some(&boot) {
+        if startable && folder.started_in().as_ref() != Some(&boot) {
             // It may have been taken back while it waited for its turn.
             let mut stands = false;
             let start = async {

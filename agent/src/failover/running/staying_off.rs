@@ -3,8 +3,11 @@
 use landfall_proto::id::VmId;
 use landfall_proto::model::StayChange;
 use landfall_proto::{Refusal, feature};
+use landfall_replica::folder::run::RunFolder;
+use landfall_store::state::Start;
 use landfall_vm::service::VmState;
 
+use super::runs::Wanted;
 use crate::decide::vms::verb::change_command;
 use crate::failover::Failover;
 use crate::node::Node;
@@ -22,6 +25,17 @@ impl Failover {
     pub(in crate::failover) async fn runs_now(&self, vm: VmId) -> Result<bool, Refusal> {
         let listed = self.node.vms.service()?.list().await?;
         Ok(listed.iter().any(|report| report.vm.id == vm && report.state == VmState::Running))
+    }
+
+    /// Whether the VM of `run` is due to start in this `boot`, but has arrived off or was stopped on purpose.
+    pub(super) async fn is_left_off(&self, run: &Wanted, folder: &RunFolder, boot: &str) -> Result<bool, Refusal> {
+        let state = self.node.state();
+        let vm = run.replica.vm.id;
+        let is_meant = match folder.started_in() {
+            None => state.start_of(vm) == Start::Never || state.stays_off(vm),
+            Some(started_in) => started_in != boot && state.stays_off(vm),
+        };
+        Ok(is_meant && !run.test && !self.runs_now(vm).await?)
     }
 
     /// Somebody has started `vm` without Landfall.

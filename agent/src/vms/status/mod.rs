@@ -230,6 +230,14 @@ pub async fn show(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, R
     let mut shown = described(context, vm).await?;
     let (notes, ()) = tokio::join!(notes::of(&context.node, shown.status.uuid), places::add(context, &mut shown));
     shown.notes.extend(notes);
+    let state = context.node.state();
+    let id = shown.status.uuid;
+    shown.notes.extend(state.given_back(id).map(|why| format!("its last move has failed: {why}")));
+    shown.notes.extend(
+        state
+            .stays_off(id)
+            .then(|| format!("it is off on purpose, also after a reboot; `landfall vm start {id}` starts it")),
+    );
     Ok(shown)
 }
 
