@@ -7,6 +7,7 @@ mod fork;
 pub(super) mod giving_way;
 pub(super) mod moving_in;
 pub mod old_images;
+mod own_disks;
 pub mod run;
 pub(super) mod shortening;
 

@@ -26,6 +26,8 @@ use landfall_proto::{Class, Refusal};
 
 use super::branch::{EXPIRES, branches_in};
 use super::branch_disks::{origin, origin_file};
+pub use super::own_disks::OwnDisks;
+use super::own_disks::{OWN, own_disks};
 use crate::codes;
 use crate::evidence::Evidence;
 use crate::folder::chains::chain;
@@ -42,7 +44,6 @@ use crate::image::links;
 const TEST_PREFIX: &str = "test-";
 const RUN_PREFIX: &str = "run-";
 const NEEDS: &str = "needs";
-const OWN: &str = "own";
 pub(in crate::folder) const IMAGES: &str = "images";
 /// The files that Landfall keeps of a run beside its images.
 const RECORDS: [&str; 7] = [NEEDS, OWN, EXPIRES, "network", "seed.img", "started", "switch"];
@@ -191,30 +192,6 @@ pub(in crate::folder) fn needed(folder: &Path) -> Result<Option<u64>, Refusal> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(fault("read", &needs, &error)),
     }
-}
-
-/// Which disks of a VM that has come home run from its own images.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct OwnDisks {
-    /// The disks.
-    pub disks: Vec<DiskTarget>,
-    /// Whether the VM has no others.
-    pub is_all: bool,
-    /// What the run says of them, such as why there are none.
-    pub why_not: Option<String>,
-    /// Those of them that are excluded from replication: the point has what stood in for them.
-    #[serde(default)]
-    pub excluded: Vec<DiskTarget>,
-    /// Those of them whose images are new, so that the VM's definition does not name them yet.
-    #[serde(default)]
-    pub new: BTreeMap<DiskTarget, PathBuf>,
-}
-
-/// What was decided for the run in `folder`. A record that cannot be read is an error: the wrong guess loses writes.
-fn own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
-    let path = folder.join(OWN);
-    let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
-    serde_json::from_reader(file).map_err(|error| fault("read", &path, &error.into()))
 }
 
 /// A run whose images are to be made, or are there.
