@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::Replicas;
 use crate::decide::keep::dating::{Sighting, latest_date, name_of};
+use crate::decide::keep::holds;
 
 /// The hosts of a site may differ by so much, and a clock may be corrected by so much, without counting as behind.
 const SLACK_MS: u64 = 60_000;
@@ -58,9 +59,11 @@ impl Sightings {
 }
 
 impl Replicas {
-    /// The number of the newest point that this node had seen by `time`.
+    /// The number of the newest point that this node had seen by `time`, and that is not abandoned.
     pub(crate) fn seen_by(&self, vm: VmId, time: UnixMillis) -> Result<u64, Refusal> {
-        let newest = self.sightings.of(vm).into_iter().rfind(|seen| seen.at <= time);
+        let is_abandoned = holds::abandoned(&self.node.state(), vm);
+        let newest =
+            self.sightings.of(vm).into_iter().rfind(|seen| seen.at <= time && !is_abandoned(seen.point.sequence));
         newest.map(|seen| seen.point.sequence).ok_or_else(|| Refusal::not_found("point", "of that time"))
     }
 }
