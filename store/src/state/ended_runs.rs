@@ -40,6 +40,13 @@ impl State {
         self.site.ended_runs.get(&(vm, host.clone())).copied().filter(|run| run.end != RunEnd::Undecided)
     }
 
+    /// The host that ran `vm` until `cluster recover`, as long as nobody has decided about that run.
+    pub fn left_behind_on(&self, vm: VmId) -> Option<&NodeName> {
+        self.vm(vm).unknown_right.filter(|mark| mark.lost_run)?;
+        let undecided = self.site.ended_runs.iter().filter(|((of, _), run)| *of == vm && run.end == RunEnd::Undecided);
+        undecided.max_by_key(|(_, run)| run.since).map(|((_, host), _)| host)
+    }
+
     /// The VMs of which some host may have such a run.
     pub fn vms_with_ended_runs(&self) -> impl Iterator<Item = VmId> {
         self.site.ended_runs.keys().map(|(vm, _)| *vm)

@@ -44,13 +44,15 @@ pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
         _ => false,
     };
     let mut causes: Vec<Finding> = findings.iter().filter(|finding| !follows(finding)).cloned().collect();
+    let is_outage = state.failovers().any(|vm| vm.is_failed_over());
     causes.sort_by_key(|finding| match finding.code.as_str() {
         // Without a majority, no other remedy for a failed-over VM works.
-        codes::NO_QUORUM if state.failovers().any(|vm| vm.is_failed_over()) => 0,
+        codes::NO_QUORUM if is_outage => 0,
         // Its one command serves all those VMs.
         codes::PEER_SILENT if orphans.len() > 1 => 1,
         codes::RUNS_TWICE => 1,
-        codes::PRIMARY_SILENT | codes::SENDER_SILENT => 2,
+        codes::PRIMARY_SILENT | codes::SENDER_SILENT | codes::FAILED_OVER_STOPPED => 2,
+        codes::HOLDER_SILENT | codes::RIGHT_UNKNOWN if is_outage => 2,
         _ => 3,
     });
     causes

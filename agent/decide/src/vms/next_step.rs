@@ -233,6 +233,15 @@ impl Advice<'_> {
             _ if self.vm.primary.is_some() || self.vm.is_failed_over() => &[Action::KeepHere, Action::KeepThere],
             _ => &[Action::KeepThere],
         };
+        // The other site's answer cannot replace what the VM has written here.
+        if let Some(host) =
+            self.state.left_behind_on(self.vm.id).filter(|_| self.state.first_own_point(self.vm.id).is_some())
+        {
+            let sentence = format!(
+                "if {host} is off and stays off, `landfall site failover --lost-host {host}` starts it from its newest point"
+            );
+            return or(due(Side::Here, None, sentence), choices.iter().copied());
+        }
         let mut sentence = format!("waiting for {} to say which site may run it", self.peer);
         if !choices.is_empty() {
             let commands: Vec<String> = choices.iter().map(|choice| self.command(*choice)).collect();

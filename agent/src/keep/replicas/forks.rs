@@ -11,6 +11,8 @@ use landfall_store::State;
 use tokio::sync::OwnedMutexGuard;
 
 use super::Replicas;
+use crate::codes;
+use crate::decide::vms::next_step::without_images;
 use crate::node::blocking::blocking;
 use crate::node::{rewind, sight};
 
@@ -38,6 +40,17 @@ impl Replicas {
         let mut store = self.store(replica).await?.lock_owned().await;
         let (this, replica) = (self.clone(), replica.clone());
         blocking(move || this.follow_fork(&replica, &mut store).map(|()| store)).await
+    }
+
+    /// `why` the store of `replica` does not open. Its primary cannot send again what a failed-over VM has written.
+    pub(super) fn advise(&self, replica: &Replica, why: Refusal) -> Refusal {
+        let state = self.node.state();
+        let runs_here = replica.holder == self.node.me && state.vm(replica.vm.id).is_failed_over();
+        if runs_here && why.code == codes::REPLICA_MISSING {
+            why.remedy(without_images(&state, replica.vm.id))
+        } else {
+            why
+        }
     }
 
     /// What this node still has of a failed-over VM whose host does not answer, although it has left the in-sync set.

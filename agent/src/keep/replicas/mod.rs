@@ -153,7 +153,11 @@ impl Replicas {
         if let Some(store) = open.get(&vm) {
             return Ok(Arc::clone(store));
         }
-        let store = self.opened(replica).await.inspect_err(|refusal| self.record_shut(vm, refusal))?;
+        let store = self
+            .opened(replica)
+            .await
+            .map_err(|why| self.advise(replica, why))
+            .inspect_err(|refusal| self.record_shut(vm, refusal))?;
         self.shut.lock().remove(&vm);
         let store = Arc::new(AsyncMutex::new(store));
         open.insert(vm, Arc::clone(&store));
