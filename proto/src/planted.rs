@@ -238,6 +238,10 @@ bugs! {
     PartOverwritesPoint,
     /// What a VM writes during a round of parts is not sent.
     RoundForgetsWrites,
+    /// A failed-over VM whose images are gone gets new ones, over the point of its start.
+    LostImagesMadeAnew,
+    /// The end of a failed-over VM's run on a lost host is not committed.
+    LostRunForgotten,
 }
 
 /// Whether this process has `bug`.

@@ -6,6 +6,7 @@
 use landfall_proto::feature;
 use landfall_proto::id::{NodeName, UnixMillis, VmId};
 use landfall_proto::model::PromotionId;
+use landfall_proto::planted::{self, Bug};
 use serde::{Deserialize, Serialize};
 
 use super::State;
@@ -56,7 +57,8 @@ impl State {
     pub(super) fn end_run_on_host(&mut self, vm: VmId, end: RunEnd, since: UnixMillis) {
         let host = self.promotions.get(&vm).and_then(|promotion| self.members.get(&promotion.holder));
         let Some(host) = host.map(|member| member.node.clone()) else { return };
-        let Some(running) = self.running(vm).filter(|_| self.level >= feature::ENDED_RUNS) else { return };
+        let is_known = self.level >= feature::ENDED_RUNS && !planted::is(Bug::LostRunForgotten);
+        let Some(running) = self.running(vm).filter(|_| is_known) else { return };
         // What an earlier run has left there is in no point, however this one ends.
         let end = self.ended_run(vm, &host).map(|run| run.end).filter(|end| *end == RunEnd::Lost).unwrap_or(end);
         let rows = &mut self.site.ended_runs;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{PromotionId, StayStep};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{check_acknowledged, run::images_of};
 use landfall_replica::image::links;
@@ -54,7 +55,7 @@ impl Failover {
 
     /// New images would set the VM back to the point of its start, which may be weeks old.
     pub(super) async fn refuse_lost(&self, vm: VmId) -> Result<(), Refusal> {
-        if !self.lacks_images(vm).await? {
+        if !self.lacks_images(vm).await? || planted::is(Bug::LostImagesMadeAnew) {
             return Ok(());
         }
         let message = format!("{} no longer has the images of the VM", self.node.name);

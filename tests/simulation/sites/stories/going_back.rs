@@ -9,7 +9,7 @@ use crate::sites::world::{MINUTE, cap};
 use crate::sites::{History, live};
 
 impl History {
-    fn images_of_db(&self) -> Vec<PathBuf> {
+    pub(super) fn images_of_db(&self) -> Vec<PathBuf> {
         let host = self.host_of_db();
         self.hypervisors().hosts[host].domains[&self.id(DB)].definition.disks.values().cloned().collect()
     }

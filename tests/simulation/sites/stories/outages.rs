@@ -36,7 +36,7 @@ impl History {
     }
 
     /// Kills the host of the database, and starts its VMs elsewhere. Returns that host.
-    async fn lose_host_of_db(&mut self) -> usize {
+    pub(super) async fn lose_host_of_db(&mut self) -> usize {
         let (host, died_at) = (self.host_of_db(), self.now());
         self.lose_host(host).await;
         let line = format!("site failover --lost-host {} --yes", self.world.nodes[host].name);

@@ -1,0 +1,124 @@
+//! A start that fails is given back, a move can be called off, and a run that was called lost never comes back.
+
+use landfall_vm::service::VmRole;
+
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use crate::sites::world::MINUTE;
+use crate::sites::{History, live};
+
+impl History {
+    /// Types a planned command at `site`, while the database passes every trial and starts on no other host.
+    async fn is_given_back(&mut self, site: usize, line: &str) -> String {
+        let host = self.host_of_db();
+        let db = self.id(DB);
+        let run = self.hypervisors().hosts[host].domains[&db].run;
+        for other in (0..self.world.nodes.len()).filter(|other| *other != host) {
+            self.hypervisors().hosts[other].equipment.fails.insert(db);
+        }
+        let said = self.expect(site, line, 1).await;
+        self.pass(A_WHILE).await;
+        assert_eq!(self.host_of_db(), host, "it is not back");
+        assert_ne!(self.hypervisors().hosts[host].domains[&db].run, run, "it was never stopped");
+        self.hypervisors().hosts.iter_mut().for_each(|host| host.equipment.fails.clear());
+        said
+    }
+
+    fn second_copy_of_db(&self) -> String {
+        let state = self.world.state(1).unwrap();
+        let replica = state.replicas.get(&self.id(DB)).unwrap();
+        let second = replica.in_sync.iter().find(|host| **host != replica.holder).unwrap();
+        state.members.get(second).unwrap().node.to_string()
+    }
+}
+
+#[test]
+fn a_vm_that_does_not_start_returns_from_every_planned_move_and_still_gets_its_own_images() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            let own = history.images_of_db();
+            history.is_given_back(0, "failover planned db --yes --wait").await;
+
+            history.lose_home().await;
+            history.pass(A_WHILE).await;
+            let line = format!("vm move db --to {} --restart --wait", history.second_copy_of_db());
+            let said = history.is_given_back(1, &line).await;
+            assert!(said.contains("QEMU has ended"), "{said}");
+
+            while history.repair(1, true).await {}
+            history.pass(A_WHILE).await;
+            let said = history.is_given_back(1, "site failback --yes").await;
+            assert!(said.contains("QEMU has ended"), "{said}");
+            history.expect(1, "site failback --yes", 0).await;
+            assert_eq!(history.images_of_db(), own);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_move_to_another_host_shows_in_status_and_can_be_called_off() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.lose_home().await;
+            history.pass(A_WHILE).await;
+            let host = history.host_of_db();
+            history.hypervisors().hosts[host].holds_shutdowns = true;
+            history.expect(1, &format!("vm move db --to {} --restart", history.second_copy_of_db()), 0).await;
+            history.pass(A_WHILE / 3).await;
+            let back = format!("vm move db --to {} --restart", history.world.nodes[host].name);
+            let said = history.world.call(host, "status").await.stdout;
+            assert!(said.contains(&back), "{said}");
+
+            history.expect(1, &back, 0).await;
+            history.hypervisors().hosts[host].holds_shutdowns = false;
+            history.pass(MINUTE).await;
+            assert_eq!(history.host_of_db(), host);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_lost_host_that_returns_after_the_vm_was_adopted_does_not_adopt_its_old_copy() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.lose_home().await;
+            history.pass(A_WHILE).await;
+            let lost = history.lose_host_of_db().await;
+            history.expect(1, "site adopt --yes", 0).await;
+            history.world.power_on(lost).await;
+            history.world.rewire();
+            history.pass(A_WHILE).await;
+            let role = history.hypervisors().hosts[lost].domains.get(&history.id(DB)).map(|domain| domain.role);
+            assert!(role.is_none_or(|role| role == VmRole::Replica), "the lost host still has the VM: {role:?}");
+            history.find_writes();
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_whose_images_are_gone_starts_from_its_newest_point_and_not_from_its_first() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.lose_home().await;
+            history.pass(A_WHILE).await;
+            let run_folder = history.images_of_db()[0].ancestors().nth(2).unwrap().to_owned();
+            history.world.power_off(&[1]).await;
+            history.find_writes();
+            std::fs::remove_dir_all(run_folder).unwrap();
+            let missing = history.missing_writes();
+            history.hypervisors().ledger.destroyed(&missing);
+            history.repair_host(1).await;
+            history.pass(A_WHILE).await;
+            assert_eq!(history.runs_at(DB, 1), 0, "it has started without the writes of the outage");
+
+            let line = format!("site failover --lost-host {}", history.world.nodes[1].name);
+            let said = history.world.call(1, "status").await.stdout;
+            assert!(said.contains(&line), "{said}");
+            history.expect(1, &format!("{line} --yes"), 0).await;
+            assert_eq!(history.host_of_db(), 1);
+        })
+        .await
+    });
+}
