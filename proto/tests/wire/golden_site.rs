@@ -224,7 +224,7 @@ fn needs() -> Vec<RoomNeed> {
     }]
 }
 
-fn site_requests() -> [SiteRequest; 18] {
+fn site_requests() -> [SiteRequest; 19] {
     [
         SiteRequest::Plans(vec![(vm(), plan())]),
         SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
@@ -248,7 +248,7 @@ fn site_requests() -> [SiteRequest; 18] {
     ]
 }
 
-fn site_answers() -> [SiteAnswer; 4] {
+fn site_answers() -> [SiteAnswer; 5] {
     let (notes, warnings) = (vec![(vm(), "a note".into())], vec!["a warning".into()]);
     [
         SiteAnswer::Plan(RunPlan { run: run(), notes, warnings, blockers: vec![refusal()] }),
@@ -259,7 +259,7 @@ fn site_answers() -> [SiteAnswer; 4] {
     ]
 }
 
-fn job_requests() -> [MemberRequest; 23] {
+fn job_requests() -> [MemberRequest; 24] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         MemberRequest::Signs(vec![vm()]),
@@ -289,7 +289,7 @@ fn job_requests() -> [MemberRequest; 23] {
     ]
 }
 
-fn job_answers() -> [MemberAnswer; 17] {
+fn job_answers() -> [MemberAnswer; 18] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
