@@ -41,7 +41,7 @@ mod tasks;
 pub mod two_versions;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 pub(crate) use own_disks::pending_starts::settle as end_pending_start;
@@ -83,6 +83,8 @@ pub struct Failover {
     replicas: Replicas,
     senders: Senders,
     busy: Arc<Mutex<BTreeSet<VmId>>>,
+    /// The VMs whose next turn a request waits for.
+    awaited: Arc<Mutex<BTreeMap<VmId, Weak<()>>>>,
     /// The task whose fault each VM shows.
     fault_owners: Arc<Mutex<BTreeMap<VmId, Task>>>,
     /// Runs that are in their wanted state, and whether they are final.
@@ -110,6 +112,7 @@ impl Failover {
             replicas,
             senders,
             busy: Arc::default(),
+            awaited: Arc::default(),
             fault_owners: Arc::default(),
             settled: Arc::default(),
             kept: Arc::default(),

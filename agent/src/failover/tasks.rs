@@ -65,6 +65,7 @@ impl Failover {
         self.forget_runs(state);
         self.forget_homecomings(state);
         self.test_networks.retain(state);
+        self.awaited.lock().retain(|_, waiter| waiter.strong_count() > 0);
         self.kept.lock().retain(|vm, _| state.vm(*vm).promotion.is_some());
         self.asked_to_stop.lock().retain(|vm, _| state.site.debts.contains(vm) || state.awaits_shutdown(*vm).is_some());
         self.node.runs.lock().retain(|vm, _| state.vm(*vm).is_in_failover() || state.site.restore_of(*vm).is_some());
@@ -143,8 +144,25 @@ impl Failover {
 
     /// `None` if a task has it.
     pub(super) fn turn_of(&self, vm: VmId) -> Option<BusyGuard> {
+        let is_awaited = self.awaited.lock().get(&vm).is_some_and(|waiter| waiter.strong_count() > 0);
+        if is_awaited { None } else { self.free_turn(vm) }
+    }
+
+    fn free_turn(&self, vm: VmId) -> Option<BusyGuard> {
         let is_free = self.busy.lock().insert(vm);
         is_free.then(|| BusyGuard { this: self.clone(), vm })
+    }
+
+    /// Takes the turn after the present one. A task that keeps failing would otherwise never leave a gap.
+    pub(super) async fn next_turn_of(&self, vm: VmId) -> BusyGuard {
+        let waiter = Arc::new(());
+        loop {
+            if let Some(turn) = self.free_turn(vm) {
+                return turn;
+            }
+            self.awaited.lock().insert(vm, Arc::downgrade(&waiter));
+            tokio::time::sleep(RETRY_PAUSE / 10).await;
+        }
     }
 
     /// Records that `task` has a `fault`, or has got past it.

@@ -9,7 +9,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{check_acknowledged, run::images_of};
 use landfall_replica::image::links;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::runs::Wanted;
 use crate::codes;
@@ -18,9 +18,8 @@ use crate::decide::vms::verb::{no_failover, stay_command};
 use crate::failover::Failover;
 use crate::node::blocking::blocking;
 
-/// How long the VM's present task may take to end, and how often that is checked.
+/// How long the VM's present task may take to end.
 const TURN_DEADLINE: Duration = Duration::from_secs(10);
-const TURN_CHECK: Duration = Duration::from_millis(10);
 
 /// Blocks.
 fn is_whole(image: &Path) -> bool {
@@ -76,16 +75,8 @@ impl Failover {
         }
         let runs = self.runs_now(vm).await?;
         let Some(to) = to else { return Ok(()) };
-        let turn = async {
-            loop {
-                match self.turn_of(vm) {
-                    Some(turn) => break turn,
-                    None => sleep(TURN_CHECK).await,
-                }
-            }
-        };
         let busy = |_| Refusal::new(Class::Failed, codes::VM_BUSY, "earlier work on the VM hangs");
-        let _turn = timeout(TURN_DEADLINE, turn).await.map_err(busy)?;
+        let _turn = timeout(TURN_DEADLINE, self.next_turn_of(vm)).await.map_err(busy)?;
         self.set_lock(vm, true).await?;
         if runs {
             // It fails at saving the VM's definition beside the images. Only the list below counts.
