@@ -18,6 +18,7 @@ use crate::codes;
 use crate::decide::vms::verb::command_of;
 use crate::node::levels::known_everywhere;
 use crate::node::question;
+use crate::vms::actions::lost_runs::require_run;
 use crate::vms::context::AgentContext;
 
 /// How long the home may take to show that it is there.
@@ -45,6 +46,10 @@ pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdo
         )
         .remedy(remedy));
     }
+    in_turns(vms.iter().map(|vm| require_run(context, &state, *vm)).collect())
+        .await
+        .into_iter()
+        .collect::<Result<(), _>>()?;
     if !request.dry_run {
         confirm(&state, &from, request.name.as_deref(), request.yes)?;
         let commits = vms.iter().map(|vm| node.proposer.commit(command_of(*vm, HistoryStep::Adopt)));

@@ -121,8 +121,11 @@ async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> 
         }
     }
     let remedy = match live.contains(&replica.holder) {
-        // Only then do hosts offer copies that have fallen behind.
-        true => format!("switch {} off, start all other hosts, and repeat this command", name(state, replica.holder)),
+        true => format!(
+            "start the hosts that are down; if no copy is left, switch {} off, and {}",
+            name(state, replica.holder),
+            without_copy(vm)
+        ),
         false => format!("start its host again; if that is lost for good, {}", without_copy(vm)),
     };
     best.ok_or_else(|| {

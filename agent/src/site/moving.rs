@@ -26,6 +26,7 @@ use crate::failover::admission;
 use crate::node::answers::{fits, mismatched};
 use crate::node::levels::known_everywhere;
 use crate::node::{question, sightings};
+use crate::vms::actions::lost_runs::require_run;
 use crate::vms::actions::old_copy::Prospect;
 use crate::vms::actions::{failover, planned};
 use crate::vms::context::AgentContext;
@@ -222,6 +223,10 @@ pub(super) async fn blockers(context: &AgentContext, state: &State, row: &RunVm,
         found.blockers.extend(known_everywhere(&context.node, "another destination for a VM", feature::ORIGINS).err());
         found.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
     }
+    // The run waits for a host that is only silent.
+    found
+        .blockers
+        .extend(require_run(context, state, row.vm).await.err().filter(|why| why.class != Class::Unreachable));
     // The run stops an old copy that runs.
     found.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
     found.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));

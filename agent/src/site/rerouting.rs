@@ -14,6 +14,7 @@ use crate::codes;
 use crate::decide::vms::verb::command_of;
 use crate::node::levels::known_everywhere;
 use crate::node::question;
+use crate::vms::actions::lost_runs::require_run;
 use crate::vms::actions::old_copy::{Prospect, once_yielded};
 use crate::vms::actions::{placing, resolving};
 use crate::vms::context::AgentContext;
@@ -84,6 +85,7 @@ pub(super) async fn reroute(context: &AgentContext, vm: VmId, to: &Fqdn, is_home
     known_everywhere(node, "another destination for a VM", feature::HISTORY)?;
     let step = if is_home { HistoryStep::Rehome(to.clone()) } else { HistoryStep::Redirect(to.clone()) };
     state.check_history(vm, &step)?;
+    require_run(context, &state, vm).await?;
     let mut is_kept = state.primaries.get(&vm).is_some_and(|primary| primary.to == *to);
     if let Some((old, peer)) = state.old_copy_at(vm, to).zip(state.peers.get(to)) {
         if is_home && old.back.branch {

@@ -1,5 +1,7 @@
 //! Every copy of a replica follows its committed fork. See `store/src/state/forks.rs`.
 
+use std::time::Duration;
+
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::{HolderFigures, Point};
@@ -14,7 +16,11 @@ use super::Replicas;
 use crate::codes;
 use crate::decide::vms::next_step::without_images;
 use crate::node::blocking::blocking;
+use crate::node::question;
 use crate::node::{rewind, sight};
+
+/// How long the holder may take to say whether it has lost a run: less than whoever asks this node waits.
+const HOLDER_DEADLINE: Duration = Duration::from_millis(700);
 
 /// Takes the points of a cancelled failover off the list of `vm`, until the primary's last point is the newest again.
 pub(super) fn hide_cancelled(state: &State, vm: VmId, points: &mut Vec<Point>) {
@@ -53,11 +59,15 @@ impl Replicas {
         }
     }
 
-    /// What this node still has of a failed-over VM whose host does not answer, although it has left the in-sync set.
+    /// What this node still has of a failed-over VM whose run may be lost, although it has left the in-sync set.
     pub(super) async fn older_copy(&self, state: &State, replica: &Replica) -> Option<HolderFigures> {
-        let (vm, is_live) = (replica.vm.id, sight::live(&self.node).get(&replica.holder) == Some(&true));
-        let folder = self.folder(&replica.storage, vm).ok().filter(|_| state.vm(vm).is_failed_over() && !is_live)?;
+        let vm = replica.vm.id;
+        let folder = self.folder(&replica.storage, vm).ok().filter(|_| state.vm(vm).is_failed_over())?;
         blocking(move || Ok(manifest_of(&folder, vm))).await.ok()??;
+        if sight::live(&self.node).get(&replica.holder) == Some(&true) {
+            let run = question::run(vm).answer_of(&self.node, replica.holder, HOLDER_DEADLINE).await??;
+            run.fault.filter(|fault| fault.code == codes::RUN_LOST)?;
+        }
         let store = self.store(replica).await.ok()?;
         self.record(vm, replica.epoch, &*store.lock().await);
         let figures = self.known(vm, replica.epoch);

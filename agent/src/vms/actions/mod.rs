@@ -6,6 +6,7 @@ pub(crate) mod cancelling;
 pub(crate) mod discarding;
 pub(crate) mod exports;
 pub(crate) mod failover;
+pub(crate) mod lost_runs;
 pub(crate) mod network;
 pub(crate) mod old_copy;
 pub(crate) mod pausing;

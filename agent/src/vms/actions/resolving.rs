@@ -13,6 +13,7 @@ use crate::decide::vms::verb::no_choice;
 use crate::failover::ask_to_keep;
 use crate::node::peers;
 use crate::node::question;
+use crate::vms::actions::lost_runs::require_run;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use landfall_api::shapes::failover::{FailoverPlan, FailoverRequest};
@@ -161,6 +162,7 @@ pub(crate) async fn detaching(
             .field("vm")
             .remedy("reverse the replication first: `landfall failover reverse VM`, then `landfall vm disable VM`"));
     }
+    require_run(context, state, vm).await?;
     Ok(Some(FailoverStep::Detach { id: promotion.id }))
 }
 

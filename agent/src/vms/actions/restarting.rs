@@ -24,6 +24,7 @@ use crate::decide::vms::verb::stay_command;
 use crate::failover::admission::Start;
 use crate::node::levels::known_everywhere;
 use crate::node::sight;
+use crate::vms::actions::lost_runs::require_run;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::run_figures;
 use crate::vms::status::census::{name, resolve};
@@ -78,8 +79,7 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
         .remedy(without_host(state, vm)));
     }
     state.sending(vm).as_ref().and_then(paused).map_or(Ok(()), Err)?;
-    let fault = run_figures(context, state, replica.holder, vm).await?.and_then(|figures| figures.fault);
-    fault.filter(|fault| fault.code == codes::RUN_LOST).map_or(Ok(()), Err)?;
+    require_run(context, state, vm).await?;
     let hosts = other_hosts(state, replica, &live);
     let came_from = state.running(vm).and_then(|run| run.handed_over_by).filter(|_| !state.has_forked(vm));
     let Some(&to) = hosts.iter().find(|host| to.or(came_from).is_none_or(|to| to == **host)) else {

@@ -1,0 +1,22 @@
+//! A failed-over VM whose run may be lost must start again before its failover ends: that would end its second copy.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_store::State;
+
+use crate::codes;
+use crate::decide::vms::next_step::without_host;
+use crate::vms::context::AgentContext;
+use crate::vms::peer::release::run_figures;
+use crate::vms::status::reports::if_down;
+
+/// Refuses a failed-over `vm` whose host is given up, does not answer, or lacks its images. Any other VM passes.
+pub(crate) async fn require_run(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
+    let Some(promotion) = state.vm(vm).promotion else { return Ok(()) };
+    if let Err(unknown) = state.refuse_unknown(vm) {
+        return Err(Refusal { remedy: Box::pin(if_down(context, vm)).await, ..unknown });
+    }
+    let figures = run_figures(context, state, promotion.holder, vm).await;
+    let fault = figures.map_err(|silent| silent.remedy(without_host(state, vm)))?.and_then(|figures| figures.fault);
+    fault.filter(|fault| fault.code == codes::RUN_LOST).map_or(Ok(()), Err)
+}
