@@ -92,6 +92,8 @@ impl History {
     /// A host dies, and a person has the site go on without it.
     pub(super) async fn give_host_up(&mut self, site: usize) -> Option<()> {
         let host = self.victim(site)?;
+        // A peer that is off meanwhile finds the site only by a host that it knows.
+        self.world.hosts_of(site).into_iter().find(|other| *other != host && !self.world.nodes[*other].has_new_key)?;
         let guests = self.guests_of(host);
         self.record(&format!("{} dies, and is given up", self.world.nodes[host].name));
         self.world.power_off(&[host]).await;
@@ -163,6 +165,7 @@ impl History {
         self.must(host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
         self.record(&format!("{} has joined again", self.world.nodes[host].name));
         self.world.nodes[host].is_removed = false;
+        self.world.nodes[host].has_new_key = true;
         self.world.rewire();
         let is_single =
             self.wait_until(4 * MINUTE, |history| history.vms().all(|vm| history.runs_at(vm, site) < 2)).await;

@@ -58,6 +58,8 @@ pub struct Node {
     pub is_cut_off: bool,
     /// Whether its site has gone on without it, so that it must join again.
     pub is_removed: bool,
+    /// Whether it has joined again, and so has another key than when the sites were paired.
+    pub has_new_key: bool,
     address: IpAddr,
     disk: SimDisk,
 }
@@ -97,6 +99,7 @@ impl World {
                     life: None,
                     is_cut_off: false,
                     is_removed: false,
+                    has_new_key: false,
                     address,
                     disk: SimDisk::new(),
                 });
