@@ -60,7 +60,7 @@ impl History {
         true
     }
 
-    /// Types that advice, and the first choice of each refusal. None may give up data with which the VM could run on.
+    /// Types that advice, and the first choice of each error. None may give up data with which the VM could run on.
     pub(super) async fn follow_from(&mut self, mut advice: Advice) {
         for _ in 0..REFUSALS {
             let Some(host) = self.world.agents_of(advice.site).first().copied() else { return };
@@ -74,7 +74,10 @@ impl History {
                 !gives_up || self.hosts_with_outage(advice.vm, host).is_empty(),
                 "the advice gives up what a reachable host has of the outage"
             );
-            let Err(remedy) = self.obey(&advice).await else { return };
+            let remedy = match self.type_advice(&advice).await {
+                Some(answer) => answer.remedy(),
+                None => self.obey(&advice).await.err().unwrap_or_default(),
+            };
             let Some(next) = self.advice_in(&remedy, advice.site, advice.vm).into_iter().next() else { return };
             advice = next;
         }

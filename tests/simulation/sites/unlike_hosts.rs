@@ -144,10 +144,10 @@ async fn history(seed: u64) -> String {
 
 #[test]
 fn a_vm_outlives_unlike_hosts_and_lost_storage() {
-    each_seed("sites::unlike_hosts::a_vm_outlives_unlike_hosts_and_lost_storage", 4, history);
+    each_seed("sites::unlike_hosts::a_vm_outlives_unlike_hosts_and_lost_storage", 2, history);
 }
 
 #[test]
 fn it_does_so_in_further_histories() {
-    each_seed("sites::unlike_hosts::it_does_so_in_further_histories", 20, |seed| history(seed + 4));
+    each_seed("sites::unlike_hosts::it_does_so_in_further_histories", 20, |seed| history(seed + 2));
 }

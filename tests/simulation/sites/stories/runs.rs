@@ -45,6 +45,7 @@ fn a_vm_that_does_not_start_returns_from_every_planned_move_and_still_gets_its_o
             assert!(said.contains("QEMU has ended"), "{said}");
 
             while history.repair(1, true).await {}
+            history.hypervisors().destroy(0, history.id(DB));
             history.pass(A_WHILE).await;
             let said = history.is_given_back(1, "site failback --yes").await;
             assert!(said.contains("QEMU has ended"), "{said}");
