@@ -48,8 +48,15 @@ impl Places {
 
     /// Gives it the point's TPM state. A VM that had no TPM while it was away keeps the state that it has at home.
     pub(super) fn put_tpm(&self, xml: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<(), Refusal> {
-        if let Some(own) = tpm_folder(&Element::domain(xml)?).filter(|_| self.replaced.is_some()) {
-            read_folder(&within(&self.root, &own))?.iter().try_for_each(|(name, bytes)| self.retain(name, bytes))?;
+        if let Some(replaced) = &self.replaced
+            && let Some(own) = tpm_folder(&Element::domain(xml)?)
+        {
+            let before = read_folder(&within(&self.root, &own))?;
+            before.iter().try_for_each(|(name, bytes)| self.retain(name, bytes))?;
+            if files.is_empty() && before.is_empty() {
+                // libvirt has removed it together with the domain of a failback that was given back.
+                return run_files::place_tpm(&self.root, xml, &read_folder(replaced)?);
+            }
             if files.is_empty() {
                 return Ok(());
             }
@@ -96,5 +103,9 @@ mod tests {
         }
         assert_eq!(["own", "tpm/tpm2-00.permall"].map(read), ["new"; 2]);
         assert_eq!(["replaced/vm/nvram", "replaced/vm/tpm2-00.permall"].map(read), ["old"; 2]);
+
+        fs::remove_dir_all(root.join("tpm")).unwrap();
+        places.put_tpm(XML, &BTreeMap::new()).unwrap();
+        assert_eq!(read("tpm/tpm2-00.permall"), "old");
     }
 }
