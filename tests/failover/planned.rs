@@ -6,8 +6,8 @@ use landfall_kit::process::{Cluster, Port, Relay, eventually, pair};
 
 use crate::evidence::attach;
 use crate::stage::{
-    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, enable, failover, goes_on, guests, insist, quick, records, refused,
-    replicated, run_images, runs, status, workload,
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, begin_to_stop, enable, failover, goes_on, guests, insist, lingering,
+    quick, records, refused, replicated, run_images, runs, status,
 };
 
 #[test]
@@ -104,7 +104,7 @@ fn a_planned_failover_that_cannot_get_across_is_cancelled_and_the_vm_goes_on() {
 }
 
 /// Two clusters with a replicated VM, and the way to the replica's agent: disks go past it. The VM does not stop
-/// before the file `gate` exists, and makes `gate.asked` when it is asked to.
+/// before the file `gate` exists.
 fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
     let mut spec = quick("r1");
     let relay = Relay::before(Port::Control, &mut spec);
@@ -118,9 +118,7 @@ fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(p1).start();
     pair(&p, &r);
     r.first().cli(["settings", "set", "replication_enabled=true"]);
-    let lingers =
-        format!("sh -c 'trap \": >{0}.asked\" TERM; until [ -e {0} ]; do sleep 0.05; done' & true", gate.display());
-    workload(&lingers).create_in(&p.first().vm_path()).unwrap();
+    lingering(gate).create_in(&p.first().vm_path()).unwrap();
     runs(p.first());
     enable(&p, &["--timeout", "55s"]);
     goes_on(r.first());
@@ -134,13 +132,8 @@ fn a_cancel_that_races_a_hand_over_whose_answer_was_lost_leaves_the_vm_at_one_si
     let (r, p, relay) = replicated_behind_a_relay(&gate);
     let (r1, p1) = (r.first(), p.first());
 
-    let begin = || {
-        failover(p1, &["planned", WORK, "--yes"]).unwrap();
-        eventually(LONG, "the shutdown", || std::fs::remove_file(gate.with_extension("asked")).is_ok());
-    };
-
     // R takes the right to run, and what it says of that is lost: the operator at P sees a release that nobody has taken.
-    begin();
+    begin_to_stop(p1, &gate);
     relay.leave_unanswered(p1);
     std::fs::write(&gate, "").unwrap();
     at_step(r1, "running");
@@ -156,7 +149,7 @@ fn a_cancel_that_races_a_hand_over_whose_answer_was_lost_leaves_the_vm_at_one_si
     goes_on(r1);
 
     // R hears nothing of the release: until it has declined, P cannot know that.
-    begin();
+    begin_to_stop(p1, &gate);
     relay.lose_from(p1);
     relay.lose_to(p1);
     std::fs::write(&gate, "").unwrap();

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair};
 
 use crate::stage::{
-    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, enable, failover, goes_on, guests, quick, records, refused,
-    run_images, runs, status, workload,
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, begin_to_stop, enable, failover, goes_on, guests, lingering, quick,
+    records, refused, run_images, runs, status,
 };
 
 /// How often the primary's cluster is to be brought to its release before the replica's notices that it decides nothing.
@@ -21,11 +21,16 @@ fn replicated(second: &str) -> (Cluster, Cluster, std::path::PathBuf) {
     let (r, p) = (r.start(), p.start());
     pair(&p, &r);
     r.first().cli(["settings", "set", "replication_enabled=true", "copies=1"]);
-    let folder = workload("").create_in(&p.first().vm_path()).unwrap();
+    let folder = lingering(&gate(p.first())).create_in(&p.first().vm_path()).unwrap();
     runs(p.first());
     enable(&p, &["--timeout", "55s"]);
     goes_on(r.first());
     (r, p, folder)
+}
+
+/// The file without which the VM does not stop.
+fn gate(p1: &Node) -> std::path::PathBuf {
+    p1.vm_path().with_file_name("may-stop")
 }
 
 /// Loses `gone`, the other voter, for good, and begins the next life at `left`.
@@ -45,8 +50,9 @@ fn released(p1: &Node, left: &Node, gone: &Node) {
     for tried in 0..TRIES {
         println!("try {tried} with the holder {}", left.name());
         // The other way round P would first wait for an answer of the node that is gone.
-        failover(p1, &["planned", WORK, "--yes"]).unwrap();
+        begin_to_stop(p1, &gate(p1));
         gone.lose();
+        std::fs::write(gate(p1), "").unwrap();
         let begun = Instant::now();
         let step = eventually(LONG, "the release, or that points count no more", || {
             let step = status(p1)["step"].as_str().unwrap_or_default().to_owned();
@@ -56,6 +62,7 @@ fn released(p1: &Node, left: &Node, gone: &Node) {
         if step == "released" {
             return;
         }
+        std::fs::remove_file(gate(p1)).unwrap();
         failover(p1, &["cancel", WORK, "--timeout", "50s"]).unwrap();
         gone.start();
         gone.wait_ready();
@@ -137,6 +144,7 @@ fn a_survivor_that_knows_nothing_of_a_hand_over_waits_for_an_operator() {
 fn a_primarys_cluster_that_is_recovered_learns_that_its_vm_has_gone() {
     let (r, p, folder) = replicated("pw");
     let (r1, p1) = (r.first(), p.first());
+    std::fs::write(gate(p1), "").unwrap();
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     at_step(r1, "running");
     let last = records(p1, &folder);
@@ -153,6 +161,7 @@ fn a_primarys_cluster_that_is_recovered_learns_that_its_vm_has_gone() {
 fn a_replicas_cluster_that_is_recovered_goes_on_running_what_it_was_handed() {
     let (r, p, _) = replicated("rw");
     let (r1, p1) = (r.first(), p.first());
+    std::fs::write(gate(p1), "").unwrap();
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     at_step(r1, "running");
     p1.freeze();

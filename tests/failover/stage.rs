@@ -33,6 +33,18 @@ pub fn quick(node: &str) -> NodeSpec {
     spec
 }
 
+/// A [`workload`] that does not stop before the file `gate` exists.
+pub fn lingering(gate: &Path) -> VmFolder {
+    let gate = gate.display();
+    workload(&format!("sh -c 'trap \": >{gate}.asked\" TERM; until [ -e {gate} ]; do sleep 0.05; done' & true"))
+}
+
+/// Begins the planned failover of such a VM. Returns once the other site has admitted it, and it is asked to stop.
+pub fn begin_to_stop(node: &Node, gate: &Path) {
+    failover(node, &["planned", WORK, "--yes"]).unwrap();
+    eventually(LONG, "the shutdown", || std::fs::remove_file(gate.with_extension("asked")).is_ok());
+}
+
 /// A VM with two disks, over which its guest writes; `script` is what a shell does before.
 pub fn workload(script: &str) -> VmFolder {
     let started = format!("{script}; exec \"$@\"");
