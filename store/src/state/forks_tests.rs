@@ -159,6 +159,7 @@ fn only_a_vm_that_was_handed_over_is_given_back_and_only_once() {
     assert_eq!(site.refused(give_back(&site)), "run_moved_on");
     site.ok(stay(StayStep::PlanRestart { id: id(2), to: second }));
     site.ok(change(&site, StayChange::HandOver(id(2))));
+    assert!(!site.state.stays_off(it()), "it was off, but nobody has stopped it");
     site.ok(give_back(&site));
     assert!(site.replica(VM).holder == first && site.replica(VM).in_sync.contains(&second));
     assert_eq!(site.refused(give_back(&site)), "run_moved_on");

@@ -165,8 +165,9 @@ impl State {
         let was_running = self.site.debts.take(&vm).is_some();
         let was_off =
             if self.has_forked(vm) { !was_running } else { self.running(vm).is_some_and(|run| run.stays_off) };
-        let stays_off = (handed_over_by.is_some() && was_off) || (self.stays_off(vm) && !was_running);
-        self.renew_record(vm, stays_off);
+        let is_on_purpose = self.stays_off(vm) && !was_running;
+        self.renew_record(vm, is_on_purpose);
+        let stays_off = is_on_purpose || (handed_over_by.is_some() && was_off);
         self.site.planned_restarts.take(&vm);
         self.site.restarts.put(vm, Running { id, point, handed_over_by, stays_off });
     }
