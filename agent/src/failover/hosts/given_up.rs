@@ -78,11 +78,11 @@ impl Failover {
     }
 
     /// Stops the failed-over `vm`, also if its storage is lost. Returns whether it has left files here.
-    pub(in crate::failover) async fn stop_failed_over(&self, vm: VmId) -> Result<bool, Refusal> {
+    pub(in crate::failover) async fn stop_failed_over(&self, vm: VmId, is_in_points: bool) -> Result<bool, Refusal> {
         let stopped = self.stop(self.node.vms.service()?.as_ref(), vm).await;
         let has_files = self.has_files(vm).await?;
-        // The VM service saves the VM's definition beside its images, and fails without them.
-        if stopped.is_err() && (has_files || self.runs_now(vm).await?) {
+        // The VM service saves the VM's definition beside its images, and fails without them or without room.
+        if stopped.is_err() && ((has_files && !is_in_points) || self.runs_now(vm).await?) {
             stopped?;
         }
         Ok(has_files)
@@ -114,7 +114,7 @@ impl Failover {
     /// Every step can be repeated. The VM leaves the service's list last, because that list triggers this work.
     async fn end_here(&self, state: &State, vm: VmId, was_handed_over: bool) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
-        let has_files = self.stop_failed_over(vm).await?;
+        let has_files = self.stop_failed_over(vm, was_handed_over).await?;
         // What stood in for an excluded disk is in no point.
         let is_in_points = was_handed_over && state.site.excluded(vm).is_empty();
         let end = if is_in_points { End::Cancelled(expiry(&self.node)) } else { End::GaveWay };

@@ -22,7 +22,7 @@ impl Failover {
         let (vm, id) = (run.replica.vm.id, run.id);
         self.step(vm, Step::Stopping, Some(vm));
 
-        let has_files = self.stop_failed_over(vm).await?;
+        let has_files = self.stop_failed_over(vm, false).await?;
         // The VM may have migrated. That host stops it, and its images must not move before.
         if self.was_started(vm, id).await? {
             sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;

@@ -49,7 +49,9 @@ impl Failover {
                 let Err(why) = Box::pin(self.bring_up(run.clone())).await else { return Ok(()) };
                 let is_hopeless = self.count_failure(&mut seen, &why);
                 self.first_starts.lock().insert(run.id, seen.clone());
-                if !is_hopeless || self.bar_unstarted(run).await != Ok(true) {
+                // Barred after each failure: nobody must run it unseen between two tries.
+                let is_unstarted = self.bar_unstarted(run).await == Ok(true);
+                if !is_hopeless || !is_unstarted {
                     return Err(why);
                 }
                 let message =
@@ -79,6 +81,9 @@ impl Failover {
     /// Bars the VM of `run`, and returns whether it has written nothing here. Its next start lifts the bar.
     pub(super) async fn bar_unstarted(&self, run: &Wanted) -> Result<bool, Refusal> {
         let vm = run.replica.vm.id;
+        if self.runs_now(vm).await? {
+            return Ok(false);
+        }
         self.set_lock(vm, true).await?;
         if self.runs_now(vm).await? {
             return Ok(false);
