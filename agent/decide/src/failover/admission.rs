@@ -97,7 +97,8 @@ pub fn pending(who: &str, why: &str) -> Refusal {
 pub fn compare_hosts(verdict: &mut Verdict, present: &[Note]) {
     let is_new = |note: &Note| present.iter().all(|known| known.message != note.message);
     verdict.missing.retain(is_new);
-    verdict.notes.retain(is_new);
+    // Its boot entries may have been repaired since it lost them.
+    verdict.notes.retain(|note| is_new(note) || note.code == codes::UEFI_VARIABLES_LEFT_OUT);
     let is_needed =
         |note: &mut Note| [codes::ADAPTER_UNCONNECTED, codes::UEFI_VARIABLES_LEFT_OUT].contains(&&*note.code);
     verdict.missing.extend(verdict.notes.extract_if(.., is_needed));

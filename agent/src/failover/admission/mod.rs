@@ -51,7 +51,13 @@ impl Start {
 impl Failover {
     /// Whether running VMs may be stopped for these `starts`, which are counted together. One answer for each.
     pub async fn admit(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
-        self.judge(starts, overcommit, Freshness::Now).await
+        self.judge(starts, overcommit, Freshness::Now, DEADLINE).await
+    }
+
+    /// The same for a command that cannot ask again later, and for which no other site waits: its time grows with its VMs.
+    pub async fn admit_patiently(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
+        let turns = u32::try_from(starts.len().div_ceil(AT_A_TIME)).unwrap_or(u32::MAX);
+        self.judge(starts, overcommit, Freshness::Now, DEADLINE.saturating_mul(turns)).await
     }
 
     /// The same for one VM.
@@ -61,12 +67,18 @@ impl Failover {
 
     /// What a failover after a loss warns of. It waits for no trial.
     pub async fn forewarn(&self, starts: &[Start], overcommit: bool) -> Vec<(VmId, String)> {
-        let admissions = starts.iter().zip(self.judge(starts, overcommit, Freshness::Recent).await);
+        let admissions = starts.iter().zip(self.judge(starts, overcommit, Freshness::Recent, RECALL_DEADLINE).await);
         admissions.flat_map(|(start, one)| warnings_after_loss(one).into_iter().map(|text| (start.vm, text))).collect()
     }
 
-    async fn judge(&self, starts: &[Start], overcommit: bool, freshness: Freshness) -> Vec<Admission> {
-        let until = Instant::now() + if freshness == Freshness::Now { DEADLINE } else { RECALL_DEADLINE };
+    async fn judge(
+        &self,
+        starts: &[Start],
+        overcommit: bool,
+        freshness: Freshness,
+        deadline: Duration,
+    ) -> Vec<Admission> {
+        let until = Instant::now() + deadline;
         let asked: Vec<_> = starts.iter().map(|start| Box::pin(self.verdict_on(*start, freshness, until))).collect();
         let verdicts: Vec<Verdict> = stream::iter(asked).buffered(AT_A_TIME).collect().await;
         let state = self.node.state();

@@ -23,7 +23,7 @@ use crate::decide::vms::next_step::without_host;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::admission::Start;
 use crate::node::levels::known_everywhere;
-use crate::node::sight;
+use crate::node::{sight, sightings};
 use crate::vms::actions::lost_runs::require_run;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::run_figures;
@@ -113,9 +113,15 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
 
 /// Refuses unless the new hosts admit all VMs. The command has no plan, so its warnings become events.
 async fn admit(context: &AgentContext, state: &State, moves: &[Move], overcommit: bool) -> Result<(), Refusal> {
-    let starts: Vec<Start> = moves.iter().map(|one| Start::on(one.to, one.vm)).collect();
+    let seen = sightings::recent(&context.node, Duration::ZERO).await;
+    let is_off = |vm: VmId| {
+        let host = state.vm(vm).promotion.map(|promotion| promotion.holder);
+        state.has_forked(vm) && !state.site.debts.contains(&vm) && seen.of(vm).runs(host) == Some(false)
+    };
+    let starts: Vec<Start> =
+        moves.iter().map(|one| Start { stays_off: is_off(one.vm), ..Start::on(one.to, one.vm) }).collect();
     let mut events = Vec::new();
-    for (one, admitted) in moves.iter().zip(context.failover.admit(&starts, overcommit).await) {
+    for (one, admitted) in moves.iter().zip(context.failover.admit_patiently(&starts, overcommit).await) {
         let name = state.vm(one.vm).spec().map_or_else(|| one.vm.to_string(), |spec| spec.name.to_string());
         events.extend(
             admitted
