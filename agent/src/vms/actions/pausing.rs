@@ -25,6 +25,7 @@ const SENDER_DEADLINE: Duration = Duration::from_secs(3);
 /// Pauses a VM at this side.
 pub async fn pause(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let id = replicated(context, vm).await?;
+    refuse_without_record(context, id)?;
     context.node.proposer.commit(Command::Pause(id)).await?;
     record_event(context, id, "replication_paused", "is paused on this side");
     show(context, &id.into()).await
@@ -99,9 +100,7 @@ async fn replicated(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Ref
 pub(crate) async fn sending(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
     let id = replicated(context, vm).await?;
     let state = context.node.state();
-    if state.vm(id).is_failed_over() {
-        known_everywhere(&context.node, "this command for a failed-over VM", feature::FAILED_OVER_RECORDS)?;
-    }
+    refuse_without_record(context, id)?;
     state.sending(id).ok_or_else(|| {
         let site = state.vm(id).peer().map(ToString::to_string).unwrap_or_default();
         Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, format!("{vm} is a replica here"))
@@ -134,4 +133,12 @@ async fn sending_now(context: &AgentContext, vm: &VmSelector) -> Result<Primary,
         .remedy(format!("run the command at {}", sending.to)));
     }
     Ok(sending)
+}
+
+/// An older host would go on sending a failed-over VM as before.
+fn refuse_without_record(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
+    if !context.node.state().vm(vm).is_failed_over() {
+        return Ok(());
+    }
+    known_everywhere(&context.node, "this command for a failed-over VM", feature::FAILED_OVER_RECORDS)
 }
