@@ -143,7 +143,10 @@ async fn from_here(
     let rewind = history::rewind(context, vm, point.sequence, false).await?;
     let node = Some(name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
-    let notes = rewinding::dropped_disks(context, vm, point.sequence).await?;
+    let mut notes = rewinding::dropped_disks(context, vm, point.sequence).await?;
+    if let Which::Before(time) = which {
+        notes.extend(dating::skipped_states(state, vm, time, &point));
+    }
     Ok(Way { goal: Goal::Rewind, progress: Progress { node, ..progress_to(&point) }, notes })
 }
 

@@ -145,6 +145,17 @@ pub fn refuse_set_aside(
     Err(Refusal::new(Class::Refused, codes::OTHER_LINEAGE, message).field("before").remedy(remedy))
 }
 
+/// What a plan says if `time` has led to `point` only because the states of `vm` after it are abandoned.
+pub fn skipped_states(state: &State, vm: VmId, time: UnixMillis, point: &Point) -> Option<String> {
+    let skips = |stay: &Stay| time < stay.since && stay.from == point.sequence;
+    let stay = state.own_stays(vm).into_iter().find(skips)?;
+    Some(format!(
+        "it has already started from this point at {}, which abandoned any later state until then; --point chooses one of \
+         those from `landfall point list {vm}`",
+        Utc(stay.since)
+    ))
+}
+
 /// Whether `point` is known to have arrived by `time`.
 pub fn was_here_by(state: &State, vm: VmId, point: &Point, time: UnixMillis) -> bool {
     known_by(state, vm, name_of(point), point.taken_at).is_some_and(|at| at <= time)
