@@ -20,6 +20,7 @@ landfall_proto::declare_codes! {
     NOT_A_SOCKET = "not_a_socket", Stays, "Another kind of file is where the socket belongs.";
     NOT_CONFIRMED = "not_confirmed", Stays, "The command needs `--yes` or a name. Nothing was changed.";
     PORT_IN_USE = "port_in_use", Stays, "The page's port is taken.";
+    RESTARTING = "restarting", Stays, "A failed-over VM shuts down, to start on another host.";
     SOCKET_FAILED = "socket_failed", Stays, "The agent's socket cannot be made.";
     SOCKET_IN_USE = "socket_in_use", Stays, "Another agent uses the socket.";
     TIMED_OUT = "timed_out", Stays, "The wait has ended. What was asked stands, and goes on.";

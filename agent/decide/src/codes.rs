@@ -99,7 +99,6 @@ landfall_proto::declare_codes! {
     REPLICATION_ENDED = "replication_ended", Stays, "The primary has ended the replication. The replica stays for its kept points.";
     RESERVE_USED = "reserve_used", Stays, "The room that is reserved for failovers is in use.";
     REVERSAL_FAILING = "reversal_failing", Stays, "Reversing the replication fails.";
-    RESTARTING = "restarting", Stays, "A failed-over VM shuts down, to start on another host.";
     RIGHT_GIVEN_UP = "right_given_up", Stays, "The other site was chosen to run the VM, but does not confirm it.";
     ROLLED_BACK = "rolled_back", Stays, "The host's data folder was put back to an older state. It must join anew.";
     ROOM_KEPT = "room_kept", Stays, "The next changes do not fit, because the room is kept for other primaries.";

@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use super::vm_brief::phase_words;
 use crate::amount::seconds;
+use crate::codes;
 use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::table::{Facts, ToText, joined, or_dash, word};
@@ -94,6 +95,7 @@ impl ToText for Overview {
             .fact("nodes", format!("{} of {all} up{}; {quorum}", all - away.len(), away.concat()))
             .fact("peers", joined(&peers))
             .fact("VMs", counted(vms))
+            .each("moving", vms.iter().filter_map(restart_of))
             .fact("exposure", self.exposure())
             .each("host loss", self.host_loss())
             .each("takeover", self.verdicts());
@@ -108,6 +110,12 @@ impl ToText for Overview {
             .each("also", (!more.is_empty()).then(|| format!("{} more: `landfall doctor`", more.len())))
             .text(style)
     }
+}
+
+/// Where a failed-over VM is moving. As a mere finding, that would stay behind its silent home.
+fn restart_of(vm: &VmStatus) -> Option<String> {
+    let restart = vm.health_details.iter().find(|detail| detail.code == codes::RESTARTING)?;
+    Some(format!("{}: {}", vm.name, restart.remedy.as_ref()?))
 }
 
 /// How many VMs are in each phase. An agent of 0.1.0 reports no phases, so it gets only the total.
