@@ -167,5 +167,10 @@ async fn own_point(
     arrival.refuse_later(vm, time)?;
     dating::refuse_given_up_stay(state, vm, time)?;
     let point = found?;
-    dating::refuse_during_stay(state, vm, time, &point).map(|()| point)
+    dating::refuse_during_stay(state, vm, time, &point)?;
+    // What a failover has left behind at the VM's own site may be encrypted. It can be read by time, but is restored only by number.
+    match state.own_stays(vm).into_iter().find(|stay| stay.abandons(point.sequence)) {
+        Some(stay) => rewinding::made_here(context, vm, Which::Number(stay.from)).await,
+        None => Ok(point),
+    }
 }

@@ -81,8 +81,16 @@ impl State {
 
     /// The stays from which `vm` descends, newest first. One that lies in an abandoned lineage is not among them.
     pub fn own_stays(&self, vm: VmId) -> Vec<Stay> {
-        let mut own = Vec::from_iter(self.present_stay(vm));
-        for stay in self.site.stays_of(vm).iter().rev() {
+        self.own_stays_at(vm, UnixMillis(u64::MAX))
+    }
+
+    /// The same as it was at `time`. Only the VM's present time at this site is undone for that: a start in it may still
+    /// turn out to be from too early a point.
+    pub fn own_stays_at(&self, vm: VmId, time: UnixMillis) -> Vec<Stay> {
+        let first_own = self.first_own_point(vm).unwrap_or(u64::MAX);
+        let counts = |stay: &Stay| stay.since <= time || stay.next.is_some_and(|next| next < first_own);
+        let mut own = Vec::from_iter(self.present_stay(vm).filter(counts));
+        for stay in self.site.stays_of(vm).iter().rev().filter(|stay| counts(stay)) {
             if stay.next.is_some_and(|next| own.last().is_none_or(|later| next <= later.from)) {
                 own.push(*stay);
             }

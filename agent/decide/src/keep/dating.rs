@@ -94,7 +94,7 @@ pub fn newest_before<'a>(
 ) -> Option<&'a Point> {
     let is_before = |point: &Point, time| seen == Some(point.sequence) || was_here_by(state, vm, point, time);
     let mut listed = points.iter().rev().filter(|point| point.state != PointState::Unreachable);
-    let is_abandoned = holds::abandoned(state, vm);
+    let is_abandoned = holds::abandoned(state, vm, time);
     listed.find(|point| time.is_none_or(|time| is_before(point, time) && !is_abandoned(point.sequence)))
 }
 

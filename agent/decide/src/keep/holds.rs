@@ -52,10 +52,10 @@ fn of_failovers(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms:
     holds
 }
 
-/// Says of a point's number whether the VM does not descend from it: a failover or a restore has left it behind.
-/// `point list` marks exactly these, and no time chooses them.
-pub fn abandoned(state: &State, vm: VmId) -> impl Fn(u64) -> bool + use<> {
-    let stays = state.own_stays(vm);
+/// Says of a point's number whether what the VM held at `time` does not descend from it: a failover or a restore had left it
+/// behind. Every `--before` asks this for its time, and `point list` for none, which means now.
+pub fn abandoned(state: &State, vm: VmId, time: Option<UnixMillis>) -> impl Fn(u64) -> bool + use<> {
+    let stays = time.map_or_else(|| state.own_stays(vm), |time| state.own_stays_at(vm, time));
     // Until the fork after a cancel, the stays are still those of the cancelled failover.
     let first_cancelled = state.first_own_point(vm).filter(|_| state.must_fork_back(vm));
     move |sequence| match first_cancelled {

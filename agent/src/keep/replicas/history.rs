@@ -110,7 +110,7 @@ impl Replicas {
         let _reading = self.read(vm);
         let store = self.store(&self.history(vm).await?).await?.lock_owned().await;
         let state = self.node.state();
-        let is_abandoned = holds::abandoned(&state, vm);
+        let is_abandoned = holds::abandoned(&state, vm, None);
         let held = |point: &PointEntry| HeldPoint {
             point: point.sequence,
             is_abandoned: is_abandoned(point.sequence),

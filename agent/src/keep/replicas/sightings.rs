@@ -61,7 +61,7 @@ impl Sightings {
 impl Replicas {
     /// The number of the newest point that this node had seen by `time`, and that is not abandoned.
     pub(crate) fn seen_by(&self, vm: VmId, time: UnixMillis) -> Result<u64, Refusal> {
-        let is_abandoned = holds::abandoned(&self.node.state(), vm);
+        let is_abandoned = holds::abandoned(&self.node.state(), vm, Some(time));
         let newest =
             self.sightings.of(vm).into_iter().rfind(|seen| seen.at <= time && !is_abandoned(seen.point.sequence));
         newest.map(|seen| seen.point.sequence).ok_or_else(|| Refusal::not_found("point", "of that time"))

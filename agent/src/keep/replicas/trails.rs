@@ -80,7 +80,7 @@ impl Replicas {
             );
             return Err(Refusal::new(Class::Refused, codes::TIME_SHOWN_TWICE, message).field("before").remedy(remedy));
         }
-        let abandoned = holds::abandoned(&self.node.state(), vm);
+        let abandoned = holds::abandoned(&self.node.state(), vm, Some(time));
         Ok(trail.before(time, sound, |sequence| !abandoned(sequence)))
     }
 
