@@ -172,16 +172,20 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
             let is_new = received(&state, from).any(|vm| state.gone_since(vm).is_some() != vms.contains(&vm));
             is_new.then(|| SiteChange::Gone(Form, from.clone(), vms))
         }
-        SiteRequest::Stuck(_, vms) => {
-            for vm in received(&state, from).filter(|vm| site.stuck.contains(vm) != vms.contains(vm)) {
-                commit(node, SiteChange::Stuck(Form, vm, vms.contains(&vm))).await?;
-            }
-            None
-        }
+        SiteRequest::Stuck(_, vms) => record_stuck(context, from, &vms).await.map(|()| None)?,
         SiteRequest::Obeys(_, vm) if state.vm(vm).peer() != Some(from) => None,
         SiteRequest::Obeys(_, vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
         _ => return Err(unknown_request()),
     };
     let Some(change) = change else { return Ok(None) };
     commit(node, change).await.map(|()| None)
+}
+
+/// Commits that exactly these `vms` of `from` cannot be sent.
+async fn record_stuck(context: &AgentContext, from: &Fqdn, vms: &[VmId]) -> Result<(), Refusal> {
+    let state = context.node.state();
+    for vm in received(&state, from).filter(|vm| state.site.stuck.contains(vm) != vms.contains(vm)) {
+        commit(&context.node, SiteChange::Stuck(Form, vm, vms.contains(&vm))).await?;
+    }
+    Ok(())
 }

@@ -37,6 +37,7 @@ static TERMS: Terms = Terms {
     cable_ports: BTreeMap::new(),
     for_other_node: false,
     was_pacemakers: false,
+    usb_products: None,
 };
 
 /// A VM as another site has it: a newer machine type, another bridge, a device of its host.
