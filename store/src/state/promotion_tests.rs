@@ -88,7 +88,7 @@ fn a_failover_whose_node_is_gone_for_good_is_given_up_however_far_it_is() {
         before.into_iter().for_each(|one| drop(bench.ok(step(one))));
         bench.ok(step(FailoverStep::GiveUp { id: id(2) }));
         let refusal = bench.run(Command::Remove(r2)).unwrap_err();
-        assert!(refusal.code == "failed_over" && refusal.remedy.unwrap().contains("--force"));
+        assert!(refusal.code == "failed_over" && refusal.remedy.unwrap().contains("failover status"));
         bench.ok(step(FailoverStep::GiveUp { id: id(1) }));
         bench.ok(step(FailoverStep::GiveUp { id: id(1) }));
         // Its points go on at the other node that has them.
