@@ -153,7 +153,12 @@ impl Situation<'_> {
     /// From its release on, the VM is as far as the other site says.
     fn released(&self, row: &RunVm) -> Option<Order> {
         let vm = self.state.vm(row.vm);
-        if vm.primary.is_some() && vm.departure.is_none() {
+        // A site that has taken the VM and gives it back says why, in its own half.
+        let was_taken = self.there(row).is_some_and(|there| {
+            matches!(there.step, RunStep::Released | RunStep::Starting)
+                || (there.step == RunStep::Failed && there.point.is_some())
+        });
+        if vm.primary.is_some() && vm.departure.is_none() && !was_taken {
             let message = format!("{} has not taken the VM over, so it runs here again", self.run.peer);
             return self.fail(
                 row,
