@@ -27,8 +27,12 @@ pub async fn set(context: &AgentContext, vm: &VmSelector, request: VmSet) -> Res
     // A failed-over VM takes its frequency home.
     check_frequency(&context.node, state.vm(id).peer().unwrap_or(&primary.to), frequency)?;
     let points = recovery_points.map_or(primary.recovery_points, |points| points.get());
-    if (frequency, points) != (primary.frequency, primary.recovery_points) && !state.vm(id).is_failed_over() {
-        context.senders.place(&primary.to, &primary.vm, frequency, points).await?;
+    if (frequency_seconds.is_some() || recovery_points.is_some()) && !state.vm(id).is_failed_over() {
+        // Also if nothing changes here: a replica that was made of an old copy has that copy's options.
+        let placed = context.senders.place(&primary.to, &primary.vm, frequency, points).await;
+        if (frequency, points) != (primary.frequency, primary.recovery_points) {
+            placed?;
+        }
     }
     let recovery_points = recovery_points.map(|points| points.get());
     let command = Command::Adjust { vm: id, frequency: frequency_seconds, recovery_points, limit };
