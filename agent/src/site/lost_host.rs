@@ -120,14 +120,7 @@ async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> 
             best = Some((host, point.clone()));
         }
     }
-    let remedy = match live.contains(&replica.holder) {
-        true => format!(
-            "start the hosts that are down; if no copy is left, switch {} off, and {}",
-            name(state, replica.holder),
-            without_copy(vm)
-        ),
-        false => format!("start its host again; if that is lost for good, {}", without_copy(vm)),
-    };
+    let remedy = format!("start the hosts that are down; if no copy is left, {}", without_copy(vm));
     best.ok_or_else(|| {
         Refusal::new(Class::Refused, codes::NO_COPY, "no other host that answers has a copy of it").remedy(remedy)
     })

@@ -7,11 +7,12 @@ use landfall_store::State;
 use crate::codes;
 use crate::decide::vms::next_step::without_host;
 use crate::decide::vms::verb::no_failover;
+use crate::vms::actions::lost_runs::is_lost_and_off;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{figures, name};
 use landfall_api::shapes::failover::FailoverPlan;
 
-/// What taking the failover back would do. `force` goes on without the VM's node, and is refused if that answers.
+/// What taking the failover back would do. `force` goes on without the VM's node, and is refused if that answers and has the VM's images.
 pub(crate) async fn prepare(
     context: &AgentContext,
     state: &State,
@@ -44,7 +45,7 @@ pub(crate) async fn prepare(
         }
         return Ok(());
     }
-    if answers {
+    if answers && !is_lost_and_off(context, state, vm).await {
         let message = format!("{node}, which runs {}, answers", plan.name);
         return Err(
             refused(codes::NODE_ANSWERS, message).remedy("run the command without --force: the host then stops the VM")
@@ -57,8 +58,10 @@ pub(crate) async fn prepare(
     }
     plan.steps
         .push("continue with another copy of the replica; if there is none, get a new one from the primary".to_owned());
-    plan.warnings.push(format!(
-        "{node} must be off and stay off: if the VM still runs there, it runs twice once it is started elsewhere"
-    ));
+    if !answers {
+        plan.warnings.push(format!(
+            "{node} must be off and stay off: if the VM still runs there, it runs twice once it is started elsewhere"
+        ));
+    }
     Ok(())
 }
