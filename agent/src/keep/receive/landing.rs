@@ -6,6 +6,7 @@ use landfall_proto::feature;
 use landfall_proto::message::control::Traffic;
 use landfall_proto::message::data::{COMPARE_MAX, ChangeSet, DataAnswer, DataRequest};
 use landfall_replica::folder::Begun;
+use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::extent;
 use landfall_replica::image::index::UNKNOWN;
 use landfall_replica::pack::Unpacker;
@@ -67,6 +68,21 @@ impl Receiver {
         self.node.events.record(event.with("epoch", &epochs.assignment));
     }
 
+    /// Returns whether the point of `set` stays. A placement may have changed the number of points during the session.
+    fn decide_retention(
+        &self,
+        admitted: &Admitted,
+        store: &mut ReplicaStore,
+        set: &ChangeSet,
+    ) -> Result<bool, Refusal> {
+        let replica = self.replica(admitted)?;
+        // Those of a failed-over VM may have given way to its writes.
+        if admitted.own_since.is_none() {
+            store.set_recovery_points(replica.recovery_points)?;
+        }
+        Ok(self.replicas.stays(&replica, store, set))
+    }
+
     fn land_one(
         &self,
         admitted: &Admitted,
@@ -98,7 +114,7 @@ impl Receiver {
                 if set.tip.is_part() && self.node.state().level < feature::PARTS {
                     return Err(Refusal::invalid("change_set", "a part", "upgrade every host of the replica's site"));
                 }
-                let stays = !set.tip.is_part() && self.replicas.stays(&self.replica(admitted)?, &store, &set);
+                let stays = !set.tip.is_part() && self.decide_retention(admitted, &mut store, &set)?;
                 let set = ChangeSet { stays, ..set };
                 // One that is resumed keeps its first date.
                 let at = store.date_of(set.tip).unwrap_or_else(|| self.node.outside.clock.wall());
