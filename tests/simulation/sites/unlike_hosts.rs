@@ -98,6 +98,19 @@ impl History {
         Some(())
     }
 
+    /// If both copies of a VM were lost, a person follows the advice to its end, and does not wait long for a new replica.
+    async fn go_on_without_copies(&mut self) {
+        self.pass(INTERVAL).await;
+        let host = self.world.agents_of(AWAY)[0];
+        for vm in self.vms() {
+            if self.world.read(host, &format!("failover status {}", self.name(vm))).await["fault"]["code"] == "run_lost"
+            {
+                self.follow_status(AWAY, vm).await;
+            }
+        }
+        self.type_at(host, "settings set rehome_without_copy_after=1m", false).await;
+    }
+
     async fn some_trouble(&mut self) -> bool {
         match self.random.below(26) {
             0..=3 => self.move_as_planned().await.is_some(),
@@ -137,6 +150,8 @@ async fn history(seed: u64) -> String {
         }
         history.record("all hosts get what they lack");
         history.hypervisors().hosts.iter_mut().for_each(|host| host.equipment = Equipment::default());
+        history.repair(1, true).await;
+        history.go_on_without_copies().await;
         history.end().await;
     })
     .await

@@ -112,7 +112,8 @@ pub(crate) enum Verb {
         #[command(flatten)]
         sure: Confirmation,
         /// Cancels without the host that runs the VM. Use it only if that host does not answer, is lost for good and
-        /// stays off. Another copy of the replica then takes over. Only at the replica's site. Default: off.
+        /// stays off, or has lost its storage. Another copy of the replica then takes over. Only at
+        /// the replica's site. Default: off.
         #[arg(long)]
         force: bool,
         /// Only shows what would be done, and what prevents it. Default: off.
