@@ -11,7 +11,7 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::restart::LostHost;
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_proto::feature;
-use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::site::{MemberRequest, RunPlan};
@@ -40,12 +40,15 @@ use crate::vms::status::census::{self, name, newest, replica_at};
 const CHECK_DEADLINE: Duration = Duration::from_secs(5);
 const STOP_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Whether the failed-over `vm` was on the lost `host`. After `cluster recover` no member has that name any more.
-fn was_on(state: &State, vm: VmId, host: Option<MemberId>) -> bool {
+/// Whether the failed-over `vm` was on the lost `host`. After `cluster recover` that is no member, or has joined again.
+fn was_on(state: &State, vm: VmId, host: &NodeName) -> bool {
     let record = state.vm(vm);
-    let is_given_up = record.unknown_right.is_some_and(|mark| mark.lost_run && mark.decided.is_none());
-    let promotion = record.promotion.filter(|promotion| !promotion.state.is_over());
-    promotion.is_some_and(|promotion| host.map_or(is_given_up, |host| promotion.holder == host))
+    let Some(promotion) = record.promotion.filter(|promotion| !promotion.state.is_over()) else { return false };
+    let member = state.member_named(host).map(|member| member.id);
+    match record.unknown_right.is_some_and(|mark| mark.lost_run && mark.decided.is_none()) {
+        true => member.is_none() || state.left_behind_on(vm) == Some(host),
+        false => member == Some(promotion.holder),
+    }
 }
 
 async fn answers(node: &Node, state: &State, host: MemberId) -> bool {
@@ -105,11 +108,13 @@ async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> 
         .filter(|host| !replica.in_sync.contains(host) && state.members.get(host).is_some_and(|one| !one.witness));
     // Its own host may have lost only the images of the run.
     let in_sync = other_hosts(state, replica, &live).into_iter().chain(live.get(&replica.holder).copied());
+    // A recovery on a host without points has forgotten the fork.
+    let is_own =
+        |point: &&Point| state.fork_of(vm).map_or(state.runs_from(vm).is_none(), |fork| point.sequence >= fork.number);
     let mut best: Option<(MemberId, Point)> = None;
     for host in recovered.into_iter().chain(in_sync).chain(behind) {
         let Some(copy) = replica_at(context, host, vm).await else { continue };
-        let own =
-            newest(&copy.points).filter(|point| state.fork_of(vm).is_some_and(|fork| point.sequence >= fork.number));
+        let own = newest(&copy.points).filter(is_own);
         let start = state.runs_from(vm).filter(|_| own.is_none() || !(state.has_forked(vm) || recovered.is_some()));
         let start = start.map(|start| copy.points.iter().find(|point| dating::name_of(point) == start));
         let Some(point) = start.unwrap_or(own) else { continue };
@@ -169,8 +174,12 @@ pub(super) async fn restart(context: &AgentContext, vm: VmId, to: MemberId) -> R
 
 /// Leaves out the VMs that `host` does not give up. Refused if that is every one.
 async fn leave_kept_out(context: &AgentContext, host: MemberId, rows: &mut [RunVm]) -> Result<(), Refusal> {
+    let state = context.node.state();
     let meant = rows.iter_mut().filter(|row| row.progress.step != RunStep::LeftOut);
     let check = async |row: &mut RunVm| {
+        if state.left_behind_on(row.vm).is_some() {
+            return Ok(());
+        }
         give_up(context, host, row.vm, None).await.inspect_err(|why| leave_out(row, why.clone()))
     };
     in_turns(meant.map(check).collect()).await.into_iter().reduce(Result::or).unwrap_or(Ok(()))
@@ -183,7 +192,7 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
     let member = state.member_named(host).map(|member| member.id);
-    let mut replicas: Vec<&Replica> = state.replicas.values().filter(|one| was_on(&state, one.vm.id, member)).collect();
+    let mut replicas: Vec<&Replica> = state.replicas.values().filter(|one| was_on(&state, one.vm.id, host)).collect();
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
     let Some(first) = replicas.iter().find(|one| selection.row(&state, &one.vm).progress.step != RunStep::LeftOut)
     else {
@@ -192,7 +201,7 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
             .remedy("`landfall vm list` shows the host of each VM; `landfall site status` shows the latest run"));
     };
     let mut rows = in_turns(replicas.iter().map(|replica| row(context, &state, replica, &selection)).collect()).await;
-    let warning = match member {
+    let warning = match member.filter(|member| replicas.iter().any(|replica| replica.holder == *member)) {
         Some(member) if answers(node, &state, member).await => {
             leave_kept_out(context, member, &mut rows).await?;
             format!(

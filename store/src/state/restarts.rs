@@ -150,6 +150,8 @@ impl State {
             replica.in_sync.retain(|host| is_planned || *host != from || from == to);
             if !replica.in_sync.contains(&to) {
                 replica.in_sync = [to].into();
+                // A recovery on a host without points has taken that back.
+                replica.acknowledged |= self.level >= feature::ENDED_RUNS;
             }
         }
         if self.tests.get(&vm).is_some_and(|test| test.node == from) {

@@ -102,7 +102,8 @@ impl History {
     async fn go_on_without_copies(&mut self) {
         self.pass(INTERVAL).await;
         let host = self.world.agents_of(AWAY)[0];
-        for vm in self.vms() {
+        // A refusal names one VM at a time, so the person looks twice.
+        for vm in self.vms().chain(self.vms()) {
             if self.world.read(host, &format!("failover status {}", self.name(vm))).await["fault"]["code"] == "run_lost"
             {
                 self.follow_status(AWAY, vm).await;
