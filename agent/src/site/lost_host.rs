@@ -140,9 +140,13 @@ async fn row(context: &AgentContext, state: &State, replica: &Replica, selection
     let was_off = |point: &Point| point.consistency == Consistency::Off && is_after_fork(point);
     match new_start(context, state, replica).await {
         Ok((_, point)) if was_off(&point) && selection.only.is_empty() && !state.stays_off(vm) => {
-            let (name, host) = (&replica.vm.name, name(state, replica.holder));
-            let why = format!("it was off; `landfall failover unplanned {name} --lost-host {host}` starts it");
-            leave_out(&mut row, Refusal::new(Class::Refused, codes::VM_OFF, why));
+            let host = state.left_behind_on(vm).cloned().unwrap_or_else(|| name(state, replica.holder));
+            let start = format!("`landfall failover unplanned {} --lost-host {host}` starts it", replica.vm.name);
+            // A run's table shows only the message.
+            leave_out(
+                &mut row,
+                Refusal::new(Class::Refused, codes::VM_OFF, format!("it was off; {start}")).remedy(start),
+            );
         }
         Ok((host, point)) => {
             // With its failover in the row from the beginning, a run takes the VM to the host that the row names.
