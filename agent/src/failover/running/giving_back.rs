@@ -69,8 +69,10 @@ impl Failover {
 
     /// Returns whether the start has failed for long enough. Silence is no failure.
     fn count_failure(&self, seen: &mut FirstStart, why: &Refusal) -> bool {
-        seen.is_in_doubt |= why.class == Class::Unreachable;
-        if why.class == Class::Unreachable || WAITS.contains(&why.code.as_str()) {
+        // Without its files, nothing shows whether the VM has run.
+        let is_unknown = why.class == Class::Unreachable || why.code == codes::RUN_LOST;
+        seen.is_in_doubt |= is_unknown;
+        if is_unknown || WAITS.contains(&why.code.as_str()) {
             return false;
         }
         seen.failures += 1;
