@@ -166,6 +166,8 @@ fn of_whole_sites() -> Vec<Found> {
         seeded("3..4", line(PartListed, "R20", Simulation, TIGHT_HISTORY, "is torn")),
         seeded("1..2", line(PartOverwritesPoint, "R20", Simulation, TIGHT_HISTORY, "is torn")),
         seeded("3..4", line(RoundForgetsWrites, "R20", Simulation, TIGHT_HISTORY, "is torn")),
+        seeded("1", line(LostImagesMadeAnew, "R15", Simulation, "sites::stories::runs::a_vm_whose_images_are_gone_starts_from_its_newest_point_and_not_from_its_first", "lost")),
+        seeded("1", line(LostRunForgotten, "R18", Simulation, "sites::stories::runs::a_lost_host_that_returns_after_the_vm_was_adopted_does_not_adopt_its_old_copy", "the lost host still has the VM")),
     ]
 }
 
@@ -176,7 +178,5 @@ fn of_reading_and_outages() -> Vec<Found> {
         seeded("1..2", line(RestartedFromOldPoint, "R15", Simulation, "sites::stories::outages::a_vm_starts_from_its_newest_point_when_its_host_dies_and_comes_home_with_it", "which a reachable host has in a point")),
         seeded("1", line(CancelledPointTaken, "R16", Simulation, "sites::stories::outages::after_a_cancel_no_failover_takes_the_cancelled_points_unasked", "a cancelled point is taken")),
         seeded("1", line(EarlierPointsDisplaced, "R15", Simulation, "sites::stories::outages::no_point_from_before_a_failover_goes_until_it_is_completed", "an earlier point has gone")),
-        seeded("1", line(LostImagesMadeAnew, "R15", Simulation, "sites::stories::runs::a_vm_whose_images_are_gone_starts_from_its_newest_point_and_not_from_its_first", "lost")),
-        seeded("1", line(LostRunForgotten, "R18", Simulation, "sites::stories::runs::a_lost_host_that_returns_after_the_vm_was_adopted_does_not_adopt_its_old_copy", "the lost host still has the VM")),
     ]
 }
