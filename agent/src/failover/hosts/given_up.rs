@@ -3,25 +3,30 @@
 //! The VM is stopped, because it may run elsewhere again. Its writes are kept as a branch: they were considered lost,
 //! not unwanted.
 
-use landfall_proto::Refusal;
+use std::time::Duration;
+
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
-use landfall_proto::model::{Command, StayStep};
+use landfall_proto::model::{Command, PromotionId, StayStep};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::closing::End;
-use landfall_replica::folder::run::has_failovers;
+use landfall_replica::folder::run::{has_failovers, images_of};
 use landfall_replica::image::durable;
 use landfall_store::State;
 use landfall_store::state::RunEnd;
+use landfall_vm::launching::is_disk_of_guest;
 use tokio::time::timeout;
 
+use crate::codes;
 use crate::decide::failover::hosts::{Arrival, is_given_up};
 use crate::decide::vms::verb::stay_command;
 use crate::failover::running::ending::{expiry, uses, uses_of_others};
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
+use crate::node::sightings;
 use landfall_api::events::Happening;
-use landfall_vm::service::{VmRole, VmState};
+use landfall_vm::service::{VmReport, VmRole, VmState};
 
 /// The folder of the data folder that says, for each VM, in which life of the cluster a failover last started it here.
 const STARTS: &str = "failovers";
@@ -59,7 +64,10 @@ impl Failover {
         let state = self.node.state();
         let Some(ended) = state.ended_run(vm, &self.node.name) else { return Ok(()) };
         let listed = self.node.vms.service()?.list().await?;
-        if listed.iter().any(|report| report.vm.id == vm && report.role == VmRole::FailedOver) {
+        let here = listed.iter().find(|report| report.vm.id == vm && report.role == VmRole::FailedOver);
+        if let Some(report) = here
+            && !self.is_present_run(&state, report, ended.id).await?
+        {
             if state.replicas.contains(&vm) {
                 // A host that cannot bar must still stop the VM.
                 drop(self.set_lock(vm, true).await);
@@ -70,6 +78,28 @@ impl Failover {
         }
         let vacated = StayStep::Vacated(Form, ended.id, self.node.name.clone());
         self.node.proposer.commit(stay_command(vm, vacated)).await.map(drop)
+    }
+
+    /// Whether somebody has migrated the VM of `report` here, over what was left of the run `ended`.
+    async fn is_present_run(&self, state: &State, report: &VmReport, ended: PromotionId) -> Result<bool, Refusal> {
+        let vm = report.vm.id;
+        let old: Vec<_> = self.replicas.folders(vm).iter().map(|folder| images_of(folder, ended)).collect();
+        let mut images = report.images.clone();
+        images.retain(|image| is_disk_of_guest(image.target.as_str()));
+        let has_other_images =
+            !images.is_empty() && !images.iter().any(|image| old.iter().any(|folder| image.path.starts_with(folder)));
+        let holder = state.vm(vm).promotion.map(|promotion| promotion.holder).filter(|holder| *holder != self.node.me);
+        let Some(holder) = holder.filter(|_| has_other_images && state.has_forked(vm)) else { return Ok(false) };
+        let round = sightings::recent(&self.node, Duration::ZERO).await;
+        if round.silent.contains(&holder) {
+            return Err(Refusal::new(
+                Class::Unreachable,
+                codes::NODE_SILENT,
+                "the host of its failover does not say whether it has the VM",
+            ));
+        }
+        let seen = round.of(vm);
+        Ok(!seen.runs_on.contains(&holder) && (report.state == VmState::Running || !seen.off_on.contains(&holder)))
     }
 
     async fn has_files(&self, vm: VmId) -> Result<bool, Refusal> {
