@@ -100,7 +100,8 @@ impl History {
 
     /// If both copies of a VM were lost, a person follows the advice to its end, and does not wait long for a new replica.
     async fn go_on_without_copies(&mut self) {
-        self.pass(INTERVAL).await;
+        // A person who doubted a host that is just back would switch it off again.
+        self.pass(2 * INTERVAL).await;
         let host = self.world.agents_of(AWAY)[0];
         // A refusal names one VM at a time, so the person looks twice.
         for vm in self.vms().chain(self.vms()) {

@@ -101,6 +101,14 @@ pub fn rehome(replica: &Replica, nodes: &Nodes, patience: Patience, now: Time) -
     (waited || nothing_to_lose).then_some(Rehome::Seed { instead_of: receiver })
 }
 
+/// A second copy of `replica` whose host has been unable to keep it for as long as a silent one is waited for.
+pub fn useless_copy(replica: &Replica, nodes: &Nodes, patience: Patience, now: Time) -> Option<MemberId> {
+    let mut copies = replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
+    copies.find(|member| {
+        nodes.unable_since(*member, replica).is_some_and(|since| now.since(since) >= patience.down_after)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -95,6 +95,7 @@ pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
             unable: storage.unable.clone(),
             quarantined: node.quarantines.held().into_keys().collect(),
         };
+        drop_useless_copies(&node, &state, &nodes, patience).await;
         // A failed-over replica stays, because its node may run it, however silent. A replica whose old disks are not
         // imported yet stays with those disks.
         let stays = |vm: &landfall_proto::id::VmId| state.vm(*vm).is_pinned();
@@ -103,6 +104,20 @@ pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
             if let Some(rehome) = rehoming::rehome(replica, &nodes, patience, now) {
                 carry_out(&node, &state, replica, rehome, &notices).await;
             }
+        }
+    }
+}
+
+/// A failed-over VM that has not started has no cycle that would find a copy whose files are gone.
+async fn drop_useless_copies(node: &Node, state: &State, nodes: &Nodes, patience: Patience) {
+    let unstarted = state.failovers().filter(|vm| vm.is_failed_over() && !state.has_forked(vm.id));
+    for replica in unstarted.filter_map(|vm| vm.replica) {
+        let useless = rehoming::useless_copy(replica, nodes, patience, node.outside.clock.now());
+        if let Some((member, term)) = useless.zip(node.owner.acting()) {
+            _ = node
+                .proposer
+                .commit_here(None, term, Command::Leave { vm: replica.vm.id, epoch: replica.epoch, member })
+                .await;
         }
     }
 }
