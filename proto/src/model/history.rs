@@ -52,6 +52,8 @@ pub enum HistoryStep {
     TakenIn(Form<6>, PromotionId, TakenIn),
     /// A step of the VM while it is failed over to this site.
     Stay(Form<6>, StayStep),
+    /// [`FailoverStep::Depart`], although the other site may lack the memory.
+    DepartOvercommitted(Form<7>, PromotionId),
 }
 
 /// A step of a VM that is failed over to this site: its own points, and its restart on another host.

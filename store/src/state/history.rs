@@ -5,7 +5,8 @@
 
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{
-    Answer, FailoverKind, HistoryStep, Outcome, PointName, PromotionId, PromotionState, Return, Rewind, Side, TestRun,
+    Answer, FailoverKind, FailoverStep, HistoryStep, Outcome, PointName, PromotionId, PromotionState, Return, Rewind,
+    Side, TestRun,
 };
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,9 @@ impl State {
             HistoryStep::Recover(step) => self.recover_vm(entry, vm, step),
             HistoryStep::Obey(step) => self.check_obeyed(vm, step).and_then(|()| self.single_failover(entry, vm, step)),
             HistoryStep::Reopen(id) => self.reopen(vm, *id),
+            HistoryStep::DepartOvercommitted(_, id) => self
+                .single_failover(entry, vm, &FailoverStep::Depart { id: *id })
+                .inspect(|_| self.site.overcommitted.put(vm, *id)),
             HistoryStep::Test { id, point, node } => self.test_beside(entry, vm, *id, *point, *node),
             HistoryStep::Rewind(rewind) => self.rewind(entry, vm, rewind),
             HistoryStep::Redirect(to) => self.redirect(entry, vm, to, false),

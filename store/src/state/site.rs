@@ -96,6 +96,8 @@ site_tables! {
     34, level 7: pub(super) failed_over: Table<VmId, FailedOver>,
     /// The runs that hosts have yet to end.
     35, level 7: pub(super) ended_runs: Table<(VmId, NodeName), EndedRun>,
+    /// The latest planned failover of each VM that was begun with `--overcommit`.
+    36, level 7: pub overcommitted: Table<VmId, PromotionId>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -146,6 +148,7 @@ impl SiteState {
         self.gone.take(&vm);
         self.transient.take(&vm);
         self.stuck.take(&vm);
+        self.overcommitted.take(&vm);
         self.guest_networks.take(&vm);
         self.labels.take(&vm);
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();

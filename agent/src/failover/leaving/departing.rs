@@ -6,7 +6,7 @@ use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary, VmSpec};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::state::VmRecord;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -173,10 +173,14 @@ impl Failover {
         Ok(())
     }
 
-    /// Whether the VM may be stopped now. The plan has counted its memory, but may be hours old, or older than the trial.
+    /// Whether the VM may be stopped now. The plan may be hours old, or was made while the other site was silent.
     async fn is_admitted(&self, departure: &Departure, primary: &Primary) -> Result<bool, Refusal> {
         let vm = primary.vm.id;
-        let admission = Box::pin(peer::ask(&self.node, &self.node.state(), primary, true)).await;
+        let state = self.node.state();
+        // A run counts all its VMs together at the other site, and an older host records no `--overcommit`.
+        let is_counted = state.site.run_of(vm).is_some() || state.level < feature::ADMISSION;
+        let overcommit = is_counted || state.site.overcommitted.get(&vm) == Some(&departure.id);
+        let admission = Box::pin(peer::ask(&self.node, &state, primary, overcommit)).await;
         if self.node.state().vm(vm).departure != Some(departure) {
             return Ok(false);
         }

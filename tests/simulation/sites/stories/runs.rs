@@ -3,6 +3,7 @@
 use landfall_vm::service::VmRole;
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use crate::hypervisor::equipment::Needs;
 use crate::sites::world::MINUTE;
 use crate::sites::{History, live};
 
@@ -119,6 +120,71 @@ fn a_vm_whose_images_are_gone_starts_from_its_newest_point_and_not_from_its_firs
             assert!(said.contains(&line), "{said}");
             history.expect(1, &format!("{line} --yes"), 0).await;
             assert_eq!(history.host_of_db(), 1);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_move_that_was_planned_while_the_other_site_was_silent_still_counts_its_memory() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            let db = history.id(DB);
+            history.hypervisors().needs.insert(db, Needs { memory: 12, network: false, firmware: false });
+            history.hypervisors().hosts[1].equipment.memory = Some(8);
+            history.pass(MINUTE).await;
+            let run = history.hypervisors().hosts[0].domains[&db].run;
+            history.world.power_off(&[1]).await;
+            history.expect(0, "failover planned db --yes", 0).await;
+            history.repair_host(1).await;
+            history.pass(2 * MINUTE).await;
+            assert_eq!(history.hypervisors().hosts[0].domains[&db].run, run, "it was stopped");
+
+            history.hypervisors().may_overcommit = true;
+            history.expect(0, "failover planned db --yes --overcommit --wait", 0).await;
+            assert_eq!(history.host_of_db(), 1);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_that_is_migrated_to_its_lost_host_is_not_taken_for_the_lost_run() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.lose_home().await;
+            history.pass(A_WHILE).await;
+            let lost = history.lose_host_of_db().await;
+            history.pass(A_WHILE).await;
+            let present = history.host_of_db();
+            history.world.power_on(lost).await;
+            history.hypervisors().migrate(present, lost, history.id(DB), false).unwrap();
+            history.world.rewire();
+            history.pass(MINUTE).await;
+            assert_eq!(history.host_of_db(), lost);
+            history.end().await;
+        })
+        .await
+    });
+}
+
+#[test]
+fn an_empty_host_is_no_copy_of_a_vm_that_has_never_started() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            let db = history.id(DB);
+            history.hypervisors().hosts.iter_mut().for_each(|host| _ = host.equipment.fails.insert(db));
+            history.lose(0).await;
+            history.pass(A_WHILE).await;
+            history.expect(1, "failover unplanned db --yes", 0).await;
+            let name = history.second_copy_of_db();
+            let second = history.world.nodes.iter().position(|node| node.name == name).unwrap();
+            history.world.power_off(&[second]).await;
+            let folder = history.hypervisors().hosts[second].storage().join(db.to_string());
+            std::fs::remove_dir_all(folder).unwrap();
+            history.repair_host(second).await;
+            history.pass(MINUTE).await;
+            assert_eq!(history.world.state(1).unwrap().replicas.get(&db).unwrap().in_sync.len(), 1);
         })
         .await
     });

@@ -3,6 +3,7 @@
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
 use landfall_proto::message::control::PointState;
 use landfall_proto::model::{FailoverStep, HistoryStep, PromotionState, Replica, Rewind};
 use landfall_proto::{Class, Refusal};
@@ -89,6 +90,9 @@ pub(super) fn step(
         }
         (FailoverStep::Promote { .. }, None) if prepared.is_recovery && state.level >= feature::HISTORY => {
             Some(HistoryStep::Recover(Box::new(step.clone())))
+        }
+        (&FailoverStep::Depart { id }, _) if prepared.choice.force && state.level >= feature::ADMISSION => {
+            Some(HistoryStep::DepartOvercommitted(Form, id))
         }
         _ => None,
     };
