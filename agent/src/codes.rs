@@ -24,7 +24,6 @@ landfall_proto::declare_codes! {
     EXPORT_UNDER_WAY = "export_under_way", Stays, "An export or a seed already uses the folder, or the host has too many.";
     FOREIGN_DATA_FOLDER = "foreign_data_folder", Stays, "The data folder belongs to another host.";
     GOSSIP = "gossip", Stays, "Gossip did not start.";
-    GIVEN_BACK = "given_back", Stays, "The VM did not start on its new host, and has returned to where it was.";
     HANDOVER_ENDED = "handover_ended", Stays, "The move of the replica was given up.";
     HOLDER_REMOVED = "holder_removed", Stays, "The replica's host is no longer a member.";
     HOLDER_UNREACHABLE = "holder_unreachable", Stays, "The replica's host does not answer.";

@@ -242,6 +242,12 @@ bugs! {
     LostImagesMadeAnew,
     /// The end of a failed-over VM's run on a lost host is not committed.
     LostRunForgotten,
+    /// A VM is handed back before its last round is written at home.
+    LastRoundNotAwaited,
+    /// A failback overwrites the old copy without uploading what that had never sent.
+    UnsentNotKept,
+    /// The hand-back returns the replica to its point from before the failover, as a cancel does.
+    HandBackForksBack,
 }
 
 /// Whether this process has `bug`.

@@ -57,6 +57,7 @@ landfall_proto::declare_codes! {
     NOT_SEEDING = "not_seeding", Stays, "The replica is not being copied from its primary.";
     NOT_WITHDRAWING = "not_withdrawing", Stays, "The failover is not being taken back.";
     NOTHING_HERE = "nothing_here", Stays, "The VM does not run here, and the other site has not given it up.";
+    OLD_COPY_OVERWRITTEN = "old_copy_overwritten", Stays, "A failback has overwritten the old copy. A branch keeps what that held.";
     ONLY_FROM_AWAY = "only_from_away", Stays, "The failback must be typed at the site that runs the VMs.";
     OTHER_NODE = "other_node", Stays, "The branch lies on another host than the one that would start it.";
     OTHER_PEER = "other_peer", Stays, "The VM replicates with another site.";

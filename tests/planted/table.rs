@@ -38,7 +38,8 @@ const TIGHT_HISTORY: &str = "sites::proportions::no_write_is_lost_with_tight_roo
 
 /// All of them, in the order of [`Bug::ALL`].
 pub fn table() -> Vec<Found> {
-    [of_reading_and_outages(), of_the_cluster(), of_what_is_kept(), of_who_asks(), of_whole_sites()].concat()
+    [of_reading_and_outages(), of_the_cluster(), of_what_is_kept(), of_who_asks(), of_whole_sites(), of_failbacks()]
+        .concat()
 }
 
 #[rustfmt::skip]
@@ -178,5 +179,15 @@ fn of_reading_and_outages() -> Vec<Found> {
         seeded("1..2", line(RestartedFromOldPoint, "R15", Simulation, "sites::stories::outages::a_vm_starts_from_its_newest_point_when_its_host_dies_and_comes_home_with_it", "which a reachable host has in a point")),
         seeded("1", line(CancelledPointTaken, "R16", Simulation, "sites::stories::outages::after_a_cancel_no_failover_takes_the_cancelled_points_unasked", "a cancelled point is taken")),
         seeded("1", line(EarlierPointsDisplaced, "R15", Simulation, "sites::stories::outages::no_point_from_before_a_failover_goes_until_it_is_completed", "an earlier point has gone")),
+    ]
+}
+
+#[rustfmt::skip]
+fn of_failbacks() -> Vec<Found> {
+    const STORY: &str = "sites::stories::rounds::a_vm_comes_home_in_rounds_and_its_old_copy_stays_at_the_other_site";
+    vec![
+        seeded("1", line(LastRoundNotAwaited, "R21", Simulation, STORY, "does not start with what it wrote")),
+        seeded("1", line(UnsentNotKept, "R15", Simulation, STORY, "are lost")),
+        seeded("1", line(HandBackForksBack, "R21", Simulation, STORY, "lacks the outage")),
     ]
 }

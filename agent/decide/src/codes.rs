@@ -40,6 +40,7 @@ landfall_proto::declare_codes! {
     FAILED_OVER_STOPPED = "failed_over_stopped", Stays, "The VM is failed over to this site, but does not run.";
     FAILOVER_ROOM_LOW = "failover_room_low", Stays, "The VMs that are failed over will soon have no room for their writes.";
     FILES_LEFT = "files_left", Stays, "A host still has files of a replica that has ended.";
+    GIVEN_BACK = "given_back", Stays, "The VM did not start on its new host, and has returned to where it was.";
     HOLDER_SILENT = "holder_silent", Stays, "The replica's host does not report.";
     IDENTITY_TWICE = "identity_twice", Stays, "Two machines use the key of one host.";
     INITIAL_COPY_INCOMPLETE = "initial_copy_incomplete", Stays, "The first copy is not complete.";

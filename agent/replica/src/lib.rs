@@ -6,6 +6,7 @@
 pub mod codes;
 pub mod evidence;
 pub mod folder;
+pub mod home;
 pub mod image;
 pub mod pack;
 pub mod packing;

@@ -154,6 +154,24 @@ pub fn unpack_block(block: &[u8], most: usize) -> Option<Vec<u8>> {
     Some(plain)
 }
 
+impl From<Carried> for DataRequest {
+    fn from(carried: Carried) -> Self {
+        match carried {
+            Carried::Plain(extent) => Self::Extent(extent),
+            Carried::Packed(packed) => Self::ExtentPacked(packed),
+        }
+    }
+}
+
+/// The bytes of data with which an extent travels in `request`.
+pub fn carried_bytes(request: &DataRequest) -> usize {
+    match request {
+        DataRequest::Extent(Extent { content: Content::Data(data, _), .. }) => data.len(),
+        DataRequest::ExtentPacked(packed) => packed.frame.len(),
+        _ => 0,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -92,6 +92,8 @@ pub struct Failover {
     /// Completed failovers elsewhere whose point alone is listed here, too.
     kept: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,
     turns: Arc<Semaphore>,
+    /// One large round at a time has the room for logs.
+    log_turn: Arc<Semaphore>,
     verdicts: admission::host::Verdicts,
     locks: hosts::locks::Locks,
     strays: hosts::strays::Strays,
@@ -117,6 +119,7 @@ impl Failover {
             settled: Arc::default(),
             kept: Arc::default(),
             turns: Arc::new(Semaphore::new(SERVICE_TURNS)),
+            log_turn: Arc::new(Semaphore::new(1)),
             locks: Default::default(),
             strays: Default::default(),
             telling: Default::default(),

@@ -68,7 +68,9 @@ impl Failover {
         self.awaited.lock().retain(|_, waiter| waiter.strong_count() > 0);
         self.kept.lock().retain(|vm, _| state.vm(*vm).promotion.is_some());
         self.asked_to_stop.lock().retain(|vm, _| state.site.debts.contains(vm) || state.awaits_shutdown(*vm).is_some());
-        self.node.runs.lock().retain(|vm, _| state.vm(*vm).is_in_failover() || state.site.restore_of(*vm).is_some());
+        self.node.runs.lock().retain(|vm, _| {
+            state.vm(*vm).is_in_failover() || state.site.restore_of(*vm).is_some() || state.site.inbound.contains(vm)
+        });
     }
 
     fn facts(&self, state: &State, vm: &VmRecord<'_>, report: Option<&VmReport>) -> HostFacts {
@@ -105,6 +107,10 @@ impl Failover {
             }
             Task::MoveIn => self.move_in(run.as_ref()?, state.moves_in_as(vm)?).boxed(),
             Task::HandToOtherHost => self.hand_to_other_host(run.as_ref()?, state.planned_restart(vm)?).boxed(),
+            Task::OfferHome => self.offer_home(run.as_ref()?, state.outbound(vm)?.token).boxed(),
+            Task::CompleteRound => self.complete_round(vm).boxed(),
+            Task::FetchRound => self.fetch_round(vm).boxed(),
+            Task::Arrive => self.arrive(vm).boxed(),
             Task::BringUp => self.bring_up_or_give_back(run.as_ref()?).boxed(),
             Task::RetainPoint => {
                 self.retain_point(record.replica?, record.promotion?.id, record.promotion?.point).boxed()

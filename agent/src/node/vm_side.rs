@@ -192,7 +192,15 @@ impl VmSide {
 
     /// Waits until the reports show that a VM is on, or off. Not for long: it may have changed again.
     pub async fn until_reported(&self, vm: VmId, on: bool) {
-        let shows = |report: &VmReport| report.vm.id == vm && (report.state == VmState::Running) == on;
+        self.until_shown(|report| report.vm.id == vm && (report.state == VmState::Running) == on).await;
+    }
+
+    /// The same until `vm` is reported as this host's own.
+    pub async fn until_own(&self, vm: VmId) {
+        self.until_shown(|report| report.vm.id == vm && report.role == VmRole::Primary).await;
+    }
+
+    async fn until_shown(&self, shows: impl Fn(&VmReport) -> bool + Copy) {
         let mut reports = self.watch();
         _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|reported| reported.vms.iter().any(shows))).await;
     }

@@ -125,6 +125,10 @@ impl SiteOperations for Agent {
         commands::status(&self.context()?, run)
     }
 
+    async fn run_in_place(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
+        commands::allow_in_place(&self.context()?, run).await
+    }
+
     async fn run_cancel(&self, run: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
         commands::cancel(&self.context()?, run, request).await
     }

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use landfall_proto::Refusal;
-use landfall_proto::id::{DiskTarget, Root};
+use landfall_proto::id::{DiskTarget, Root, UnixMillis};
 use landfall_vm::aside::wait;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+use super::backlog::Backlog;
+use super::record::{PointContent, Record};
 use crate::send::backlog::DiskBacklog;
 use crate::send::capture::{discard, lost_index};
 use crate::send::room::{DATA_FOR_A_BYTE, NEXT_SPOOL, Room, SPOOL};
@@ -92,6 +94,15 @@ impl SenderFolder {
         discard(&self.spool())?;
         discard(&self.next_spool())?;
         self.indexes()?.retain(disks)
+    }
+
+    /// Forgets all that an earlier sender has left. The next one goes on from `content`, whose indexes are here; without
+    /// that it compares. Blocks.
+    pub(crate) fn begin_at(&self, relationship: UnixMillis, content: Option<PointContent>) -> Result<(), Refusal> {
+        let _turn = self.enter();
+        Backlog::remove(self)?;
+        self.give_up(content.as_ref().map_or(&[], |content| &content.disks))?;
+        Record { relationship, acknowledged: content, ..Record::default() }.save(&self.folder)
     }
 
     /// The spool of the change set in flight.

@@ -3,11 +3,11 @@
 //! The limits are looked up twice a second, so that they follow the calendar and every change without a new session.
 //! What has to be decided is in [`pacing`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::id::VmId;
 use landfall_proto::model::Primary;
 use landfall_proto::seam::Clock;
 use landfall_store::State;
@@ -38,20 +38,14 @@ pub struct Pace {
     vm: Arc<Mutex<SenderState>>,
 }
 
-/// The node that sends `primary`, according to the committed state.
-fn sender_of(primary: &Primary) -> Option<MemberId> {
-    let free = primary.rivals.is_empty() && primary.stopped.is_none() && primary.paused.is_none();
-    primary.sender.filter(|_| free)
-}
-
 impl Limits {
     /// Looks the limits up.
     pub fn update(&self, state: &State, clock: &dyn Clock) {
         let now = clock.wall();
-        let sending: BTreeSet<_> = state.primaries.values().filter_map(sender_of).collect();
+
         let settings = state.resolved_settings();
         let (whole, local) = (settings.bandwidth_limit.at(now).bytes(), settings.bandwidth_limit.zone.local(now));
-        self.node.lock().rate = pacing::share(whole, sending.len());
+        self.node.lock().rate = pacing::share(whole, pacing::sending_nodes(state));
         let mut vms = self.vms.lock();
         vms.retain(|vm, _| state.primaries.contains(vm));
         for primary in state.primaries.values() {

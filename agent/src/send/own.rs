@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::feature;
-use landfall_proto::id::DiskTarget;
 use landfall_proto::id::VmId;
+use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::model::Primary;
 use landfall_proto::model::StayChange;
 use landfall_replica::folder::RunFolder;
@@ -60,14 +60,24 @@ pub(super) fn too_large(state: &State, primary: &Primary, report: &VmReport) -> 
 
 /// Has the VM service record the writes of `vm` from its start on, so that the first cycle reads nothing else.
 pub(crate) async fn track_from_start(node: &Node, vm: VmId, run: &RunFolder) -> Result<(), Refusal> {
-    if !node.vms.abilities().await?.reads_by_instants || !run.is_unwritten() {
+    track_as(node, vm, run.point().tip().root, || run.is_unwritten()).await
+}
+
+/// The same for a VM whose disks hold the content `root`, as long as they `are_unwritten`.
+pub(crate) async fn track_as(
+    node: &Node,
+    vm: VmId,
+    root: Root,
+    are_unwritten: impl Fn() -> bool,
+) -> Result<(), Refusal> {
+    if !node.vms.abilities().await?.reads_by_instants || !are_unwritten() {
         return Ok(());
     }
     let (standstill, instant) = Standstill::slice(node.vms.service()?, vm).await?;
     // Somebody may have started it since the look above.
-    let is_its_point = instant.frozen.method == FreezeMethod::Off && run.is_unwritten();
+    let is_its_point = instant.frozen.method == FreezeMethod::Off && are_unwritten();
     match is_its_point {
-        true => standstill.end_as(Mark(run.point().tip().root), None).await.map(drop),
+        true => standstill.end_as(Mark(root), None).await.map(drop),
         false => standstill.end().await.map(drop),
     }
 }

@@ -123,6 +123,7 @@ impl Sender {
         // The VM is off then, or is about to be.
         let is_urgent = state.vm(vm).departure.is_some()
             || state.planned_restart(vm).is_some()
+            || state.stops_for_failback(vm).is_some()
             || state.site.restore_of(vm).is_some();
         self.in_folder(move |folder| {
             let mut found = Indexes::Whole;

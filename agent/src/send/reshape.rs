@@ -25,7 +25,10 @@ impl Senders {
         for primary in state.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
             let vm = primary.vm.id;
             // Also while a planned failover prepares, which waits for this.
-            let idle = primary.rivals.is_empty() && primary.stopped.is_none() && !state.vm(vm).is_released();
+            let idle = primary.rivals.is_empty()
+                && primary.stopped.is_none()
+                && !state.vm(vm).is_released()
+                && !state.site.inbound.contains(&vm);
             let Some(report) =
                 node.vms.vm(vm).filter(|report| idle && left_out::fault_of_others(primary, report).is_none())
             else {

@@ -17,6 +17,13 @@ impl Senders {
         for primary in state.primaries.values() {
             let vm = primary.vm.id;
             let Some(here) = self.node().vms.here(vm) else { continue };
+            // The host that writes its disks stays its sender, also while it replaces the definition.
+            if state.site.inbound.contains(&vm)
+                && primary.sender == Some(self.node().me)
+                && state.inbound_host(vm) == primary.sender
+            {
+                continue;
+            }
             // Only a hint: the owner replaces it by its own judgement before it commits.
             let silent = primary.sender.is_some_and(|sender| !view.get(&sender).is_some_and(|seen| seen.live));
             let Some(step) = sender::next(primary, self.node().me, here, silent, now) else { continue };

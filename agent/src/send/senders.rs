@@ -152,6 +152,15 @@ impl Senders {
         self.claiming.lock().insert(vm)
     }
 
+    /// The bandwidth limits for what is sent of `primary`.
+    pub(crate) fn pace(&self, primary: &Primary) -> Pace {
+        self.limits.pace(
+            primary,
+            self.node.state().resolved_settings().bandwidth_limit.zone,
+            self.node.outside.clock.as_ref(),
+        )
+    }
+
     /// The changes of VMs that could not be followed.
     pub(crate) fn unfollowed(&self) -> &Unfollowed {
         &self.unfollowed

@@ -82,6 +82,9 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
         MemberRequest::Arrival(_, load, from) => {
             MemberAnswer::Arrival(Form, context.failover.needs_of_arrival(load, from).await?)
         }
+        MemberRequest::TakesRounds(_, vm, disks) => {
+            Box::pin(context.failover.check_rounds(vm, disks)).await.map(|()| MemberAnswer::Notes(Form, Vec::new()))?
+        }
         _ => return Err(unknown_request()),
     }))
 }
@@ -133,7 +136,7 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
             return admission::peer::answer(&context.failover, from, vm, overcommit).await.map(Some);
         }
         SiteRequest::Half(token) => {
-            return Ok(Some(SiteAnswer::Half(half(token).map(|(_, run)| run.clone().bounded()))));
+            return Ok(Some(SiteAnswer::Half(half(token).map(|(_, run)| super::rounds::as_told(&state, run)))));
         }
         SiteRequest::Rewind(_, vm, asked) => {
             return Ok(Some(SiteAnswer::Rewind(Form, rewinding::for_primary(context, from, vm, asked).await?)));

@@ -76,7 +76,9 @@ pub(super) async fn arrive(
         return Err(refusal.remedy("compare `landfall vm list` at both sites, and leave such VMs out with --except"));
     }
     let row = |vm: &VmRecord<'_>| {
-        let row = Selection::default().row(&state, vm.spec()?);
+        let mut row = Selection::default().row(&state, vm.spec()?);
+        let in_rounds = theirs.plans_rounds(theirs_by_vm.get(&vm.id)?) && state.inbound_host(vm.id).is_some();
+        row.progress.point = theirs_by_vm.get(&vm.id)?.progress.point.filter(|_| in_rounds);
         // This site has no plan yet for a VM that has just been placed.
         let boot = Some(theirs_by_vm.get(&vm.id)?.boot)
             .filter(|boot| boot.check().is_ok() && !state.site.plans.contains(&vm.id));
@@ -97,13 +99,7 @@ pub(super) async fn arrive(
         row.progress.node.take_if(|_| state.homes.contains(&row.vm));
     }
     if state.site.half(from, theirs.token).is_none() {
-        // That site may have just returned, and not know yet that its VMs were failed over.
-        if let Some(vm) = coming.iter().find(|vm| vm.is_failed_over()).and_then(VmRecord::spec) {
-            let here = state.cap().unwrap_or(from);
-            let refusal =
-                Refusal::new(Class::Refused, codes::BRANCHED, format!("{} is failed over to {here}", vm.name));
-            plan.blockers.push(refusal.remedy(format!("run `landfall site failback` at {here}")));
-        }
+        plan.blockers.extend(failed_over_here(&state, from, &coming));
         plan.blockers.extend(state.refuse_run(from, theirs.goal).err());
     }
     if let Some(disks) = check.map(BTreeMap::from_iter) {
@@ -112,11 +108,20 @@ pub(super) async fn arrive(
         plan.notes = in_turns(coming.iter().map(|vm| notes(context, &state, from, vm, disks.get(&vm.id))).collect())
             .await
             .concat();
+        super::rounds::accept(context, &state, &mut plan, &disks).await;
         admit(context, &state, &theirs, &mut plan).await;
     } else if plan.blockers.is_empty() {
         large::begin(&context.node, plan.run.clone()).await?;
     }
     Ok(within_a_frame(plan))
+}
+
+/// The site `from` may have just returned, and not know yet that its VMs were failed over.
+fn failed_over_here(state: &State, from: &Fqdn, coming: &[VmRecord<'_>]) -> Option<Refusal> {
+    let vm = coming.iter().find(|vm| vm.is_failed_over())?.spec()?;
+    let here = state.cap().unwrap_or(from);
+    let refusal = Refusal::new(Class::Refused, codes::BRANCHED, format!("{} is failed over to {here}", vm.name));
+    Some(refusal.remedy(format!("run `landfall site failback` at {here}")))
 }
 
 /// Adds to `plan` what the hosts say that would start its VMs. Each is asked again before the first VM stops.

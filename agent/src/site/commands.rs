@@ -7,6 +7,7 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus};
 use landfall_proto::feature;
 use landfall_proto::id::{ClusterName, Fqdn, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteRequest};
 use landfall_proto::model::{Goal, PromotionId, PromotionState, RunOptions, SiteChange, SiteRun};
 use landfall_proto::refusal::quoted;
@@ -285,7 +286,12 @@ pub(super) fn planned(
         status.summary.extend(drill.map(|took| format!(" The last drill took {}.", exact(took))));
     }
     if run.goal == Goal::Failback {
-        warnings.push("The failovers become final now, which deletes the hourly points from before them.".to_owned());
+        let by_replica = run.taking_part().filter(|row| !run.plans_rounds(row)).count();
+        let which =
+            if by_replica == run.taking_part().count() { "" } else { " of the VMs that need a replica at home" };
+        warnings.extend((by_replica > 0).then(|| {
+            format!("The failovers{which} become final now, which deletes the hourly points from before them.")
+        }));
         warnings.push("What the old copies wrote stays as a branch.".to_owned());
         warnings.push("The images of old copies that wrote nothing stay as a branch for a week.".to_owned());
     }
@@ -313,6 +319,14 @@ pub fn status(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Ref
     let state = context.node.state();
     let (number, run) = find(&state, run, |_| true)?;
     Ok(run_view::status(&state, Some(number), run, context.watch.silent_since(&run.peer)))
+}
+
+/// Lets a run write in place.
+pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Refusal> {
+    known_everywhere(&context.node, "--in-place", feature::ROUNDS)?;
+    let (number, _) = find(&context.node.state(), run, |_| true)?;
+    commit(&context.node, SiteChange::InPlace(Form, number)).await?;
+    status(context, run)
 }
 
 /// Takes a run back: the one that is under way, or else a failover that is not final.

@@ -37,8 +37,9 @@ pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunP
     let mut needs = Vec::new();
     for answer in in_turns(plan.run.taking_part().map(|row| ask(row.vm)).collect()).await {
         if let Some(MemberAnswer::Departure(_, load, here)) = answer {
-            loads.push(load);
-            needs.extend(here);
+            let in_rounds = plan.run.row(load.vm).is_some_and(|row| plan.run.plans_rounds(row));
+            loads.push(VmLoad { in_rounds, ..load });
+            needs.extend(here.into_iter().filter(|_| !in_rounds));
         }
     }
     if let unknown @ 1.. = plan.run.taking_part().count() - loads.len() {
@@ -47,7 +48,10 @@ pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunP
     }
     let mut shortages = fit::shortages(state.cap().unwrap_or(&peer), needs);
     match needs_at(context, state, &peer, loads).await {
-        Ok(needs) => shortages.extend(fit::shortages(&peer, needs)),
+        Ok(needs) => {
+            plan.warnings.extend(fit::short_for_log(&peer, &needs));
+            shortages.extend(fit::shortages(&peer, needs));
+        }
         Err(why) => plan.warnings.push(format!("the room at {peer} is not checked: {why}")),
     }
     match fit::refusal(&shortages) {

@@ -31,7 +31,7 @@ pub(super) fn for_request(run: &SiteRun) -> Box<SiteRun> {
     if let Some(name) = "-".parse::<VmName>().ok().filter(|_| run.vms.len() > SiteRun::VMS_MAX) {
         for RunVm { name: full, progress, .. } in &mut run.vms {
             *full = name.clone();
-            *progress = Progress { step: progress.step, ..Progress::default() };
+            *progress = Progress { step: progress.step, point: progress.point, ..Progress::default() };
         }
     }
     run

@@ -15,7 +15,9 @@ use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::site::{MemberRequest, RunPlan};
-use landfall_proto::model::{Goal, PromotionId, Replica, RunOptions, RunStep, RunVm, Side, SiteRun, StayStep};
+use landfall_proto::model::{
+    Goal, PromotionId, Replica, RunOptions, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
+};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -263,6 +265,10 @@ async fn what_hosts_lack(context: &AgentContext, state: &State, run: &SiteRun) -
 async fn carry_out(context: &AgentContext, state: &State, mut plan: RunPlan) -> Result<RunStatus, Refusal> {
     plan.blockers.pop().map_or(Ok(()), Err)?;
     let peer = plan.run.peer.clone();
+    if let Some(failback) = plan.run.taking_part().find_map(|row| state.failback_of(row.vm)) {
+        super::commit(&context.node, SiteChange::Cancel(failback, None)).await?;
+    }
+    let state = &context.node.state();
     let under_way = state.site.active().find(|(_, run)| run.peer == peer && run.goal != Goal::Drill);
     let under_way = under_way.filter(|_| state.refuse_run(&peer, Goal::Failover).is_err()).map(|(number, _)| number);
     let is_of_peer = |row: &RunVm| state.vm(row.vm).peer() == Some(&peer);

@@ -30,6 +30,7 @@ pub mod removing;
 mod rerouting;
 pub mod restoring;
 pub mod room;
+mod rounds;
 pub mod screens;
 mod sharing;
 pub mod signs;

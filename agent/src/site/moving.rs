@@ -1,6 +1,6 @@
 //! The plan of a move or a failback, which both sites make together. The site that the VMs come to begins its half first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -117,7 +117,9 @@ pub(super) async fn leave(
     if run.goal == Goal::Failback {
         asked.1.refuse(&state, &run, &unknown)?;
     }
+    super::rounds::propose(context, &state, &mut run).await;
     let mut plan = rehearse(context, &state, &run, &unknown).await?;
+    let run = plan.run.clone();
     // They replicate back to this site afterwards.
     plan.blockers
         .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));
@@ -178,6 +180,7 @@ async fn introduce(context: &AgentContext, run: &SiteRun, unknown: &[VmId]) -> R
 async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown: &[VmId]) -> Result<RunPlan, Refusal> {
     let mut known = for_request(run);
     known.vms.retain(|row| !unknown.contains(&row.vm));
+    let mut accepted = BTreeSet::new();
     let mut plan = RunPlan { run: run.clone(), notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
     if known.taking_part().next().is_some() {
         let asked = if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < feature::ORIGINS) {
@@ -193,8 +196,11 @@ async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown:
             disks.truncate(if known.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { fits(&disks) });
             SiteRequest::Rehearse(Form, known, disks)
         };
-        plan = RunPlan { run: run.clone(), ..ask_for_plan(context, &run.peer, asked).await? };
+        let theirs = ask_for_plan(context, &run.peer, asked).await?;
+        accepted.extend(theirs.run.vms.iter().filter(|row| theirs.run.plans_rounds(row)).map(|row| row.vm));
+        plan = RunPlan { run: run.clone(), ..theirs };
     }
+    plan.run.vms.iter_mut().for_each(|row| _ = row.progress.point.take_if(|_| !accepted.contains(&row.vm)));
     let note = |vm: VmId| match state.has_idle_replica(vm, &run.peer) {
         true => format!("it replicates to {} again; only the differences are sent", run.peer),
         false => format!("{} has no copy of it, so it gets a first copy and new images there", run.peer),

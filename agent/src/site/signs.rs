@@ -37,8 +37,9 @@ fn running_vm(run: &SiteRun, row: &RunVm) -> VmId {
 pub(super) fn of(context: &AgentContext, vm: VmId) -> Signs {
     let state = context.node.state();
     let Some((run, row)) = state.site.run_of(vm) else { return Signs::default() };
-    let (figures, sender) =
-        (context.node.runs.lock().get(&vm).cloned().unwrap_or_default(), context.senders.figures(vm));
+    let figures = context.node.runs.lock().get(&vm).cloned().unwrap_or_default();
+    let is_outbound = state.outbound(vm).is_some();
+    let sender = if is_outbound { context.senders.any_figures(vm) } else { context.senders.figures(vm) };
     let runs = |report: &landfall_vm::service::VmReport| {
         report.vm.id == running_vm(run, row)
             && report.state == VmState::Running
@@ -52,7 +53,8 @@ pub(super) fn of(context: &AgentContext, vm: VmId) -> Signs {
     let is_owed = row.progress.step == RunStep::Prepared && state.site.debts.contains(&vm);
     let running = context.node.vms.vms().map(|reports| is_owed || reports.iter().any(runs));
     let has_point = sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some());
-    let leaving = state.primaries.get(&vm).filter(|_| !run.arrives);
+    let sending = state.sending(vm).filter(|_| is_outbound || state.primaries.contains(&vm));
+    let leaving = sending.as_ref().filter(|_| !run.arrives);
     let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());
     let left_out = leaving.zip(left_out).map(|(primary, reason)| left_out::obstacle(primary, reason));
     let not_sending = leaving.and_then(paused).or(left_out).or(sender.and_then(|sender| sender.fault));

@@ -157,6 +157,9 @@ pub(super) async fn plan(context: &AgentContext, run: SiteRun, selection: &Selec
     // A VM that is here already stays where it is, and only a drill needs memory for it once more.
     replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
     give_nodes(context, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
+    if plan.run.goal == Goal::Failover {
+        super::rounds::add_inbound(context, &state, &mut plan, selection).await;
+    }
     plan.warnings.extend(short_room(context).await);
     if plan.run.taking_part().next().is_none() {
         let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));

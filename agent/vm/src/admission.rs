@@ -23,12 +23,26 @@ pub struct Candidate {
     pub folder: PathBuf,
     /// How new the verdict must be.
     pub freshness: Freshness,
+    /// What is tried in place of the replica's newest point, for a VM that comes home without a replica.
+    #[serde(default)]
+    pub fetched: Option<FetchedDefinition>,
+}
+
+/// The definition that a VM has at the other site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FetchedDefinition {
+    /// The image of its `machine` disk.
+    pub machine: PathBuf,
+    /// The root of that.
+    pub root: landfall_proto::id::Root,
+    /// All its disks.
+    pub targets: Vec<String>,
 }
 
 impl Candidate {
     /// See the fields.
     pub fn new(command: Vec<String>, terms: Terms, folder: PathBuf, freshness: Freshness) -> Self {
-        Self { command, terms, folder, freshness }
+        Self { command, terms, folder, freshness, fetched: None }
     }
 }
 

@@ -61,6 +61,8 @@ pub enum Hello {
         /// Its disks.
         disks: Vec<DiskSpec>,
     },
+    /// The home of this failed-over VM fetches it in [rounds](super::rounds).
+    Rounds(Form<7>, VmId),
 }
 
 /// The answer to [`Hello`].

@@ -22,5 +22,6 @@ pub mod reach;
 pub mod reading;
 pub mod rewind;
 pub mod room;
+pub mod rounds;
 pub mod site;
 pub mod traffic;

@@ -12,6 +12,8 @@ pub struct VmLoad {
     pub vm: VmId,
     /// Its replicated disks.
     pub disks: Vec<DiskLoad>,
+    /// Whether it comes home in rounds, and so needs no replica there.
+    pub in_rounds: bool,
 }
 
 /// How much one disk holds, by the sizes of its files.
@@ -40,4 +42,6 @@ pub struct RoomNeed {
     pub lasting_bytes: u64,
     /// What is used for a while. VMs that lack it wait for each other, so only the largest counts.
     pub passing_bytes: u64,
+    /// The log of the largest round. `--in-place` does without it.
+    pub log_bytes: u64,
 }

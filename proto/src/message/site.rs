@@ -160,6 +160,8 @@ pub enum MemberRequest {
     GiveUpRun(Form<7>, VmId, Option<MemberId>),
     /// Would this VM start on you?
     Verdict(Form<7>, VmId, Freshness),
+    /// Could you write these disks of this VM in rounds, without a replica?
+    TakesRounds(Form<7>, VmId, Vec<DiskSpec>),
 }
 
 /// An export or a seed that is under way.

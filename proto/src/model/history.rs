@@ -54,6 +54,8 @@ pub enum HistoryStep {
     Stay(Form<6>, StayStep),
     /// [`FailoverStep::Depart`], although the other site may lack the memory.
     DepartOvercommitted(Form<7>, PromotionId),
+    /// A step of its failback in rounds.
+    Failback(Form<7>, super::FailbackStep),
 }
 
 /// A step of a VM that is failed over to this site: its own points, and its restart on another host.

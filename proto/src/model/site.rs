@@ -264,6 +264,11 @@ impl SiteRun {
         self.goal == Goal::Failback && self.arrives && progress.failover.is_some() && progress.step < RunStep::Released
     }
 
+    /// Whether the plan of a failback brings the VM of `row` home in rounds. Its row then names the point of its failover.
+    pub fn plans_rounds(&self, RunVm { progress, .. }: &RunVm) -> bool {
+        self.goal == Goal::Failback && progress.step == RunStep::Waiting && progress.point.is_some()
+    }
+
     /// Whether a VM or the run itself has failed.
     pub fn has_failed(&self) -> bool {
         self.fault.is_some() || self.taking_part().any(|row| row.progress.fault.is_some())
@@ -387,4 +392,6 @@ pub enum SiteChange {
     Unbar(Form<6>, VmId),
     /// Whether this peer has rules of subnets for the VMs of this site.
     HasRules(Form<6>, Fqdn, bool),
+    /// This run may write piece by piece what it cannot log whole.
+    InPlace(Form<7>, u64),
 }

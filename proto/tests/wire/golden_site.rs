@@ -209,6 +209,7 @@ fn load() -> VmLoad {
     VmLoad {
         vm: vm(),
         disks: disks().into_iter().map(|disk| DiskLoad { disk, data_bytes: 9, written_bytes: 5 }).collect(),
+        in_rounds: true,
     }
 }
 
@@ -221,6 +222,7 @@ fn needs() -> Vec<RoomNeed> {
         available_bytes: 9,
         lasting_bytes: 5,
         passing_bytes: 3,
+        log_bytes: 2,
     }]
 }
 

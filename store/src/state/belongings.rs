@@ -124,6 +124,10 @@ impl State {
         if let Some((number, ..)) = self.site.restore_of(vm) {
             self.give_run_up(entry, number, None);
         }
+        self.refuse_inbound_run(vm)?;
+        if self.refuse_torn(vm).is_err() {
+            self.site.inbound.take(&vm);
+        }
         self.site.half_restored.take(&vm);
         if self.replicated(vm).is_none() {
             self.record_return(vm);

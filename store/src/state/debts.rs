@@ -33,6 +33,7 @@ impl State {
             .or(restore.map(|(_, run, _)| run.token))
             .or_else(|| self.moves_in_as(vm))
             .or_else(|| Some(self.planned_restart(vm)?.id))
+            .or_else(|| Some(self.stops_for_failback(vm)?.token))
     }
 
     pub(super) fn owe_start(&mut self, entry: Entry, host: MemberId, vm: VmId, by: PromotionId) -> Result<(), Refusal> {

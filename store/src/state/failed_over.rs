@@ -138,6 +138,9 @@ impl State {
 
     /// Ends the record, unless a restore has failed `vm` over again. A replica that stays is its primary's again.
     pub(super) fn end_record(&mut self, vm: VmId) {
+        if !self.promotions.contains(&vm) {
+            self.site.overwritten.take(&vm);
+        }
         if !self.promotions.contains(&vm)
             && let Some(record) = self.site.failed_over.take(&vm)
             && let Some(replica) = self.replicas.edit(&vm)

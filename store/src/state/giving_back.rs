@@ -42,7 +42,7 @@ impl State {
         Ok(())
     }
 
-    fn fail_in_site_run(&mut self, entry: Entry, vm: VmId, why: &Refusal) {
+    pub(super) fn fail_in_site_run(&mut self, entry: Entry, vm: VmId, why: &Refusal) {
         let is_open = |run: &SiteRun| run.arrives && run.row(vm).is_some_and(|row| !row.progress.step.is_over());
         let number = self.site.active().find(|(_, run)| is_open(run)).map(|(number, _)| number);
         let rows = number.and_then(|number| self.site.runs.edit(&number)).into_iter().flat_map(|run| &mut run.vms);

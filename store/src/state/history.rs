@@ -52,6 +52,7 @@ impl State {
             HistoryStep::MoveIn(point) => self.move_in(entry, vm, *point),
             HistoryStep::TakenIn(_, id, taken) => self.taken_in(entry, vm, *id, taken),
             HistoryStep::Stay(_, step) => self.stay_step(entry, vm, step),
+            HistoryStep::Failback(_, step) => self.failback_step(entry, vm, step).map(|()| Outcome::Done),
             _ => Err(Refusal::invalid("step", "unknown", "upgrade this host")),
         }
     }
@@ -96,6 +97,7 @@ impl State {
         self.refuse_tested(vm)?;
         let under = match self.promotions.get(&vm).map(|promotion| (promotion.id, promotion.state)) {
             Some((id, state)) => {
+                self.cancel_failback(entry, vm);
                 self.set_promotion(vm, PromotionState::Abandoning)?;
                 // The other site has agreed to keep its replica under that failover, and may do so already.
                 self.rewound_under(vm).or((state == PromotionState::Reversing).then_some(id))

@@ -131,6 +131,7 @@ impl State {
 
     pub(super) fn disable(&mut self, entry: Entry, vm: VmId) -> Answer {
         let gone = self.require_primary(vm)?.sender.is_none();
+        self.refuse_inbound_run(vm)?;
         self.refuse_unknown(vm)?;
         // Where no node here has the VM, none will ever release it or give it up: what was under way ends with its record.
         if !gone {

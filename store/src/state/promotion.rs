@@ -262,6 +262,7 @@ impl State {
     }
 
     fn withdraw(&mut self, vm: VmId, id: PromotionId) -> Answer {
+        self.refuse_overwritten(vm)?;
         match self.require_promotion(vm, id)?.state {
             PromotionState::Running | PromotionState::Withdrawing => {
                 self.set_promotion(vm, PromotionState::Withdrawing)
@@ -326,7 +327,7 @@ impl State {
                 .field("vm")
                 .remedy("enable its replication first: `landfall vm enable VM --to CAP`")
         })?;
-        if !self.vm(vm).is_sent() {
+        if !self.vm(vm).is_sent() || self.site.inbound.contains(&vm) {
             let message = format!("{} is not being replicated now", primary.vm.name);
             return Err(Refusal::new(Class::Refused, codes::NOT_REPLICATING, message)
                 .field("vm")

@@ -30,7 +30,9 @@ impl SiteState {
 
     fn restore_is_past(&self, vm: VmId, first: RunStep) -> bool {
         let is_past = |row: &RunVm| (first..=RunStep::Released).contains(&row.progress.step);
-        self.half_restored.contains(&vm) || self.restore_of(vm).is_some_and(|(.., row)| is_past(row))
+        self.inbound.contains(&vm)
+            || self.half_restored.contains(&vm)
+            || self.restore_of(vm).is_some_and(|(.., row)| is_past(row))
     }
 
     /// Whether a restore keeps `vm` from starting.
@@ -38,7 +40,7 @@ impl SiteState {
         self.restore_is_past(vm, RunStep::Stopping)
     }
 
-    /// Whether the disks of `vm` belong to a restore, so that nothing is sent of them.
+    /// Whether the disks of `vm` belong to a restore or a failback, so that nothing is sent of them.
     pub fn is_being_restored(&self, vm: VmId) -> bool {
         self.restore_is_past(vm, RunStep::Stopped) && !planted::is(Bug::HalfRestoredSent)
     }
@@ -64,6 +66,7 @@ impl State {
     /// Prepares the beginning of a restore of `vm`, by either way.
     pub(super) fn admit_restore(&mut self, entry: Entry, goal: Goal, vm: VmId) -> Result<(), Refusal> {
         if goal == Goal::Restore { self.refuse_restore(vm) } else { self.refuse_rewind(vm) }?;
+        self.cancel_failback(entry, vm);
         if let Some(number) = self.restore_that_gives_way(vm) {
             for row in self.site.runs.edit(&number).into_iter().flat_map(|run| &mut run.vms) {
                 row.progress = row.progress.at(RunStep::Done, entry.at);
@@ -78,7 +81,7 @@ impl State {
         let refused = |code, why: &str, remedy: String| {
             Err(Refusal::new(Class::Refused, code, format!("VM {vm} {why}")).field("vm").remedy(remedy))
         };
-        if self.site.run_of(vm).is_some() || self.rewinds_to(vm).is_some() {
+        if (self.site.run_of(vm).is_some() && self.failback_of(vm).is_none()) || self.rewinds_to(vm).is_some() {
             return refused(codes::SITE_RUN, "takes part in a site run", "`landfall site status` shows it".to_owned());
         }
         let Some(promotion) = self.promotions.get(&vm) else { return self.refuse_branched(vm) };
@@ -93,6 +96,7 @@ impl State {
 
     /// The nodes of restores are given up by `cluster recover`. One that was fetching may have begun to write since.
     pub(super) fn doubt_restores(&mut self) {
+        self.doubt_inbound();
         let may_write = |row: &&RunVm| {
             let has_lost_node = row.progress.node.as_ref().is_none_or(|node| self.member_named(node).is_none());
             has_lost_node && (RunStep::Stopped..=RunStep::Released).contains(&row.progress.step)
@@ -118,8 +122,8 @@ impl State {
         if self.site.run_of(vm).is_some() && booting.is_none() {
             return refused(codes::SITE_RUN, "takes part in a site run", "`landfall site status` shows it".to_owned());
         }
-        if self.site.half_restored.contains(&vm) {
-            let why = "has images that an earlier restore has left half written";
+        if self.site.half_restored.contains(&vm) || self.site.inbound.contains(&vm) {
+            let why = "has images that an earlier restore or failback has not completed";
             return refused(codes::IMAGE_HALF_WRITTEN, why, "`landfall doctor` names the next step".to_owned());
         }
         if primary.paused.is_some() {

@@ -2,8 +2,9 @@
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, VmId};
 use landfall_proto::model::{Answer, FailoverStep, Outcome, Promotion, PromotionId, PromotionState, Return, Side};
-use landfall_proto::{Code, Refusal};
+use landfall_proto::{Class, Code, Refusal};
 
+use super::InboundStage;
 use super::replica::first_assignment;
 use super::reversal::{COMPARE_STATUS, keep_what_runs_at, refused};
 use super::{Entry, State};
@@ -111,6 +112,19 @@ impl State {
         if let Some(blocker) = self.return_blockers(vm, back.id, parent, from).into_iter().next() {
             return Err(blocker);
         }
+        self.refuse_torn(vm)?;
+        if self
+            .site
+            .inbound
+            .get(&vm)
+            .is_some_and(|inbound| !inbound.content.is_whole() || inbound.stage == InboundStage::Defining)
+        {
+            return Err(Refusal::new(
+                Class::Unreachable,
+                codes::SITE_RUN,
+                "a round of its failback is still being written",
+            ));
+        }
         let holder = self.require_primary(vm)?.sender.ok_or_else(|| Refusal::not_found("node", "sender"))?;
         let branch = !self.departures.contains(&vm);
         self.make_replica(entry, vm, from, back.id, holder)?;
@@ -174,6 +188,7 @@ impl State {
         self.site.debts.take(&vm);
         // Its old disks are barred as an old copy from now on.
         self.site.half_restored.take(&vm);
+        self.site.inbound.take(&vm);
         self.record_leaving(vm, id);
         self.forget_lineage(vm);
         self.replicas.put(vm, first_assignment(entry, primary.vm, from.clone(), permit, often, holder));

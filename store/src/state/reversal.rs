@@ -11,7 +11,9 @@
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Since;
-use landfall_proto::model::{Answer, Outcome, PointName, Primary, Promotion, PromotionId, PromotionState, Rival, Side};
+use landfall_proto::model::{
+    Answer, HomeContent, Outcome, PointName, Primary, Promotion, PromotionId, PromotionState, Rival, Side,
+};
 use landfall_proto::{Class, Refusal};
 
 use super::site::SentAs;
@@ -216,6 +218,7 @@ impl State {
         }
         let fresh = Rival { since: entry.at, keep: None, yielded: false, ..rival.clone() };
         self.rivals.put(vm, fresh);
+        self.end_refusal(vm);
         Ok(Outcome::Done)
     }
 
@@ -230,6 +233,16 @@ impl State {
     /// P: an operator has decided. To keep what is here is final, since the other side drops its branch for it.
     pub(super) fn resolve(&mut self, vm: VmId, id: PromotionId, keep: Side) -> Answer {
         let rival = self.require_rival(vm, id)?;
+        if keep == Side::Here && self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old) {
+            let message = format!(
+                "a failback has overwritten the old copy of VM {vm}; a branch at {} keeps what that held",
+                rival.from
+            );
+            let remedy = format!(
+                "`landfall site failback` brings the VM home as it is now; `landfall failover status {vm}` there names the branch"
+            );
+            return Err(refused(codes::OLD_COPY_OVERWRITTEN, message, &remedy));
+        }
         let settled = rival.yielded || rival.keep == Some(Side::Here);
         if settled && rival.keep != Some(keep) {
             let message = format!("it is already decided which version of VM {vm} is kept");
@@ -261,7 +274,9 @@ impl State {
             dropped.push(id);
             dropped.drain(..dropped.len().saturating_sub(limits::DROPPED_BRANCHES));
             self.dropped.put(vm, dropped);
-            if let Some(primary) = self.primaries.edit(&vm) {
+            // After a round, the host knows what the disks hold.
+            let has_round = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content.round().is_some());
+            if let Some(primary) = self.primaries.edit(&vm).filter(|_| !has_round) {
                 primary.resync = Some(entry.position);
             }
         }
@@ -286,6 +301,9 @@ impl State {
                 message,
                 "wait until that is done, then run `landfall failover planned VM`",
             ));
+        }
+        if !decided_there {
+            self.refuse_overwritten(vm)?;
         }
         self.set_promotion(vm, PromotionState::Abandoning)
     }

@@ -170,8 +170,22 @@ impl State {
                 self.homes.put(vm, Vec::new());
             }
         }
+        self.begin_rounds(entry, &run);
         self.site.runs.put(number, run);
         Ok(())
+    }
+
+    /// Records the VMs that `run` brings home in rounds, or starts from their last round.
+    fn begin_rounds(&mut self, entry: Entry, run: &SiteRun) {
+        let knows_rounds = self.level >= feature::ROUNDS;
+        for row in run.vms.iter().filter(|row| knows_rounds && row.progress.step == RunStep::Waiting) {
+            match run.goal {
+                Goal::Failover => self.claim_inbound(entry, run, row.vm),
+                _ if !run.plans_rounds(row) => {}
+                _ if run.arrives => self.begin_inbound(run, row.vm),
+                _ => self.begin_outbound(row.vm, run.token),
+            }
+        }
     }
 
     /// Forgets the oldest runs that have ended.
@@ -286,16 +300,22 @@ impl State {
     pub(super) fn release_run(&mut self, entry: Entry, number: u64) -> Result<(), Refusal> {
         let is_held = |row: &RunVm| {
             let departure = self.departures.get(&row.vm).map(|departure| departure.id);
-            row.progress.step == RunStep::Stopped && departure.is_some() && departure == row.progress.failover
+            let is_at_home = self.outbound(row.vm).is_some_and(|outbound| outbound.is_last);
+            row.progress.step == RunStep::Stopped
+                && (is_at_home || (departure.is_some() && departure == row.progress.failover))
         };
-        let run = self.site.runs.get(&number);
-        if !run.is_some_and(|run| run.ended_at.is_none() && run.taking_part().all(is_held)) {
-            return Err(overtaken(number));
-        }
-        let rows = self.site.runs.edit(&number).into_iter().flat_map(|run| &mut run.vms);
-        for row in rows.filter(|row| row.progress.step == RunStep::Stopped) {
+        let run = self.site.runs.get(&number).filter(|run| run.ended_at.is_none() && run.taking_part().all(is_held));
+        let held = run.ok_or_else(|| overtaken(number))?.clone();
+        let mut run = held.clone();
+        for row in run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Stopped) {
             row.progress = row.progress.at(RunStep::Released, entry.at);
+            if self.outbound(row.vm).is_some() {
+                // By this home knows of the hand-back, however the row ends.
+                row.progress.failover = Some(departure_in(&held, row.vm));
+                self.hand_back(entry, row.vm);
+            }
         }
+        self.site.runs.put(number, run);
         Ok(())
     }
 
@@ -330,6 +350,7 @@ impl State {
             }
             return Ok(());
         }
+        run.taking_part().try_for_each(|row| self.refuse_overwritten(row.vm))?;
         // A failover is taken back VM by VM, also after its end.
         let other = self.site.active_with(&run.peer).filter(|(other, _)| *other != number);
         if let Some((other, _)) = other {
@@ -366,7 +387,11 @@ impl State {
     pub(super) fn end_run(&mut self, entry: Entry, number: u64) {
         let Some(run) = self.site.runs.edit(&number) else { return };
         run.ended_at.get_or_insert(entry.at);
+        self.site.in_place.take(&run.token);
         for row in &run.vms {
+            if self.site.outbound.get(&row.vm).is_some_and(|outbound| outbound.token == run.token) {
+                self.site.outbound.take(&row.vm);
+            }
             if self.tests.get(&row.vm).is_some_and(|test| Some(test.id) == row.progress.failover) {
                 self.tests.take(&row.vm);
             }

@@ -14,8 +14,10 @@ use super::ended_runs::EndedRun;
 use super::failed_over::FailedOver;
 use super::forks::Cancelled;
 use super::history::Rewinding;
+use super::inbound::Inbound;
 use super::options::FormerOptions;
 use super::origin::Origin;
+use super::outbound::Outbound;
 use super::site_tables::{Rows, RunsByPeer, site_tables};
 use super::vm::check_points;
 use super::volume_bars::VolumeBar;
@@ -98,6 +100,14 @@ site_tables! {
     35, level 7: pub(super) ended_runs: Table<(VmId, NodeName), EndedRun>,
     /// The latest planned failover of each VM that was begun with `--overcommit`.
     36, level 7: pub overcommitted: Table<VmId, PromotionId>,
+    /// The failed-over VMs that a failback takes home in rounds.
+    37, level 7: pub(super) outbound: Table<VmId, Outbound>,
+    /// The failed-over VMs whose old copies a failback has overwritten, each with the branch that keeps that copy.
+    38, level 7: pub(super) overwritten: Table<VmId, PromotionId>,
+    /// The VMs whose disks here a failback writes in rounds.
+    39, level 7: pub inbound: Table<VmId, Inbound>,
+    /// The runs that may write in place, by their tokens.
+    40, level 7: pub in_place: Table<PromotionId, ()>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -139,6 +149,7 @@ impl SiteState {
 
     /// Forgets what belongs to the replication of `vm`, which has ended.
     pub(super) fn forget(&mut self, vm: VmId) {
+        self.drop_inbound(vm);
         self.plans.take(&vm);
         self.proven.take(&vm);
         self.arrivals.take(&vm);
@@ -220,6 +231,7 @@ impl State {
             SiteChange::Owe(_, host, vm, by) => self.owe_start(entry, *host, *vm, *by)?,
             SiteChange::Settle(_, vm, by) => self.settle_debt(*vm, *by),
             SiteChange::Unbar(_, vm) => self.unbar(entry, *vm)?,
+            SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             _ => return Err(Refusal::invalid("change", "", "upgrade this host")),
         }
         Ok(Outcome::Done)

@@ -12,6 +12,7 @@ mod commands;
 mod ending;
 mod every_command;
 mod expectations;
+mod failbacks;
 mod ground;
 mod losses;
 mod people;

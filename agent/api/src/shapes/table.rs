@@ -271,6 +271,9 @@ macro_rules! site_operations {
         /// Takes a run back.
         POST "/v1/site/runs/{run}/cancel" => "site cancel"
         call run_cancel(path run: RunSelector, body request: RunCancel) -> Result<RunStatus, Refusal>;
+        /// Lets a failback write piece by piece what home has no room to log whole.
+        POST "/v1/site/runs/{run}/in-place" => "site failback --in-place"
+        call run_in_place(path run: RunSelector) -> Result<RunStatus, Refusal> { Err(not_supported()) }
         /// The report of a run that has its result.
         GET "/v1/site/runs/{run}/report" => "site report"
         call run_report(path run: RunSelector) -> Result<RunReport, Refusal>;

@@ -43,7 +43,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         sure: Confirmation,
     },
-    /// Protects the failed-over VMs again, and brings them home to their own images and definitions. They restart once.
+    /// Brings the failed-over VMs home to their own images and definitions. They restart once.
     /// Run it at either site.
     Failback {
         /// The only VMs to bring home, by name or UUID. Default: all.
@@ -59,6 +59,10 @@ pub(crate) enum Verb {
         /// --with wiki
         #[arg(long, value_name = "VM")]
         with: Vec<VmSelector>,
+        /// Writes piece by piece what home has no room to log whole. Such a VM exists only where it runs until that is done.
+        /// Default: off.
+        #[arg(long)]
+        in_place: bool,
         /// The same as --overcommit. Default: off.
         #[arg(long)]
         force: bool,
@@ -189,6 +193,7 @@ async fn paired(peer: Option<PeerName>, option: &str, session: &mut Session<'_>)
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     let of = |goal| RunRequest { goal: Some(goal), ..RunRequest::default() };
+    let in_place = matches!(verb, Verb::Failback { in_place: true, .. });
     let mut further = RunStart::default();
     let (request, Points { before, skip_verify }, common, Confirmation { yes, name }) = match verb {
         Verb::Failover { lost_host: Some(host), common, sure, .. } => {
@@ -200,7 +205,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::Failover { site, points, force, common, sure, .. } => {
             (RunRequest { site, force, ..of(Goal::Failover) }, points, common, sure)
         }
-        Verb::Failback { vms, start, to, with, force, common, sure } => {
+        Verb::Failback { vms, start, to, with, force, common, sure, .. } => {
             further.to = paired(to, "to", session).await?;
             further.with = names(&with);
             let request = RunRequest { vms: names(&vms), start_at: start, force, ..of(Goal::Failback) };
@@ -220,7 +225,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     let Common { except, peer, dry_run, overcommit, no_wait, .. } = common;
     let peer = paired(peer, "peer", session).await?;
     let request = RunRequest { before, skip_verify, except: names(&except), peer, dry_run, yes, name, ..request };
-    site_run::begin(RunStart { request, overcommit, ..further }, !no_wait, session).await
+    site_run::begin(RunStart { request, overcommit, ..further }, in_place, !no_wait, session).await
 }
 
 async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended> {

@@ -50,7 +50,12 @@ fn typed_name(plan: &RunStatus, session: &mut Session<'_>) -> Result<Option<Stri
     Ok(Some(console.prompt(&format!("Type {site} to continue:"))).filter(|typed| !typed.is_empty()))
 }
 
-pub(super) async fn begin(mut start: RunStart, waits: bool, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(super) async fn begin(
+    mut start: RunStart,
+    in_place: bool,
+    waits: bool,
+    session: &mut Session<'_>,
+) -> Result<(), Ended> {
     const PATH: &str = "/v1/site/runs";
     let RunRequest { yes, dry_run, .. } = start.request;
     if !yes && !dry_run && start.request.name.is_none() && session.console().can_ask() {
@@ -60,6 +65,9 @@ pub(super) async fn begin(mut start: RunStart, waits: bool, session: &mut Sessio
         start.request.name = typed_name(&plan, session)?;
     }
     let answer = session.ask_to_end(Method::POST, PATH, Some(&start), None, "beginning").await?;
+    if in_place && let Some(run) = answer.shape::<RunStatus>()?.id {
+        session.ask(Method::POST, &format!("{PATH}/{run}/in-place"), None::<&()>, None, "beginning").await?;
+    }
     if dry_run || !waits {
         return session.print::<RunStatus>(&answer);
     }

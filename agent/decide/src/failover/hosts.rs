@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::model::{PromotionId, Side};
+use landfall_proto::model::{HomeContent, PromotionId, Side};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
@@ -83,6 +83,12 @@ pub fn host_of_images(state: &State, vm: VmId, live: &BTreeSet<MemberId>) -> Opt
     let definition = state.home_definition(vm).filter(|one| Some(one.left_by) == state.left_by(vm))?;
     let host = state.member_named(&definition.node)?.id;
     (live.contains(&host) && !state.drained.contains(&host)).then_some(host)
+}
+
+/// Whether a definition of `vm` on `host` would start from older disks than those that a failback has written.
+pub fn is_outdated(state: &State, vm: VmId, host: MemberId) -> bool {
+    let is_written = state.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
+    is_written && state.inbound_host(vm).is_some_and(|writer| writer != host)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! What a host does next for one VM, and whose fault that VM shows. A VM has one task at a time.
 
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::model::{Promotion, PromotionState, RunStep, Side};
+use landfall_proto::model::{HomeContent, Promotion, PromotionState, RunStep, Side};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 use landfall_vm::service::VmRole;
@@ -31,10 +31,18 @@ pub enum Task {
     MoveIn,
     /// Shut it down for a restart on another host.
     HandToOtherHost,
+    /// Take a point for its failback; in the end, shut it down and take the last.
+    OfferHome,
     /// Make the images of a failover, and start it.
     BringUp,
     /// Reduce a second copy to the point of a completed failover, and the later ones.
     RetainPoint,
+    /// At its home, complete a round of a failback that is logged.
+    CompleteRound,
+    /// Fetch and write the next round.
+    FetchRound,
+    /// Give it the definition of its last round, and start it.
+    Arrive,
     /// Hand it to the other site.
     Depart,
     /// Begin to replicate it back.
@@ -131,13 +139,15 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     let tests = vm.test.is_some_and(|test| test.node == host);
     let failover = vm.promotion.filter(|promotion| promotion.holder == host);
     let is_elsewhere = vm.promotion.is_some() && failover.is_none();
-    let is_stray = facts.role == Some(VmRole::Primary) && is_stray(vm, host, facts.runs);
+    let is_stray = facts.role == Some(VmRole::Primary)
+        && (is_stray(vm, host, facts.runs) || super::hosts::is_outdated(state, id, host));
     let is_failed_over = facts.role == Some(VmRole::FailedOver);
     let is_reversing = failover.is_some_and(|promotion| promotion.state == PromotionState::Reversing);
     let is_given_up = vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There));
 
     let mut due = Vec::new();
     due.extend(failover.filter(|_| facts.knows_history).and_then(|failover| of_run(state, id, failover, facts.run)));
+    due.extend(of_inbound(state, id, host));
     let mut add = |task, is_due: bool| due.extend(is_due.then_some(task));
     add(Task::Vacate, state.members.get(&host).is_some_and(|member| state.ended_run(id, &member.node).is_some()));
     add(Task::Lock, vm.primary.is_some() && facts.is_locked != Some(state.is_locked(id)));
@@ -148,13 +158,15 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
         Task::RetainPoint,
         is_elsewhere && has_copy && !facts.has_retained_point && may_remove_earlier_points(state, id),
     );
-    add(Task::Depart, sends && vm.departure.is_some());
+    // Both wait for the other site, while the run learns of the hand-back sooner.
+    let awaits_hand_back = state.inbound_step(id) == Some(RunStep::Stopped);
+    add(Task::Depart, sends && vm.departure.is_some() && !awaits_hand_back);
     // Otherwise damage that nobody has found yet would be sent home as the truth.
     add(Task::Reverse, is_reversing && facts.run >= RunProgress::Up && !facts.is_verifying);
     add(Task::Adopt, is_failed_over && is_own(state, id));
     add(Task::TakeHome, holds && vm.returning.is_some());
     add(Task::PrepareHome, holds && !facts.is_home_fresh && is_written_ahead(state, id));
-    add(Task::ApplyResolution, sends && vm.rival.is_some());
+    add(Task::ApplyResolution, sends && vm.rival.is_some() && !awaits_hand_back);
     add(Task::StopGivenUp, sends && is_given_up && !vm.is_leaving_or_branched());
     add(Task::Restore, vm.primary.is_some() && restores(state, id, host));
     add(Task::StartAgain, facts.is_start_due);
@@ -171,7 +183,19 @@ fn of_run(state: &State, vm: VmId, failover: &Promotion, progress: RunProgress) 
         running if running.is_none_or(|running| running.point.is_none()) => Some(Task::FindNewestPoint),
         _ if state.moves_in_as(vm).is_some() => Some(Task::MoveIn),
         _ if state.planned_restart(vm).is_some() => Some(Task::HandToOtherHost),
-        _ => (progress < RunProgress::Settled).then_some(Task::BringUp),
+        _ if state.stops_for_failback(vm).is_some() => (!state.outbound(vm)?.is_last).then_some(Task::OfferHome),
+        _ if progress < RunProgress::Settled => Some(Task::BringUp),
+        _ => state.outbound(vm)?.point.is_none().then_some(Task::OfferHome),
+    }
+}
+
+/// The task of `host` for a VM that comes home in rounds.
+fn of_inbound(state: &State, vm: VmId, host: MemberId) -> Option<Task> {
+    let inbound = state.site.inbound.get(&vm).filter(|_| state.inbound_host(vm) == Some(host))?;
+    match inbound.content {
+        _ if state.fetches_rounds(vm) => Some(Task::FetchRound),
+        HomeContent::Logged(_) => (inbound.host == host).then_some(Task::CompleteRound),
+        _ => state.is_back(vm).then_some(Task::Arrive),
     }
 }
 

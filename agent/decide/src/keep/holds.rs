@@ -19,6 +19,7 @@ pub fn committed(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms
         (HoldReason::Failover, state.runs_from(vm)),
         (HoldReason::Failover, state.rewinds_to(vm)),
         (HoldReason::Run, waiting.and_then(|(_, row)| row.progress.point)),
+        (HoldReason::Run, state.outbound(vm).and_then(|outbound| outbound.point)),
     ];
     let used = uses.into_iter().filter(|(_, point)| point.is_some_and(|point| point.sequence == sequence));
     let mut holds: Vec<Hold> = used.map(|(reason, _)| reason.undated()).collect();

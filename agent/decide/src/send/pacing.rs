@@ -4,9 +4,12 @@
 //! one before it sends, so that all of them together stay below it also while they cannot reach each other. The price
 //! is that a node's unused share is lost.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use landfall_proto::model::Primary;
 use landfall_proto::seam::Time;
+use landfall_store::State;
 
 /// What may be caught up after a pause, in time: a busy machine wakes a sender late, and in ten seconds this is 2.5 %
 /// of what the limit allows.
@@ -48,6 +51,15 @@ pub fn piece(rate: u64) -> usize {
 /// What one of `senders` nodes may take of a cluster's limit of `rate` bytes a second.
 pub fn share(rate: Option<u64>, senders: usize) -> Option<u64> {
     rate.map(|rate| (rate / (senders as u64).max(1)).max(1))
+}
+
+/// Into how many shares the limit goes: one for each node that sends primaries, and one for each that serves a failback.
+pub fn sending_nodes(state: &State) -> usize {
+    let is_free =
+        |primary: &&Primary| primary.rivals.is_empty() && primary.stopped.is_none() && primary.paused.is_none();
+    let senders: BTreeSet<_> = state.primaries.values().filter(is_free).filter_map(|primary| primary.sender).collect();
+    let leaving = state.failovers().filter(|vm| state.outbound(vm.id).is_some());
+    senders.len() + leaving.filter_map(|vm| Some(vm.replica?.holder)).collect::<BTreeSet<_>>().len()
 }
 
 #[cfg(test)]

@@ -16,12 +16,13 @@ const NAMED_MAX: usize = 12;
 /// One need for each file system.
 pub fn add_up(needs: Vec<RoomNeed>) -> Vec<RoomNeed> {
     let mut sums = BTreeMap::<_, RoomNeed>::new();
-    for need in needs.into_iter().filter(|need| total(need) > 0) {
+    for need in needs.into_iter().filter(|need| total(need) > 0 || need.log_bytes > 0) {
         let empty = RoomNeed { lasting_bytes: 0, ..need.clone() };
         let sum = sums.entry((need.node, need.file_system)).or_insert(empty);
         sum.available_bytes = sum.available_bytes.min(need.available_bytes);
         sum.lasting_bytes = sum.lasting_bytes.saturating_add(need.lasting_bytes);
         sum.passing_bytes = sum.passing_bytes.max(need.passing_bytes);
+        sum.log_bytes = sum.log_bytes.max(need.log_bytes);
     }
     sums.into_values().collect()
 }
@@ -60,6 +61,17 @@ pub fn growth(load: &DiskLoad, file: &File) -> u64 {
     if file.keeps_old_data { load.written_bytes } else { load.written_bytes.min(unallocated) }
 }
 
+/// What a plan says if the log of a round may fit nowhere at `site`.
+pub fn short_for_log(site: &Fqdn, needs: &[RoomNeed]) -> Option<String> {
+    let logs = needs.iter().map(|need| RoomNeed { passing_bytes: need.log_bytes, ..need.clone() });
+    let shortage =
+        shortages(site, logs.collect()).into_iter().next().filter(|_| needs.iter().any(|need| need.log_bytes > 0))?;
+    Some(format!(
+        "The differences may not fit into a log: {shortage}. The failback then needs --in-place, with which a VM exists only \
+         where it runs until its disks are written."
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -67,6 +79,7 @@ mod tests {
     #[test]
     fn what_lasts_adds_up_on_each_file_system_and_what_passes_counts_once() {
         let need = |node: &str, file_system, gibibytes: u64| RoomNeed {
+            log_bytes: 0,
             node: node.parse().unwrap(),
             file_system,
             folder: "/pool".to_owned(),

@@ -1,5 +1,8 @@
 //! What comes next for a VM, and at which site: the only place that decides it. docs/failover-one-vm.md has the same order.
 
+#[path = "next_step_home.rs"]
+mod home;
+
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::next::{Action, Need, NextStep};
 use landfall_api::shapes::words::Step;
@@ -80,6 +83,7 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<Ne
     let advice = Advice { state, vm, seen, peer };
     let mut next = match vm.phase() {
         Phase::RightUnknown => advice.right_unknown(),
+        _ if state.site.inbound.contains(&vm.id) => advice.coming_home()?,
         Phase::Branched { keep, yielded } => advice.branched(keep, yielded),
         Phase::Leaving(departure) => advice.leaving(departure),
         Phase::FailedOver { branch, state } => {
@@ -328,7 +332,7 @@ impl Advice<'_> {
                     waiting(format!("it does not start here yet; if that lasts, {back} returns it to where it was"));
                 Some(or(step, former.is_none().then_some(Action::Cancel)))
             }
-            _ => restarting(self.state, id).map(waiting),
+            _ => restarting(self.state, id).map(waiting).or_else(|| self.going_home()),
         }
     }
 

@@ -4,8 +4,8 @@ use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
-    Command, FailoverStep, HistoryStep, Loss, LossIfDied, PointName, PromotionId, PromotionState, Right, Side,
-    SiteChange, StayChange, StayStep,
+    Command, FailbackStep, FailoverStep, HistoryStep, Loss, LossIfDied, PointName, PromotionId, PromotionState, Right,
+    Side, SiteChange, StayChange, StayStep,
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -142,4 +142,9 @@ pub fn is_misplaced(vm: &VmRecord<'_>, action: FailoverAction, refusal: &Refusal
         (FailoverAction::Unplanned, codes::NO_REPLICA) => true,
         _ => false,
     }
+}
+
+/// The command that commits a `step` of the failback of `vm`.
+pub fn failback_command(vm: VmId, step: FailbackStep) -> Command {
+    command_of(vm, HistoryStep::Failback(Form, step))
 }

@@ -67,7 +67,7 @@ mod matrix_tests;
 #[cfg(test)]
 mod opening_tests;
 #[cfg(test)]
-mod test_primary;
+pub(crate) mod test_primary;
 
 pub use chains::base;
 pub use chains::chain;
@@ -86,6 +86,7 @@ pub use damage::sweep;
 pub use failovers::branch;
 pub use failovers::closing;
 pub use failovers::giving_way::{OwnPoints, Surplus};
+pub use failovers::old_copy::Upload;
 pub use failovers::old_images;
 pub use failovers::run;
 pub use failovers::run::{NetworkPlaces, RunFolder};
@@ -94,6 +95,7 @@ pub use reading::changes;
 pub use reading::diff;
 pub use reading::export;
 pub use reading::export::{ExportReport, PinnedPoint};
+pub use reading::offer::Offer;
 pub use reading::overlap::PointsDisk;
 pub use receiving::agreed;
 pub use receiving::agreed::StagedLog;

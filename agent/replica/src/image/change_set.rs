@@ -309,3 +309,8 @@ impl ChangeSetWriter {
         Ok(())
     }
 }
+
+/// The room that `extent` takes in a change set's file.
+pub fn logged_bytes(extent: &Extent) -> u64 {
+    HEAD_BYTES as u64 + super::extent::data_length(extent)
+}

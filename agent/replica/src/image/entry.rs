@@ -15,7 +15,7 @@ use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
 const PRINT_BYTES: usize = 5;
 const LEAF_BLOCKS: usize = (LEAF_BYTES / BLOCK_BYTES) as usize;
 /// What the entry of a leaf takes. That of a block is its hash alone.
-pub(super) const LEAF_ENTRY_BYTES: u64 = HASH_BYTES + (LEAF_BLOCKS * PRINT_BYTES) as u64;
+pub(crate) const LEAF_ENTRY_BYTES: u64 = HASH_BYTES + (LEAF_BLOCKS * PRINT_BYTES) as u64;
 
 /// What the nodes of a sender's index are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl IndexForm {
 
 /// The entry of a block or a leaf.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     pub hash: Hash,
     prints: [[u8; PRINT_BYTES]; LEAF_BLOCKS],
 }
@@ -101,7 +101,7 @@ impl HashIndex {
     }
 
     /// The entries of nodes `first` and after, at most `count` of them.
-    pub(super) fn entries(&self, first: u64, count: u64) -> Result<Vec<Entry>, Refusal> {
+    pub(crate) fn entries(&self, first: u64, count: u64) -> Result<Vec<Entry>, Refusal> {
         if self.form() == IndexForm::Blocks {
             return Ok(self
                 .read(first, count)?

@@ -97,6 +97,11 @@ impl Order {
         end.saturating_sub(touched.max(extent.offset / unit_bytes))
     }
 
+    /// Whether everything before `end` of `disk` has come.
+    pub(crate) fn has_passed(&self, disk: u16, end: u64) -> bool {
+        self.next >= Some((disk, end))
+    }
+
     /// Notes that everything before `end` of `disk` has come.
     pub fn passed(&mut self, disk: u16, end: u64) {
         self.next = Some((disk, end));

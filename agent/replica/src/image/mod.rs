@@ -23,7 +23,7 @@ mod cut;
 pub(crate) mod digest;
 mod direct;
 pub mod durable;
-mod entry;
+pub(crate) mod entry;
 pub mod extent;
 mod file;
 mod hashes;

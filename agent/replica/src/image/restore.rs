@@ -21,7 +21,7 @@ use super::qemu::Writable;
 use super::regions::REGION_BYTES;
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use super::unchanged::{Volumes, uncache};
-use super::{HashIndex, Image, Readable, block_hashes, extent, links};
+use super::{HashIndex, Image, IndexFolder, Readable, block_hashes, extent, links};
 use crate::codes;
 use crate::evidence::{self, Data, ONLY_COPY, Uses};
 
@@ -45,8 +45,10 @@ pub struct RestoredDisk {
     pub bytes: u64,
 }
 
+type Update<'a> = &'a mut dyn FnMut(u64, Entry) -> Result<(), Refusal>;
+
 /// The root of the first `bytes` of a disk that has an `index`, with other hashes for some blocks.
-struct Patched<'a> {
+struct Patched<'a, 'u> {
     index: &'a HashIndex,
     disk: &'a Writable,
     bytes: u64,
@@ -57,14 +59,18 @@ struct Patched<'a> {
     blocks: Vec<Hash>,
     /// Whether each node that was read is as the index says.
     is_kept: bool,
+    /// Takes the new entry of each of those nodes.
+    update: Option<Update<'u>>,
 }
 
-impl Patched<'_> {
+impl Patched<'_, '_> {
     /// The hash of `block`, whose node is read from the disk. Blocks come in order.
     fn block(&mut self, block: u64) -> Result<&mut Hash, Refusal> {
         let node = block / self.index.node_blocks();
         let first = node * self.index.node_blocks();
-        if self.node.replace(node) != Some(node) {
+        if self.node != Some(node) {
+            self.close_node()?;
+            self.node = Some(node);
             self.blocks.drain(..).for_each(|hash| self.merger.push(hash));
             self.keep_until(first)?;
             let start = first * BLOCK_BYTES;
@@ -73,6 +79,11 @@ impl Patched<'_> {
             self.is_kept &= self.index.read(node, 1)? == [Entry::of(self.disk.bytes(), &self.blocks).hash];
         }
         Ok(&mut self.blocks[(block - first) as usize])
+    }
+
+    fn close_node(&mut self) -> Result<(), Refusal> {
+        let open = self.node.zip(self.update.as_mut());
+        open.map_or(Ok(()), |(node, update)| update(node, Entry::of(self.bytes, &self.blocks)))
     }
 
     /// The blocks before `end` that have no hash yet are as in the index.
@@ -135,6 +146,36 @@ impl RestoredDisk {
 
     /// Refuses unless the point of `index` has every block that the `log` overwrites (R15), and the result has its root.
     pub fn check(&self, log: &Path, index: &HashIndex, volumes: &Volumes) -> Result<(), Refusal> {
+        let root = self.patch(log, index, volumes, None)?;
+        self.require(root.map(Root))
+    }
+
+    /// Refuses unless the image gets the wanted content with this `root`.
+    pub(crate) fn require(&self, root: Option<Root>) -> Result<(), Refusal> {
+        match root == Some(self.to) {
+            true => Ok(()),
+            false => Err(self
+                .refused(codes::ROOT_MISMATCH, "would not match the point after the received differences are written")),
+        }
+    }
+
+    /// Checks what the `log` overwrites as [`RestoredDisk::check`] does. Keeps the index of the result, and returns its root.
+    pub(crate) fn index_after(&self, log: &Path, indexes: &IndexFolder, volumes: &Volumes) -> Result<Root, Refusal> {
+        let target = &self.image.target;
+        let index = indexes.find(target, &self.from)?.ok_or_else(|| Refusal::not_found("index", target.as_str()))?;
+        let mut update = indexes.begin_update(target, &index)?;
+        self.patch(log, &index, volumes, Some(&mut |node, entry| update.change(node, entry)))?;
+        indexes.keep_update(target, update)
+    }
+
+    /// The root that the image would have with the `log`; none if an `update` takes the changes instead.
+    fn patch(
+        &self,
+        log: &Path,
+        index: &HashIndex,
+        volumes: &Volumes,
+        update: Option<Update<'_>>,
+    ) -> Result<Option<Hash>, Refusal> {
         let changed = || self.refused(ONLY_COPY, "has blocks that its newest recovery point lacks");
         uncache(&self.image.path)?;
         let disk = Writable::open(&self.image, volumes)?;
@@ -149,6 +190,7 @@ impl RestoredDisk {
             node: None,
             blocks: Vec::new(),
             is_kept: true,
+            update,
         };
         self.each_extent(log, |extent| {
             let (first, end) = extent::block_range(extent);
@@ -157,11 +199,7 @@ impl RestoredDisk {
             }
             if result.is_kept || planted::is(Bug::RestoredWithoutPoint) { Ok(()) } else { Err(changed()) }
         })?;
-        match result.finish()? == Some(self.to.0) {
-            true => Ok(()),
-            false => Err(self
-                .refused(codes::ROOT_MISMATCH, "would not match the point after the received differences are written")),
-        }
+        if result.update.is_some() { result.close_node().map(|()| None) } else { result.finish() }
     }
 
     /// The most bytes by which writing the `log` makes the image's file larger. A volume has all its room already.

@@ -47,7 +47,12 @@ impl Failover {
         if self.has_memory(vm) {
             verdict.demand = Demand::default();
         }
-        for other in state.replicas.keys().filter(|other| **other != vm && self.is_on_its_way(&state, **other)) {
+        for other in state
+            .replicas
+            .keys()
+            .chain(state.site.inbound.keys())
+            .filter(|other| **other != vm && self.is_on_its_way(&state, **other))
+        {
             let tried = self.verdicts.lock().get(other).map(|known| known.demand).filter(|demand| demand.bytes > 0);
             take(
                 &mut verdict.supply,
@@ -57,8 +62,12 @@ impl Failover {
         verdict
     }
 
-    /// Until a failback has reversed its replication, home has no point to try. It knows what the old copy lacks.
+    /// Until a failback has fetched the VM's definition, home has nothing to try. It knows what the old copy lacks.
     async fn verdict_on_old_copy(&self, vm: VmId) -> Verdict {
+        let fetched = self.homecomings.lock().get(&vm).and_then(|home| home.candidate.clone());
+        if let Some(candidate) = fetched {
+            return self.try_candidate(vm, &candidate).await.unwrap_or_else(|why| Verdict::pending(why.message));
+        }
         let mut verdict = Verdict::default();
         verdict.notes.extend(self.node.vms.notes(Some(vm)).await.into_iter().filter(admission::is_loss));
         verdict
@@ -75,6 +84,11 @@ impl Failover {
         (is_restarted || self.homecomings.lock().get(&vm).is_some_and(|home| home.will_start)) && !self.has_memory(vm)
     }
 
+    async fn try_candidate(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
+        let asked = timeout(SERVICE_DEADLINE, self.node.vms.service()?.admit(vm, candidate)).await;
+        asked.unwrap_or_else(|_| Err(silent("say whether a VM can be started")))
+    }
+
     /// Asks the VM service, and records its verdict. `Err` if it does not answer.
     pub(in crate::failover) async fn try_out(
         &self,
@@ -89,8 +103,7 @@ impl Failover {
         } else {
             let folder = self.replicas.folder(&replica.storage, vm)?;
             let candidate = Candidate::new(command, self.terms(replica).await?, folder, freshness);
-            let asked = timeout(SERVICE_DEADLINE, self.node.vms.service()?.admit(vm, &candidate)).await;
-            asked.unwrap_or_else(|_| Err(silent("say whether a VM can be started")))?
+            self.try_candidate(vm, &candidate).await?
         };
         // That a service knows no trials is for a plan to say, not for `doctor`.
         if freshness == Freshness::Recent || !verdict.notes.iter().any(|note| note.code == codes::NOT_TRIED) {

@@ -102,7 +102,9 @@ impl Failover {
     fn complete_lost_restores(&self, state: &State, reserved: &[VmId]) -> BTreeSet<VmId> {
         let begun_here = reserved.iter().filter(|vm| is_half_written(&self.node, **vm));
         let is_here = |vm: &&VmId| self.node.vms.vm(**vm).is_some_and(|report| report.role == VmRole::Primary);
-        let is_lost = |vm: &&VmId| state.site.restore_of(**vm).is_none() && !state.replicas.contains(*vm);
+        let is_lost = |vm: &&VmId| {
+            state.site.restore_of(**vm).is_none() && !state.replicas.contains(*vm) && !state.site.inbound.contains(*vm)
+        };
         let lost: BTreeSet<VmId> =
             begun_here.chain(state.site.half_restored.keys()).filter(is_here).filter(is_lost).copied().collect();
         for &vm in &lost {

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::codes;
+use crate::decide::failover::hosts::is_outdated;
 use crate::decide::failover::hosts::{held_promotion, is_old_copy, must_give_way};
 use crate::decide::failover::next_task::{is_stray, is_unrecorded};
 use crate::failover::Failover;
@@ -77,7 +78,8 @@ impl Failover {
 
     /// Does nothing unless this node has an old copy of `vm` that is off.
     pub(in crate::failover) async fn set_old_copy_aside(&self, vm: VmId) -> Result<(), Refusal> {
-        if !is_old_copy(&self.node.state().vm(vm), self.node.me) {
+        let state = self.node.state();
+        if !is_old_copy(&state.vm(vm), self.node.me) && !is_outdated(&state, vm, self.node.me) {
             return Ok(());
         }
         let service = self.node.vms.service()?;

@@ -22,6 +22,7 @@ use landfall_replica::folder::export::PinnedPoint;
 use landfall_replica::folder::run::OwnDisks;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
+use landfall_vm::admission::Candidate;
 use landfall_vm::launching::is_disk_of_guest;
 use parking_lot::Mutex;
 
@@ -48,13 +49,17 @@ pub(in crate::failover) struct Homecoming {
     pub(in crate::failover) signs: Signs,
     /// Whether the run will start the VM here, so that its memory is spoken for.
     pub(in crate::failover) will_start: bool,
-    written_at: Option<Time>,
+    pub(super) written_at: Option<Time>,
     /// The point that the images hold: with it the next differences are known without reading them.
     pub(in crate::failover) base: Option<PinnedPoint>,
     /// Its volumes, which need not be hashed again while they are held.
     pub(in crate::failover) volumes: Volumes,
     /// The room of a restore, from its last check to its writing.
     pub(super) growth: Growth,
+    /// Its disks, between the rounds of its failback.
+    pub(super) rounds: Option<super::rounds::Rounds>,
+    /// What is tried of it in place of a replica.
+    pub(in crate::failover) candidate: Option<Candidate>,
 }
 
 /// The step of `vm` in a run that brings it here.
@@ -71,14 +76,21 @@ fn branch_of_stand_ins(id: PromotionId) -> PromotionId {
 impl Failover {
     pub(in crate::failover) fn forget_homecomings(&self, state: &State) {
         self.homecomings.lock().retain(|vm, _| arriving(state, *vm).is_some() || state.site.is_being_restored(*vm));
+        // What an earlier run has found says nothing of the next.
+        let is_idle = |vm: &VmId| state.site.inbound.contains(vm) && state.inbound_step(*vm) < Some(RunStep::Writing);
+        for (_, home) in self.homecomings.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {
+            *home = Homecoming { rounds: home.rounds.take(), ..Homecoming::default() };
+        }
     }
 
     /// Whether the old images of `vm` were written lately, or will not be.
     pub(in crate::failover) fn is_home_fresh(&self, vm: VmId) -> bool {
-        self.homecomings.lock().get(&vm).is_some_and(|home| {
-            home.signs.note.is_some()
-                || home.written_at.is_some_and(|at| self.node.outside.clock.now().since(at) < REFRESH)
-        })
+        self.home_signs(vm).note.is_some() || self.was_admitted_lately(vm)
+    }
+
+    pub(super) fn was_admitted_lately(&self, vm: VmId) -> bool {
+        let written_at = self.homecomings.lock().get(&vm).and_then(|home| home.written_at);
+        written_at.is_some_and(|at| self.node.outside.clock.now().since(at) < REFRESH)
     }
 
     /// What is known here of the own images of `vm`.
@@ -130,6 +142,11 @@ impl Failover {
     async fn admit_arrival(&self, vm: VmId) -> Result<(), Refusal> {
         let points = self.replicas.figures(vm).await.map(|figures| figures.points).unwrap_or_default();
         let stays_off = points.last().is_some_and(|point| point.consistency == Consistency::Off);
+        self.admit_here(vm, stays_off).await
+    }
+
+    /// The same, if it is known whether the VM `stays_off`.
+    pub(super) async fn admit_here(&self, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
         self.change_home(vm, |home| home.will_start = !stays_off);
         let overcommit = self.node.state().site.run_of(vm).is_some_and(|(run, _)| run.options.force);
         let admitted =

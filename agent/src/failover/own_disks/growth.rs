@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::room::{self, Reservation};
+use landfall_vm::service::Image;
 
 use crate::codes;
 use crate::decide::failover::own_disks::{DiskAction, Plan, left_free};
@@ -27,12 +28,19 @@ pub(super) fn allocated_bytes(file: &Path) -> u64 {
 
 impl Growth {
     pub(super) fn reserve(plan: &Plan) -> Result<Self, Refusal> {
+        Self::of_images(plan.actions.iter().filter_map(|(_, action)| match action {
+            DiskAction::Written { image, growth, .. } => Some((image.clone(), *growth)),
+            _ => None,
+        }))
+    }
+
+    /// For these images, each with the bytes by which it grows.
+    pub(super) fn of_images(images: impl IntoIterator<Item = (Image, u64)>) -> Result<Self, Refusal> {
         let mut all = Vec::new();
-        for (_, action) in &plan.actions {
-            let DiskAction::Written { image, growth: growth @ 1.., .. } = action else { continue };
+        for (image, growth) in images.into_iter().filter(|(_, growth)| *growth > 0) {
             let file = stored_in(&image.path).to_owned();
             let mut reservation = room::reserve(&file, "writing it", 0)?;
-            reservation.resize(*growth, left_free(room::balance(&file)?.total)).map_err(|why| {
+            reservation.resize(growth, left_free(room::balance(&file)?.total)).map_err(|why| {
                 Refusal::new(Class::Refused, codes::NO_ROOM, why.message)
                     .remedy("free space there, and repeat the command")
             })?;

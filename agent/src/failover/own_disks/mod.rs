@@ -1,9 +1,10 @@
 //! All that writes into a VM's own images.
 //!
 //! - `survey` has the plan made, for a dry run and again before the first write;
-//! - `failback` gives them what the VM has written at the other site, by `writing`; `choice` knows which are its own;
+//! - `rounds` gives them what the VM has written at the other site; `choice` knows which are its own;
+//! - `failback` does that by `writing`, for a VM that has a replica here;
 //! - `moving_in` does that for a VM that was failed over to its home;
-//! - `restore` gives them an older state;
+//! - `restore` gives them an older state, and `log` finds room for its differences and for those of a round;
 //! - `needs` says beforehand which room a move takes, and `growth` reserves that of the images;
 //! - `volumes` has the other hosts bar the disks that they can reach;
 //! - `pending_starts` starts a VM again that was stopped for any of this.
@@ -11,10 +12,13 @@
 pub(super) mod choice;
 pub(super) mod failback;
 mod growth;
+mod line;
+mod log;
 pub(super) mod moving_in;
 mod needs;
 pub(super) mod pending_starts;
 pub(super) mod restore;
+pub(super) mod rounds;
 mod survey;
 pub(super) mod volumes;
 pub(super) mod writing;

@@ -63,7 +63,11 @@ impl Failover {
         images.retain(|image| is_disk_of_guest(image.target.as_str()) && !excluded(&state, vm).contains(&image.target));
         let this = self.clone();
         blocking(move || {
-            let load = VmLoad { vm, disks: images.iter().map(|image| this.load_of(&state, vm, image)).collect() };
+            let load = VmLoad {
+                vm,
+                in_rounds: false,
+                disks: images.iter().map(|image| this.load_of(&state, vm, image)).collect(),
+            };
             let mut needs = Vec::new();
             if state.vm(vm).is_failed_over() {
                 let level = state.peers.get(&to).map_or(Level::FIRST, |peer| peer.list.level.0).min(state.level);
@@ -121,7 +125,10 @@ impl Failover {
         let this = self.clone();
         blocking(move || {
             let mut needs = vec![this.need_of_indexes(&load)?];
-            if let Some(folder) = this.folder_for(&state, vm, &from).filter(|_| !state.replicas.contains(&vm)) {
+            if load.in_rounds {
+                let log_bytes = sum(&load, |disk| disk.written_bytes);
+                needs.push(RoomNeed { log_bytes, ..this.need(&this.roomiest(&own)?.folder, 0, left_free)? });
+            } else if let Some(folder) = this.folder_for(&state, vm, &from).filter(|_| !state.replicas.contains(&vm)) {
                 // The old disks become a point, and the differences are staged before they become the next.
                 let old_of = |disk: &DiskLoad| old.iter().find(|image| image.target == disk.disk.target);
                 let base = sum(&load, |disk| old_of(disk).map_or(u64::MAX, data_bytes).min(disk.data_bytes));
@@ -174,6 +181,7 @@ impl Failover {
             available_bytes: balance.leaving(left(balance.total)),
             lasting_bytes,
             passing_bytes: 0,
+            log_bytes: 0,
         })
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
+use landfall_proto::id::NodeName;
 use landfall_proto::model::{PromotionId, StayChange};
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
@@ -17,7 +18,7 @@ use crate::failover::Failover;
 use crate::node::blocking::blocking;
 
 /// How often a start fails at least, before the VM goes back.
-const TRIES: u32 = 3;
+pub(in crate::failover) const TRIES: u32 = 3;
 /// Faults that only ask for patience.
 const WAITS: [&str; 4] = [codes::STILL_RUNNING, codes::VM_BUSY, codes::VM_FROZEN, codes::ENDED];
 
@@ -32,6 +33,12 @@ pub(in crate::failover) struct FirstStart {
     failing_since: Option<Instant>,
     /// Why it goes back, once that is proposed. A commit without an answer may still count, so no start follows.
     verdict: Option<Refusal>,
+}
+
+/// What is said of a VM that `host` gives back.
+pub(in crate::failover) fn verdict(host: &NodeName, why: Refusal) -> Refusal {
+    let message = format!("it does not start on {host}, and returns to where it was: {}", why.message);
+    Refusal { remedy: why.remedy, ..Refusal::new(Class::Failed, codes::GIVEN_BACK, message) }
 }
 
 impl Failover {
@@ -54,9 +61,7 @@ impl Failover {
                 if !is_hopeless || !is_unstarted {
                     return Err(why);
                 }
-                let message =
-                    format!("it does not start on {}, and returns to where it was: {}", self.node.name, why.message);
-                let verdict = Refusal { remedy: why.remedy, ..Refusal::new(Class::Failed, codes::GIVEN_BACK, message) };
+                let verdict = verdict(&self.node.name, why);
                 self.first_starts.lock().insert(run.id, FirstStart { verdict: Some(verdict.clone()), ..seen });
                 verdict
             }

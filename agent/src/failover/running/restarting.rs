@@ -1,9 +1,11 @@
-//! A failed-over VM starts again on the host of its second copy: the parts of the two hosts.
+//! A failed-over VM leaves its host through its points: for the host of its second copy, or for its home.
+
+use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::level::Form;
-use landfall_proto::model::{PointName, Replica, StayChange, StayStep};
+use landfall_proto::model::{Command, FailbackStep, PointName, PromotionId, Replica, StayChange, StayStep};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::state::PlannedRestart;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
@@ -11,10 +13,15 @@ use tokio::time::timeout;
 
 use super::runs::{Wanted, silent};
 use crate::codes;
+use crate::decide::failover::next_task::Task;
 use crate::decide::failover::pending_start;
+use crate::decide::keep::dating::name_of;
+use crate::decide::vms::verb::failback_command;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::Failover;
 use crate::failover::own_disks::pending_starts;
+use crate::node::sightings;
+use crate::send::on_demand::Taken;
 
 /// A VM service may notice a guest's last writes only after its stop. Then another point is taken.
 const LAST_POINT_TRIES: u32 = 3;
@@ -74,7 +81,36 @@ impl Failover {
             return Ok(Err(obstacle));
         }
         self.step(vm, Step::Sending, Some(vm));
-        Ok(self.send_last_writes(run).await)
+        Ok(self.send_last_writes(run).await.map(drop))
+    }
+
+    /// Commits a new point for the failback `token`. Once the VM is to stop, that is the point with all that it wrote.
+    pub(in crate::failover) async fn offer_home(&self, run: &Wanted, token: PromotionId) -> Result<(), Refusal> {
+        let vm = run.replica.vm.id;
+        // A node that replays its log meets steps that are long done.
+        self.node.proposer.commit(Command::Probe).await?;
+        let is_last = self.node.state().stops_for_failback(vm).is_some();
+        self.refuse_lost(vm).await?;
+        self.senders.refuse_paused(vm)?;
+        if is_last {
+            self.settled.lock().retain(|(id, _)| *id != run.id);
+            self.set_lock(vm, true).await?;
+            self.stop_for_restart(run).await?.map_or(Ok(()), Err)?;
+            sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+            self.step(vm, Step::Sending, Some(vm));
+            self.fault(vm, Task::OfferHome, None);
+        }
+        let taking =
+            async { if is_last { self.send_last_writes(run).await } else { self.senders.point_now(vm, false).await } };
+        let mut states = self.node.consensus.watch_state();
+        let ended =
+            async { _ = states.wait_for(|state| state.outbound(vm).is_none_or(|now| now.token != token)).await };
+        let taken = tokio::select! {
+            taken = taking => taken?,
+            () = ended => return Ok(()),
+        };
+        let offer = FailbackStep::Offer { token, point: name_of(&taken.point), is_last };
+        self.node.proposer.commit(failback_command(vm, offer)).await.map(drop)
     }
 
     /// Shuts the VM down, unless something forbids its restart.
@@ -104,7 +140,7 @@ impl Failover {
         report.ok_or_else(|| Refusal::new(Class::Failed, codes::STILL_RUNNING, "the VM has not stopped"))
     }
 
-    async fn send_last_writes(&self, run: &Wanted) -> Result<(), Refusal> {
+    async fn send_last_writes(&self, run: &Wanted) -> Result<Taken, Refusal> {
         let vm = run.replica.vm.id;
         let excluded = self.node.state().site.excluded(vm).to_vec();
         for _ in 0..LAST_POINT_TRIES {
@@ -113,7 +149,7 @@ impl Failover {
             let is_sent = |disk: &_| excluded.contains(disk) || last.content.disks.iter().any(|(sent, _)| sent == disk);
             let has_all = stopped.vm.disks.iter().all(|disk| is_sent(&disk.target));
             if has_all && self.stopped_run(run).await?.run == stopped.run {
-                return Ok(());
+                return Ok(last);
             }
         }
         Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "its disks have changed since it was stopped"))

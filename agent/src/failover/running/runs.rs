@@ -94,7 +94,11 @@ impl Failover {
         for vm in state.failovers() {
             wanted.extend(vm.test.filter(|test| test.node == self.node.me).map(|test| test.id));
             let is_open = vm.promotion.is_some_and(|one| one.holder == self.node.me && !one.state.is_over());
-            if is_open && state.moves_in_as(vm.id).is_none() && state.planned_restart(vm.id).is_none() {
+            if is_open
+                && state.moves_in_as(vm.id).is_none()
+                && state.planned_restart(vm.id).is_none()
+                && state.stops_for_failback(vm.id).is_none()
+            {
                 wanted.extend(state.running(vm.id).map(|running| running.id));
             }
         }

@@ -12,7 +12,7 @@ use landfall_proto::model::{PointName, SameDisk};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::changes::changes;
 use landfall_replica::image::tree::MAX_DISKS;
-use landfall_replica::pack::{Carried, Packer};
+use landfall_replica::pack::Packer;
 use landfall_vm::aside::wait;
 use quinn::SendStream;
 use tokio::sync::mpsc;
@@ -104,8 +104,7 @@ impl Receiver {
             changes(&points.now, &points.then, &disks, &mut |extent| {
                 extents += u64::from(extent.is_some());
                 match extent.map(|extent| (extents > resume_at).then(|| packer.pack(extent))) {
-                    Some(Some(Carried::Plain(extent))) => send(FetchAnswer::Part(DataRequest::Extent(extent))),
-                    Some(Some(Carried::Packed(packed))) => send(FetchAnswer::Part(DataRequest::ExtentPacked(packed))),
+                    Some(Some(carried)) => send(FetchAnswer::Part(carried.into())),
                     Some(None) => Ok(()),
                     None => send(FetchAnswer::Working),
                 }

@@ -8,6 +8,7 @@ mod fetch;
 mod landing;
 mod own;
 mod refusing;
+mod rounds;
 mod working;
 
 use std::collections::BTreeMap;
@@ -69,6 +70,7 @@ pub struct Receiver {
     pub(crate) applying: Applying,
     confirmed: confirm::Confirmed,
     sessions: Arc<Mutex<BTreeMap<VmId, watch::Sender<bool>>>>,
+    rounds: Arc<rounds::Shared>,
 }
 
 /// Who asks for a session, and for which.
@@ -97,7 +99,7 @@ impl Receiver {
     /// A receiver for `replicas`.
     pub fn new(node: Node, replicas: Replicas, confirmed: confirm::Confirmed) -> Self {
         let (pending, applying) = (Pending::default(), Applying::default());
-        Self { node, replicas, pending, applying, confirmed, sessions: Arc::default() }
+        Self { node, replicas, pending, applying, confirmed, sessions: Arc::default(), rounds: Arc::default() }
     }
 
     /// Serves the sessions of one connection until it ends.
@@ -147,6 +149,9 @@ impl Receiver {
             }
             (Hello::Fetch(_, hello), Caller::PeerNode { cap, member }) if allowed => {
                 Box::pin(self.serve_fetch((cap, member.key), *hello, send)).await
+            }
+            (Hello::Rounds(_, vm), Caller::PeerNode { cap, member }) if allowed => {
+                Box::pin(self.serve_rounds(rounds::Home { site: cap, key: member.key, vm }, send, receive)).await
             }
             (Hello::Copy { vm, epoch }, Caller::Member { member }) if allowed => {
                 let asked = transfer::CopyOrder { to: member.id, vm, epoch };

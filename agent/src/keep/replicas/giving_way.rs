@@ -58,7 +58,9 @@ impl Replicas {
     /// The points of `vm` that may give way here. A run or a restart may be about to choose any of them.
     fn own_points(&self, state: &State, vm: VmId) -> Option<OwnPoints> {
         let is_here = state.replicas.get(&vm)?.holder == self.node.me && state.makes_own_points(vm);
-        let is_moving = state.site.run_of(vm).is_some() || state.planned_restart(vm).is_some();
+        // The rounds of a failback may take days, and can begin anew from any point.
+        let is_in_rounds = state.outbound(vm).is_some() && state.stops_for_failback(vm).is_none();
+        let is_moving = (state.site.run_of(vm).is_some() && !is_in_rounds) || state.planned_restart(vm).is_some();
         let fork = state.fork_of(vm).filter(|_| is_here && !is_moving)?;
         Some(OwnPoints { first: fork.first, fork: fork.number, start: fork.from })
     }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::site::StorageRoom;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::config::StorageConfig;
 use parking_lot::Mutex;
@@ -163,6 +163,16 @@ impl Replicas {
         }
         self.give_way(replica, |limit| if matches!(limit, Limit::Reserve(_)) { bytes } else { 0 });
         lack().map_or(Ok(()), |room| Err(self.no_room(replica.vm.id, bytes, &room)))
+    }
+
+    /// Refuses `bytes` of an old copy beyond the quota of its site, or within the reserve. Nothing gives way to them.
+    pub(crate) fn check_upload(&self, replica: &Replica, bytes: u64) -> Result<(), Refusal> {
+        let state = self.node.state();
+        let mut limits = self.within_quota(&state, replica).into_iter().chain(self.before_reserve(&state, replica));
+        let Some(room) = limits.find(|room| room.bytes < bytes) else { return Ok(()) };
+        let why = self.no_room(replica.vm.id, bytes, &room);
+        let message = format!("what its old copy had never sent cannot be kept: {}", why.message);
+        Err(Refusal { class: Class::Refused, message, ..why })
     }
 
     /// Frees what a failover of `replica` can do without. Folding takes time, so it is done only near the reserve.

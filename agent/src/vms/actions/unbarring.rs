@@ -24,7 +24,10 @@ pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnb
         Err(_) => resolve(node, selector).await?,
     };
     let state = node.state();
-    let outcome = if state.site.half_restored.contains(&vm) || is_half_written(node, vm) {
+    let outcome = if state.site.half_restored.contains(&vm)
+        || state.refuse_torn(vm).is_err()
+        || is_half_written(node, vm)
+    {
         "may start and be replicated with its images as they are. Restore it again first: `landfall vm restore`"
     } else if state.awaits_unreplicated(vm) || (state.replicas.contains(&vm) && state.vm(vm).is_home) {
         "is no longer expected home. Half written files get the ending .half-written; do not start a VM from a half \

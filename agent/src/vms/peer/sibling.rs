@@ -221,7 +221,7 @@ fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> 
     }
     match state.vm(vm).promotion.filter(|_| !state.is_over(vm, id)) {
         // It goes on under another id, whose notice follows. The old copy must stay barred until then.
-        None if look && has_moved_in(state, vm) => HandOff::Open,
+        None if look && (has_moved_in(state, vm) || state.refuse_overwritten(vm).is_err()) => HandOff::Open,
         None => HandOff::Declined,
         Some(promotion) if promotion.state == PromotionState::Abandoning => HandOff::Taken,
         Some(_) => HandOff::Open,

@@ -5,6 +5,7 @@ mod hosts;
 mod old_copies;
 mod outages;
 mod parts;
+mod rounds;
 mod runs;
 mod stopping;
 mod three_sites;

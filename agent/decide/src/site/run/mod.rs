@@ -6,6 +6,7 @@ mod moving;
 pub mod moving_in;
 pub mod repeating;
 pub mod restoring;
+mod rounds;
 mod taking_back;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use landfall_proto::message::site::{GuestSigns, Signs};
 use landfall_proto::model::{FailoverStep, Goal, Moment, Progress, PromotionState, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::state::departure_in;
 use landfall_vm::site::ADDRESSES_NOT_SET;
 
 use crate::codes;
@@ -118,7 +120,8 @@ pub fn node_of(state: &State, run: &SiteRun, row: &RunVm) -> Option<MemberId> {
     if run.goal == Goal::Restore {
         return named();
     }
-    tests.or(runs).or(vm.replica.map(|replica| replica.holder)).or_else(named)
+    let writes = state.inbound_step(row.vm).and_then(|_| state.inbound_host(row.vm));
+    tests.or(writes).or(runs).or(vm.replica.map(|replica| replica.holder)).or_else(named)
 }
 
 fn advance(row: &RunVm, progress: Progress, step: Option<FailoverStep>) -> Option<Order> {
@@ -187,6 +190,7 @@ impl Situation<'_> {
         match (step, unreversed) {
             _ if self.run.goal == Goal::Restore => self.restoring(row),
             _ if !self.run.arrives => self.leaving(row),
+            _ if self.state.inbound_step(row.vm).is_some() => self.coming_home(row),
             _ if self.run.is_moving_in(row) => self.moving_in(row),
             _ if is_move && step < RunStep::Starting => self.arriving(row),
             (RunStep::Starting, _) => self.starting(row),
@@ -321,7 +325,8 @@ impl Situation<'_> {
         }
         let vm = self.state.vm(row.vm);
         let promoted = vm.promotion.filter(|promotion| !promotion.state.is_over()).map(|promotion| promotion.id);
-        if ![promoted, vm.test.map(|test| test.id), vm.lineage].contains(&row.progress.failover) {
+        let at_home = vm.primary.map(|_| departure_in(self.run, row.vm));
+        if ![promoted, vm.test.map(|test| test.id), vm.lineage, at_home].contains(&row.progress.failover) {
             return self.fail(row, ended_otherwise(row));
         }
         let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), SILENT_MINUTES) };

@@ -4,6 +4,7 @@
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
+use landfall_proto::message::site::Signs;
 use landfall_proto::model::{FailoverStep, Goal, Progress, PromotionState, RunStep, RunVm, SiteRun};
 use landfall_store::state::{Phase, departure_in};
 
@@ -16,7 +17,7 @@ use crate::failover::admission;
 use crate::failover::hosts::host_of_images;
 
 /// A percentage is committed in steps of this size.
-const PERCENT_STEP: u8 = 5;
+pub(super) const PERCENT_STEP: u8 = 5;
 
 /// The first fault of a run, with the name of its VM.
 fn first_fault(run: &SiteRun) -> Option<Refusal> {
@@ -36,12 +37,12 @@ impl Situation<'_> {
         if let Other::Half(half) = self.other { Some(half) } else { None }
     }
 
-    fn there(&self, row: &RunVm) -> Option<&Progress> {
+    pub(super) fn there(&self, row: &RunVm) -> Option<&Progress> {
         Some(&self.half()?.row(row.vm)?.progress)
     }
 
     /// The other site's silence, once that has lasted for `minutes`.
-    fn silence(&self, minutes: u64) -> Option<Refusal> {
+    pub(super) fn silence(&self, minutes: u64) -> Option<Refusal> {
         let is_silent = matches!(self.other, Other::Silent(millis) if *millis >= minutes * self.minute_ms);
         let remedy = "check that site and the line to it; `landfall site status` shows what is left to do";
         is_silent.then(|| failure(codes::PEER_SILENT, format!("{} does not answer", self.run.peer), remedy))
@@ -59,6 +60,7 @@ impl Situation<'_> {
         let (peer, again) = (&self.run.peer, "the VMs run where they did; repeat the command");
         let is_late = self.run.options.start_at.is_some_and(|start| self.has_passed(start, ORDER_MINUTES));
         let why = match self.other {
+            _ if self.run.taking_part().any(|row| self.is_handed_back(row)) => return None,
             _ if self.run.has_failed() => first_fault(self.run),
             Other::Half(half) if half.ended_at.is_some() => first_fault(half),
             Other::Missing if self.has_passed(self.run.begun_at, FAULT_MINUTES) => {
@@ -80,7 +82,7 @@ impl Situation<'_> {
     pub(super) fn leaving(&self, row: &RunVm) -> Option<Order> {
         let (vm, step) = (self.state.vm(row.vm), row.progress.step);
         if step >= RunStep::Released {
-            return self.released(row);
+            return self.refused_at_home(row).or_else(|| self.released(row));
         }
         if step < RunStep::Stopping && vm.rival.is_some() {
             return self.fail(row, failure(codes::BRANCHED, "the other site runs a branch of it", see_status(row)));
@@ -89,7 +91,11 @@ impl Situation<'_> {
             let protecting = advance(row, self.at(row, RunStep::Protecting), None);
             return if step == RunStep::Waiting { protecting } else { Some(Order::Reroute(row.vm)) };
         }
-        if let Some(promotion) = vm.promotion {
+        if self.state.leaves_in_rounds(self.run, row.vm) {
+            if self.state.outbound(row.vm).is_none() {
+                return self.fail(row, ended_otherwise(row));
+            }
+        } else if let Some(promotion) = vm.promotion {
             let is_open = promotion.state == PromotionState::Running && promotion.order.is_none();
             if step == RunStep::Waiting || is_open {
                 let complete = is_open.then_some(FailoverStep::Complete { id: promotion.id });
@@ -103,19 +109,31 @@ impl Situation<'_> {
         {
             return self.fail(row, ended_otherwise(row));
         }
+        self.stopping(row)
+    }
+
+    /// A VM that is on its way to the other site is shut down in its turn.
+    fn stopping(&self, row: &RunVm) -> Option<Order> {
+        let step = row.progress.step;
+        let outbound = self.state.outbound(row.vm);
+        let is_sent = outbound.map_or(self.state.vm(row.vm).is_sent(), |outbound| outbound.point.is_some());
         if let Some(overdue) = self.overdue(row) {
             return self.fail(row, overdue);
         }
         let minutes = if step >= RunStep::Stopping { FAULT_MINUTES } else { FOR_EVER };
         let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), minutes) };
         match step {
-            RunStep::Waiting | RunStep::Protecting if signs.is_sent && vm.is_sent() => {
+            RunStep::Waiting | RunStep::Protecting if signs.is_sent && is_sent => {
                 advance(row, self.at(row, RunStep::Prepared), None)
             }
-            RunStep::Waiting => advance(row, self.at(row, RunStep::Protecting), None),
+            RunStep::Waiting if outbound.is_none() => advance(row, self.at(row, RunStep::Protecting), None),
             RunStep::Prepared if self.may_stop(row) => {
                 let depart = FailoverStep::Depart { id: departure_in(self.run, row.vm) };
-                advance(row, Progress { stays_off: !signs.running?, ..self.at(row, RunStep::Stopping) }, Some(depart))
+                advance(
+                    row,
+                    Progress { stays_off: !signs.running?, ..self.at(row, RunStep::Stopping) },
+                    outbound.is_none().then_some(depart),
+                )
             }
             RunStep::Prepared if signs.fault.is_none() && self.silence(FAULT_MINUTES).is_none() => {
                 let percent = self.there(row).and_then(|there| there.percent);
@@ -125,7 +143,10 @@ impl Situation<'_> {
             RunStep::Stopping if row.progress.stays_off && signs.running == Some(true) => {
                 advance(row, Progress { stays_off: false, ..row.progress.clone() }, None)
             }
-            RunStep::Stopping if Step::of(&signs.step) == Some(Step::Held) => {
+            RunStep::Stopping if outbound.is_some_and(|outbound| outbound.is_last) => {
+                advance(row, Progress { point: outbound?.point, ..self.at(row, RunStep::Stopped) }, None)
+            }
+            RunStep::Stopping if outbound.is_none() && Step::of(&signs.step) == Some(Step::Held) => {
                 advance(row, self.at(row, RunStep::Stopped), None)
             }
             _ => self.unless(row, signs.fault.clone().or(self.silence(FAULT_MINUTES)).as_ref(), minutes),
@@ -141,7 +162,12 @@ impl Situation<'_> {
 
     /// VMs stop in reverse boot order, and only if all of them could move now.
     fn may_stop(&self, row: &RunVm) -> bool {
-        let are_sent = || self.run.taking_part().all(|one| self.signs.get(&one.vm).is_some_and(|signs| signs.is_sent));
+        let is_current = |one: &RunVm| {
+            let is_behind = self.there(one).is_some_and(|there| there.percent.is_some() || there.obstacle.is_some());
+            self.signs.get(&one.vm).is_some_and(|signs| signs.is_sent)
+                && !(is_behind && self.state.outbound(one.vm).is_some())
+        };
+        let are_sent = || self.run.taking_part().all(is_current);
         let mut later = self.run.taking_part().filter(|later| later.boot.order > row.boot.order);
         self.half().is_some_and(|half| all_at(half, RunStep::Prepared))
             && all_at(self.run, RunStep::Prepared)
@@ -253,6 +279,12 @@ impl Situation<'_> {
             _ if vm.rival.is_some() => self.fail(row, ended_otherwise(row)),
             Some(signs) if signs.is_sent && vm.primary.is_some() => {
                 advance(row, self.at(row, last_step(&row.progress)), None)
+            }
+            // The other site reads its old disks, which takes hours for a large one.
+            Some(Signs { fault: Some(reading), .. })
+                if reading.code == codes::RETURNING && self.silence(FAULT_MINUTES).is_none() =>
+            {
+                self.held_up(row, reading, FOR_EVER)
             }
             Some(signs) => {
                 self.unless(row, signs.fault.clone().or(self.silence(FAULT_MINUTES)).as_ref(), SILENT_MINUTES)

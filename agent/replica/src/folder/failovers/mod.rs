@@ -6,6 +6,7 @@ pub mod closing;
 mod fork;
 pub(super) mod giving_way;
 pub(super) mod moving_in;
+pub mod old_copy;
 pub mod old_images;
 mod own_disks;
 pub mod run;

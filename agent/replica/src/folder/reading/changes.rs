@@ -18,6 +18,8 @@ use crate::image::{HashIndex, Readable, extent};
 /// The leaves whose hashes are compared at a time: 256 MiB of a disk.
 const LEAVES_AT_ONCE: u64 = 4096;
 
+const BLOCK: usize = BLOCK_BYTES as usize;
+
 /// Takes each extent in order, and `None` now and then while nothing differs. A refusal ends the reading.
 pub type Sink<'a> = &'a mut dyn FnMut(Option<Extent>) -> Result<(), Refusal>;
 
@@ -81,9 +83,13 @@ pub fn changes(from: &PinnedPoint, to: &PinnedPoint, disks: &[SameDisk], sink: S
 
 /// The runs of blocks in which the leaf `new` at `offset` differs from `old`.
 fn differing(disk: u16, offset: u64, old: &[u8], new: &[u8]) -> Vec<Extent> {
-    const BLOCK: usize = BLOCK_BYTES as usize;
     let blocks = old.chunks(BLOCK).zip(new.chunks(BLOCK)).enumerate();
     let blocks: Vec<usize> = blocks.filter(|(_, (old, new))| old != new).map(|(block, _)| block).collect();
+    extents_of(disk, offset, new, &blocks)
+}
+
+/// These `blocks` of the leaf `new` at `offset`, joined.
+pub(crate) fn extents_of(disk: u16, offset: u64, new: &[u8], blocks: &[usize]) -> Vec<Extent> {
     let extent = |run: &[usize]| {
         let start = run[0] * BLOCK;
         let (offset, data) = (offset + start as u64, &new[start..new.len().min(start + run.len() * BLOCK)]);

@@ -3,5 +3,6 @@
 pub mod changes;
 pub mod diff;
 pub mod export;
+pub mod offer;
 pub mod overlap;
 pub(super) mod read_back;

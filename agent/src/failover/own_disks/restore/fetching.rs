@@ -4,7 +4,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use landfall_proto::alpn::Alpn;
-use landfall_proto::endpoint::Target;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::level::Form;
 use landfall_proto::message::data::{DataRequest, Hello};
@@ -19,10 +18,9 @@ use tokio::time::timeout;
 
 use super::images::Prepared;
 use super::{Failover, Restore};
-use crate::codes;
+use crate::failover::own_disks::line;
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
-use crate::node::rewind::DEADLINE;
 
 /// How long the holder may send nothing: it first reads the hashes of both points.
 const STALL: Duration = Duration::from_secs(300);
@@ -77,12 +75,9 @@ impl Failover {
     ) -> Result<(), Refusal> {
         // Another node may hold the replica by now, and lacks a point that was made of a tick.
         self.target(restore).await?;
-        let (at, cap) = (self.senders.locate(&restore.primary).await?, restore.primary.to.clone());
-        let key = self.node.state().peers.get(&cap).and_then(|peer| Some(peer.list.by_id(at.member)?.key));
-        let mut session = self.node.calls.open(&Target { cap, address: at.data, key }, Alpn::Data, DEADLINE).await?;
-        let (most, broken) = (Alpn::Data.frame_max(), |error: FrameError| {
-            Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, format!("the line to {} broke: {error}", at.node))
-        });
+        let mut session = self.open_at_holder(&restore.primary).await?;
+        let most = Alpn::Data.frame_max();
+        let broken = |error| line::broken(&restore.primary.to, &error);
         frame::send(&mut session.send, &Hello::Fetch(Form, Box::new(hello)), most).await.map_err(broken)?;
         loop {
             let next = timeout(STALL, frame::receive(&mut session.receive, most)).await;

@@ -1,6 +1,6 @@
 //! The images of a restore: barring and writing them, and the record that outlasts a crash.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
@@ -25,7 +25,6 @@ use crate::failover::own_disks::growth::Growth;
 use crate::failover::running::ending::uses_of_others;
 use crate::node::blocking::blocking;
 use crate::node::half_written::{WRITING, folder_of, half_written, is_half_written};
-use crate::node::work_dir::RESTORES;
 
 const RECORD: &str = "restore.json";
 
@@ -64,33 +63,41 @@ fn remove_restore(folder: &Path, log: &Path) -> Result<(), Refusal> {
 }
 
 impl Failover {
-    pub(super) fn restore_log(&self, vm: VmId) -> PathBuf {
-        let beside_record = folder_of(&self.node, vm).join("differences.log");
-        let apart = self.node.config.data_dir.join(RESTORES);
-        // A restore that began before the host had a `work_dir` keeps its log.
-        let is_apart = apart.symlink_metadata().is_ok() && !beside_record.exists();
-        if is_apart { apart.join(format!("{vm}.log")) } else { beside_record }
-    }
-
     /// Keeps every VM of the site from starting with the images, and opens them. Refused if anything but `vm` uses one.
     async fn take_images(&self, vm: VmId, prepared: &Prepared) -> Result<(Uses, Volumes), Refusal> {
-        let images = images_of(&prepared.disks);
         let mut terms = Terms::default();
         terms.in_place = true;
+        self.hold_images(
+            vm,
+            prepared.token,
+            Reservation { images: images_of(&prepared.disks), terms },
+            Volumes::default(),
+        )
+        .await
+    }
+
+    /// The same for any images, under the name `token`. The `volumes` have been held since an earlier writing.
+    pub(in crate::failover::own_disks) async fn hold_images(
+        &self,
+        vm: VmId,
+        token: PromotionId,
+        reservation: Reservation,
+        mut volumes: Volumes,
+    ) -> Result<(Uses, Volumes), Refusal> {
+        let Reservation { images, terms } = &reservation;
         self.lock(vm, true).await?;
         let uses = uses_of_others(&self.node, vm).await;
         let held = images.clone();
         let (uses, volumes) = blocking(move || {
             let uses = with_neighbours(uses, &held);
-            let mut volumes = Volumes::default();
             let disks = held.iter().map(|image| DiskSpec { target: image.target.clone(), bytes: image.bytes });
             refuse_unfit(&held, &Vec::from_iter(disks), &uses, &mut volumes).map(|()| (uses, volumes))
         })
         .await?;
-        let reservation = Reservation { images: images.clone(), terms: terms.clone() };
+
         self.node.vms.service()?.reserve_images(vm, &reservation).await?;
-        self.bar_everywhere(vm, prepared.token, &self.shared(&images).await?).await?;
-        Ok((uses, self.open_for_writing(vm, &images, &terms, volumes).await?))
+        self.bar_everywhere(vm, token, &self.shared(images).await?).await?;
+        Ok((uses, self.open_for_writing(vm, images, terms, volumes).await?))
     }
 
     /// All that must hold before the first write.
@@ -171,7 +178,7 @@ impl Failover {
     pub(in crate::failover) async fn complete_restore(&self, vm: VmId) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        if state.site.restore_of(vm).is_some() || state.replicas.contains(&vm) {
+        if state.site.restore_of(vm).is_some() || state.replicas.contains(&vm) || state.site.inbound.contains(&vm) {
             return Ok(());
         }
         if is_half_written(&self.node, vm) {
@@ -196,11 +203,13 @@ impl Failover {
     /// Begins the record anew, without the differences of an earlier try.
     pub(super) async fn save_prepared(&self, vm: VmId, prepared: Prepared) -> Result<(), Refusal> {
         let folder = folder_of(&self.node, vm);
+        let this = self.clone();
         let log = self.restore_log(vm);
         blocking(move || {
             remove_restore(&folder, &log)?;
             std::fs::create_dir(&folder).map_err(|error| fault("create", &folder, &error))?;
             durable::sync_folder(durable::folder_of(&folder))?;
+            this.place_log(vm, &this.roomiest(&images_of(&prepared.disks))?)?;
             let bytes = serde_json::to_vec(&prepared).map_err(|error| fault("write", &folder, &error.into()))?;
             durable::replace(&folder.join(RECORD), &bytes)
         })
@@ -225,6 +234,14 @@ impl Failover {
         Err(fault("read", &file, &std::io::Error::other("it belongs to another restore")))
     }
 
+    /// Undoes [`Failover::hold_images`], but for the lock.
+    pub(in crate::failover::own_disks) async fn release_images(&self, vm: VmId) -> Result<(), Refusal> {
+        let service = self.node.vms.service()?;
+        service.close_images(vm).await?;
+        self.lift_bar(vm).await?;
+        service.reserve_images(vm, &Reservation { images: Vec::new(), terms: Terms::default() }).await
+    }
+
     /// Lifts the bars of a restore and removes its files, before `vm` is unlocked: that starts it.
     pub(in crate::failover) async fn clear_restore(&self, vm: VmId) -> Result<(), Refusal> {
         let folder = folder_of(&self.node, vm);
@@ -237,10 +254,7 @@ impl Failover {
             return Err(half_written(vm));
         }
         if state.primaries.contains(&vm) {
-            let service = self.node.vms.service()?;
-            service.close_images(vm).await?;
-            self.lift_bar(vm).await?;
-            service.reserve_images(vm, &Reservation { images: Vec::new(), terms: Terms::default() }).await?;
+            self.release_images(vm).await?;
         }
         let log = self.restore_log(vm);
         blocking(move || remove_restore(&folder, &log)).await

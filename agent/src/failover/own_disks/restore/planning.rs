@@ -107,7 +107,7 @@ fn not_sent(why: &str) -> Refusal {
 }
 
 impl Failover {
-    pub(super) async fn own_report(&self, vm: VmId) -> Result<VmReport, Refusal> {
+    pub(in crate::failover::own_disks) async fn own_report(&self, vm: VmId) -> Result<VmReport, Refusal> {
         let mut listed = self.node.vms.service()?.list().await?.into_iter();
         let report = listed.find(|report| report.vm.id == vm && report.role == VmRole::Primary);
         report.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()).remedy("it has left this host"))

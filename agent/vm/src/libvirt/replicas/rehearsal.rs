@@ -83,7 +83,14 @@ impl Replicas {
         if self.notes_file(vm).exists() && self.folder_of_replica(vm).await?.is_some() {
             self.set_notes(vm, Vec::new()).await?;
         }
-        self.rehearse(vm, candidate).await
+        let mut candidate = candidate.clone();
+        // Its old definition is set aside only once it is back.
+        if candidate.fetched.is_some()
+            && let Some(old) = self.domains.find(vm).await?.filter(|old| old.role.is_none())
+        {
+            candidate.terms.retired = Some(old.xml);
+        }
+        self.rehearse(vm, &candidate).await
     }
 
     async fn folder_of_replica(&self, vm: VmId) -> Result<Option<PathBuf>, Refusal> {
@@ -93,7 +100,13 @@ impl Replicas {
 
     async fn rehearse(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         let folder = candidate.folder.clone();
-        let Some(newest) = blocking(move || newest(&folder)).await? else {
+        let found = match candidate.fetched.clone() {
+            Some(admission::FetchedDefinition { machine, root, targets }) => {
+                Some(Newest { machine, content: Content { machine: root, targets } })
+            }
+            None => blocking(move || newest(&folder)).await?,
+        };
+        let Some(newest) = found else {
             return Ok(Verdict::pending("it has no recovery point with the VM's definition"));
         };
         self.rehearsed().retain(|_, known| Instant::now() < known.until);

@@ -1,0 +1,135 @@
+//! The owner's part in a failback in rounds, where it differs from a move. The hosts fetch, write and start.
+
+use landfall_proto::Refusal;
+use landfall_proto::level::Since;
+use landfall_proto::model::{FailoverStep, HomeContent, Loss, Progress, RunStep, RunVm, Side};
+use landfall_proto::planted::{self, Bug};
+use landfall_store::state::departure_in;
+
+use super::moving::PERCENT_STEP;
+use super::{FAULT_MINUTES, FOR_EVER, Order, Situation, advance, ended_otherwise, node_silent};
+use crate::codes;
+use crate::failover::admission;
+
+impl Situation<'_> {
+    /// Whether the other site has handed the VM of `row` back, and has not started it again.
+    pub(super) fn is_handed_back(&self, row: &RunVm) -> bool {
+        let is_marked = self.there(row).is_some_and(|there| there.failover == Some(departure_in(self.run, row.vm)));
+        is_marked && self.state.inbound_step(row.vm) == Some(RunStep::Stopped)
+    }
+
+    /// A VM whose disks at its home are written in rounds, until it has started.
+    pub(super) fn coming_home(&self, row: &RunVm) -> Option<Order> {
+        let step = row.progress.step;
+        if step >= RunStep::Starting {
+            return self.unless(row, self.fault_of(row).as_ref(), FOR_EVER);
+        }
+        // A failover starts it from its last round.
+        if step == RunStep::Released || !self.run.goal.has_two_halves() {
+            let failover = Some(departure_in(self.run, row.vm));
+            return advance(row, Progress { failover, ..self.at(row, RunStep::Starting) }, None)
+                .filter(|_| self.has_turn(row));
+        }
+        // Silence never ends it: the VM may have been handed back, and then only this run starts it.
+        let Some(there) = self.there(row) else {
+            return self.unless(row, self.silence(FAULT_MINUTES).as_ref(), FOR_EVER);
+        };
+        let following = |next| Progress { stays_off: there.stays_off, point: there.point, ..self.at(row, next) };
+        match step {
+            _ if self.is_handed_back(row) => self.take_back(row),
+            _ if there.step >= RunStep::Released => {
+                self.fail(row, there.fault.clone().unwrap_or_else(|| ended_otherwise(row)))
+            }
+            RunStep::Waiting | RunStep::Protecting => self.giving_way(row, there),
+            RunStep::Prepared if there.step >= RunStep::Stopping => advance(row, following(RunStep::Stopping), None),
+            RunStep::Writing | RunStep::Prepared => self.fetching(row),
+            RunStep::Stopping if self.has_last_round(row, there) => {
+                let note = self.signs.get(&row.vm).and_then(|signs| signs.note.clone()).or(row.progress.note.clone());
+                advance(row, Progress { note, ..following(RunStep::Stopped) }, None)
+            }
+            RunStep::Stopping => self.unless(row, self.fault_of(row).as_ref(), FAULT_MINUTES),
+            _ => self.unless(row, None, FOR_EVER),
+        }
+    }
+
+    fn fault_of(&self, row: &RunVm) -> Option<Refusal> {
+        self.signs.get(&row.vm).map_or(Some(node_silent(row)), |signs| signs.fault.clone())
+    }
+
+    /// The old copy stops, and this site gives up its right to run it.
+    fn giving_way(&self, row: &RunVm, there: &Progress) -> Option<Order> {
+        let vm = self.state.vm(row.vm);
+        if let Some(rival) = vm.rival.filter(|rival| rival.keep != Some(Side::There)) {
+            let resolve = FailoverStep::Resolve { id: rival.id, keep: Side::There };
+            return match self.state.check_obeyed(row.vm, &resolve) {
+                Ok(()) => advance(row, row.progress.clone(), Some(resolve)),
+                Err(suspect) => self.fail(row, suspect),
+            };
+        }
+        if vm.may_run() || vm.is_right_unknown() || there.step < RunStep::Prepared {
+            let obstacle = self.fault_of(row).or(there.obstacle.clone().map(|(obstacle, _)| obstacle));
+            return self.unless(row, obstacle.as_ref(), FOR_EVER);
+        }
+        let node = self.state.members.get(&self.state.inbound_host(row.vm)?).map(|member| member.node.clone());
+        advance(row, Progress { node, ..self.at(row, RunStep::Writing) }, None)
+    }
+
+    /// The VM can move while its row has neither a percentage nor an obstacle: its latest round was short.
+    fn fetching(&self, row: &RunVm) -> Option<Order> {
+        match self.fault_of(row) {
+            Some(fault) if admission::is_refusal(&fault) => return self.fail(row, fault),
+            Some(fault)
+                if fault.is_retryable() || [codes::NODE_SILENT, codes::TRIAL_PENDING].contains(&&*fault.code) =>
+            {
+                return self.held_up(row, &fault, FOR_EVER);
+            }
+            Some(fault) => return self.held_up(row, &fault, FAULT_MINUTES),
+            None => {}
+        }
+        let signs = self.signs.get(&row.vm)?;
+        let percent = Some(signs.written_percent.unwrap_or(0)).filter(|percent| *percent < 100);
+        let is_ready = percent.is_none() && row.progress.step == RunStep::Writing;
+        let progress = Progress {
+            percent: percent.map(|percent| percent - percent % PERCENT_STEP),
+            obstacle: None,
+            branch: signs.branch.or(row.progress.branch),
+            note: if is_ready { signs.note.clone() } else { row.progress.note.clone() },
+            ..if is_ready { self.at(row, RunStep::Prepared) } else { row.progress.clone() }
+        };
+        advance(row, progress, None)
+    }
+
+    fn has_last_round(&self, row: &RunVm, there: &Progress) -> bool {
+        let Some(HomeContent::Written(round)) = self.state.site.inbound.get(&row.vm).map(|inbound| inbound.content)
+        else {
+            return false;
+        };
+        there.step == RunStep::Stopped && (Some(round.point) == there.point || planted::is(Bug::LastRoundNotAwaited))
+    }
+
+    fn take_back(&self, row: &RunVm) -> Option<Order> {
+        let vm = self.state.vm(row.vm);
+        let step = match (vm.rival, vm.departure) {
+            // That is a later failover.
+            (Some(rival), _) if !rival.yielded => return self.fail(row, ended_otherwise(row)),
+            (Some(rival), _) => Some(FailoverStep::Merged { id: rival.id }),
+            (None, departure) => departure.map(|departure| FailoverStep::Reinstate { id: departure.id }),
+        };
+        let failover = Some(departure_in(self.run, row.vm));
+        advance(row, Progress { failover, ..self.at(row, RunStep::Released) }, step)
+    }
+
+    /// At the site that the VM has left: home has committed that it does not start there, so it is failed over again.
+    pub(super) fn refused_at_home(&self, row: &RunVm) -> Option<Order> {
+        let vm = self.state.vm(row.vm);
+        let fault = self.there(row)?.fault.clone().filter(|fault| fault.code == codes::GIVEN_BACK)?;
+        let promote = FailoverStep::Promote {
+            epoch: vm.replica.filter(|_| self.state.leaves_in_rounds(self.run, row.vm) && !vm.is_failed_over())?.epoch,
+            id: landfall_proto::model::PromotionId(!departure_in(self.run, row.vm).0),
+            point: row.progress.point?,
+            loss: Loss::default(),
+            if_died: Since(None),
+        };
+        advance(row, Progress { fault: Some(fault), ..self.at(row, RunStep::Failed) }, Some(promote))
+    }
+}

@@ -1,0 +1,60 @@
+//! The next step of a VM whose disks at its home a failback writes in rounds, or has written.
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::next::NextStep;
+use landfall_proto::model::Side;
+
+use super::{Advice, due, waiting};
+
+const UNDER_WAY: &str = "its failback is under way; `landfall site status` shows how far it is";
+
+impl Advice<'_> {
+    /// Where the VM runs. `None` if no such failback has touched it.
+    pub(super) fn going_home(&self) -> Option<NextStep> {
+        if self.state.outbound(self.vm.id).is_some() {
+            return Some(waiting(UNDER_WAY.to_owned()));
+        }
+        let is_begun = self.state.refuse_overwritten(self.vm.id).is_err() && self.state.may_leave_in_rounds(self.vm.id);
+        is_begun.then(|| self.repeat_failback(Side::Here))
+    }
+
+    fn repeat_failback(&self, site: Side) -> NextStep {
+        let at = self.state.cap().filter(|_| site == Side::Here).unwrap_or(self.peer);
+        due(
+            site,
+            None,
+            format!("its failback is not finished: `landfall site failback` at {at} goes on from where it was"),
+        )
+    }
+
+    /// At its home.
+    pub(super) fn coming_home(&self) -> Option<NextStep> {
+        let id = self.vm.id;
+        let peer = self.peer;
+        let step = self.state.inbound_step(id);
+        let is_torn = self.state.refuse_torn(id).is_err();
+        let inbound = self.state.site.inbound.get(&id)?;
+        Some(match inbound.content.round() {
+            _ if self.state.is_back(id) => waiting("it is being made an ordinary VM of this site again".to_owned()),
+            _ if self.seen.peer_silent && is_torn => due(
+                Side::There,
+                None,
+                format!("bring {peer} back: its disks here are half written, and only that site has the rest"),
+            ),
+            round if self.seen.peer_silent => {
+                let from = round
+                    .map_or("from its old copy".to_owned(), |round| format!("as it was at {}", Utc(round.taken_at)));
+                due(
+                    Side::Here,
+                    None,
+                    format!(
+                        "bring {peer} back; if it is lost, `landfall site failover {peer}` starts the VM here {from}"
+                    ),
+                )
+            }
+            _ if step.is_some() => waiting(UNDER_WAY.to_owned()),
+            _ if self.vm.is_leaving_or_branched() => self.repeat_failback(Side::There),
+            _ => self.bring_up(Side::There),
+        })
+    }
+}

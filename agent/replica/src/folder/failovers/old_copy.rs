@@ -1,0 +1,172 @@
+//! Keeps a VM's old copy as a branch, before a failback overwrites it at the VM's home. Everything blocks.
+//!
+//! Home uploads what differs from one of the points. The branch has no images until all of them have been read back.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::id::{Root, UnixMillis};
+use landfall_proto::message::data::{Content, Extent};
+use landfall_proto::message::rounds::OldCopyBranch;
+use landfall_proto::model::{DiskSpec, PointName, PromotionId};
+use landfall_proto::{Class, Refusal};
+
+use super::branch::{place, set_expiry};
+use super::run::{IMAGES, needed, remove_folder};
+use crate::codes;
+use crate::evidence::{self, Data, Evidence};
+use crate::folder::chains::chain;
+use crate::folder::reading::read_back;
+use crate::folder::{PinnedPoint, PointEntry, ReplicaStore};
+use crate::image::durable::{self, fault};
+use crate::image::qemu::{self, Writable};
+use crate::image::unchanged::{Volumes, uncache};
+use crate::image::{Image, ImageFormat, Source, extent, tree};
+
+/// The most branches beside which another site may begin one. Each keeps a point.
+const BRANCHES_MAX: usize = 32;
+
+/// The branch of an old copy, while it is written.
+pub struct Upload {
+    /// What home is told of it.
+    pub branch: OldCopyBranch,
+    folder: PathBuf,
+    disks: Vec<(DiskSpec, Root)>,
+    base: PinnedPoint,
+    until: UnixMillis,
+    open: Option<OpenImage>,
+}
+
+struct OpenImage {
+    number: u16,
+    image: Writable,
+    evidence: Evidence,
+}
+
+fn image_in(folder: &Path, disk: &DiskSpec) -> Image {
+    let path = folder.join(format!("{}.qcow2", disk.target));
+    Image { target: disk.target.clone(), path, format: ImageFormat::Qcow2, bytes: disk.bytes }
+}
+
+impl ReplicaStore {
+    /// Begins the branch that has these `disks`, or finds it. Unless a point has exactly those, it is based on the point `near`.
+    /// The VM has started from `start`. A branch that was sent, or is never completed, goes at `until`.
+    pub fn begin_upload(
+        &mut self,
+        disks: Vec<(DiskSpec, Root)>,
+        start: PointName,
+        near: Option<u64>,
+        until: UnixMillis,
+    ) -> Result<Upload, Refusal> {
+        if !disks.is_empty() {
+            tree::check_disks(&disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
+        }
+        let has_them = |point: &&PointEntry| disks.iter().all(|disk| point.specs().contains(disk));
+        let sent = self.manifest.point(start.sequence).filter(has_them);
+        let same = sent.or_else(|| self.manifest.points.iter().find(has_them));
+        let base = same.or_else(|| self.manifest.point(near?)).or(self.manifest.newest());
+        let base = base.ok_or_else(|| Refusal::not_found("point", "newest"))?;
+        let base = PointName { sequence: base.sequence, root: base.root };
+        let was_sent = sent.is_some();
+        // By its content, so that another session goes on with it.
+        let name = blake3::keyed_hash(&start.root.0, &tree::content_root_of(&disks).0);
+        let id = PromotionId(u128::from_be_bytes(std::array::from_fn(|at| name.as_bytes()[at])));
+        if !self.branches.contains_key(&id) {
+            if self.branches.len() >= BRANCHES_MAX {
+                let message = format!("the VM has {BRANCHES_MAX} branches already");
+                return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message)
+                    .remedy("discard some where it runs: `landfall failover status VM` lists them"));
+            }
+            self.begin_run(id, base, false)?;
+            self.retain_branch(id, false)?;
+        }
+        let folder = place(self.folder(), id);
+        let branch = OldCopyBranch { id, was_sent, is_whole: folder.join(IMAGES).exists() };
+        let upload = Upload { branch, base: self.pin(needed(&folder)?)?, folder, disks, until, open: None };
+        if !branch.is_whole {
+            upload.make_images()?;
+            set_expiry(&upload.folder, Some(until))?;
+        }
+        Ok(upload)
+    }
+
+    /// Refuses unless the branch `id` is whole. If it expires, that is put off `until` then.
+    pub fn require_uploaded(&self, id: PromotionId, until: UnixMillis) -> Result<(), Refusal> {
+        let folder = place(self.folder(), id);
+        if !self.branches.contains_key(&id) || !folder.join(IMAGES).exists() {
+            return Err(Refusal::not_found("branch", &id.to_string()));
+        }
+        set_expiry(&folder, folder.join(super::branch::EXPIRES).exists().then_some(until))
+    }
+}
+
+impl Upload {
+    /// The number of the point that it is based on.
+    pub fn base(&self) -> u64 {
+        self.base.entry().sequence
+    }
+
+    fn images(&self) -> PathBuf {
+        let whole = self.folder.join(IMAGES);
+        if self.branch.is_whole { whole } else { durable::temporary(&whole) }
+    }
+
+    /// The other disks of the point get an image too, so that a VM can start from the branch.
+    fn make_images(&self) -> Result<(), Refusal> {
+        let folder = self.images();
+        fs::create_dir_all(&folder).map_err(|error| fault("create", &folder, &error))?;
+        for (disk, _) in self.disks.iter().chain(&self.base.entry().specs()) {
+            let image = image_in(&folder, disk);
+            let path = durable::temporary(&image.path);
+            durable::remove(&path)?;
+            match self.base.entry().disk(&disk.target) {
+                _ if image.path.exists() => continue,
+                Some(base) => chain::create_writable(self.base.layout(), &base.file, "../../", &path, disk.bytes)?,
+                None => qemu::create(&Image { path: path.clone(), ..image.clone() })?,
+            }
+            durable::rename(&path, &image.path)?;
+        }
+        durable::sync_folder(&folder)
+    }
+
+    /// Takes an extent of the disks, which are numbered as they were named.
+    pub fn write(&mut self, extent: &Extent) -> Result<(), Refusal> {
+        // A whole branch never changes.
+        let sizes: Vec<u64> = self.disks.iter().filter(|_| !self.branch.is_whole).map(|(disk, _)| disk.bytes).collect();
+        extent::check(extent, &sizes)?;
+        let open = match self.open.take().filter(|open| open.number == extent.disk) {
+            Some(open) => open,
+            None => {
+                let image = image_in(&self.images(), &self.disks[usize::from(extent.disk)].0);
+                let evidence = evidence::decide(vec![(image.path.clone(), Data::Unwritten)], &Ok(Vec::new()))?;
+                OpenImage { number: extent.disk, image: Writable::open(&image, &Volumes::default())?, evidence }
+            }
+        };
+        let open = self.open.insert(open);
+        let data = if let Content::Data(data, _) = &extent.content { Some(&data[..]) } else { None };
+        open.image.write_at(&open.evidence, extent.offset, extent::length(extent), data)
+    }
+
+    /// Reads every disk back, and completes the branch. If one has another root, the upload begins anew.
+    pub fn verify(mut self) -> Result<(), Refusal> {
+        self.open = None;
+        let folder = self.images();
+        for (disk, root) in &self.disks {
+            let image = image_in(&folder, disk);
+            uncache(&image.path)?;
+            if read_back::root(&Source::open(&image)?, &mut |_, _| Ok(()))? != Some(root.0) {
+                if !self.branch.is_whole {
+                    remove_folder(&folder)?;
+                }
+                let message = format!("branch {} does not read back as the old disk {}", self.branch.id, disk.target);
+                return Err(Refusal::new(Class::Refused, codes::ROOT_MISMATCH, message).remedy(format!(
+                    "where the VM runs, `landfall point verify VM --point {}` repairs its base; then repeat the failback",
+                    self.base()
+                )));
+            }
+        }
+        set_expiry(&self.folder, self.branch.was_sent.then_some(self.until))?;
+        durable::rename(&folder, &self.folder.join(IMAGES))?;
+        durable::sync_folder(&self.folder)
+    }
+}

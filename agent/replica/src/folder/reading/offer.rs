@@ -1,0 +1,95 @@
+//! Serves a point to the VM's home, which compares it with its own disks. Everything blocks.
+//!
+//! Stored hashes are passed on unchecked: home holds the result against the point's root before it counts as whole.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
+use landfall_proto::message::data::Extent;
+use landfall_proto::message::rounds::{HASHES, KnownLeaf, LEAVES_MAX};
+
+use super::changes::extents_of;
+use super::export::PinnedPoint;
+use crate::folder::chains::chain::PointDisk;
+use crate::folder::damage::verify::range_of;
+use crate::folder::manifest::DiskEntry;
+use crate::image::entry::Entry;
+use crate::image::leaves::{PAGE_LEAVES, SECTION_LEAVES, Sums};
+use crate::image::tree::{self, Hash, LEAF_BYTES};
+use crate::image::{HashIndex, Readable, block_hashes};
+
+/// A point that is being served.
+pub struct Offer {
+    point: PinnedPoint,
+    open: Option<OpenDisk>,
+}
+
+struct OpenDisk {
+    number: u16,
+    content: PointDisk,
+    leaves: HashIndex,
+}
+
+impl Offer {
+    /// Serves `point`, which stays meanwhile.
+    pub fn new(point: PinnedPoint) -> Self {
+        Self { point, open: None }
+    }
+
+    fn leaves_of(&self, disk: &DiskEntry) -> Result<HashIndex, Refusal> {
+        let leaves = HashIndex::open(&self.point.layout().path(&disk.leaves))?;
+        let fits = |leaves: &HashIndex| leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == disk.bytes;
+        leaves.filter(fits).ok_or_else(|| self.point.damaged(disk, 0..disk.bytes, "its block hashes are lost"))
+    }
+
+    /// The hashes of the sections, pages or leaves of a disk from `first` on, as far as it has them.
+    pub fn hashes(&self, target: &DiskTarget, node_bytes: u64, first: u64) -> Result<Vec<Hash>, Refusal> {
+        if ![1, PAGE_LEAVES, SECTION_LEAVES].map(|leaves| leaves * LEAF_BYTES).contains(&node_bytes) {
+            return Err(Refusal::invalid("node_bytes", &node_bytes.to_string(), "request leaves, pages or sections"));
+        }
+        let Some(disk) = self.point.entry().disk(target) else { return Ok(Vec::new()) };
+        let leaves = self.leaves_of(disk)?;
+        let nodes = first..first.saturating_add(HASHES).min(tree::node_count(disk.bytes, node_bytes));
+        if node_bytes == LEAF_BYTES && !nodes.is_empty() {
+            return leaves.read(first, HASHES);
+        }
+        let mut sums = Sums::of(&leaves);
+        let stored = if node_bytes == PAGE_LEAVES * LEAF_BYTES { Sums::page } else { Sums::section };
+        let mut hashes = Vec::new();
+        for node in nodes {
+            match sums.as_mut().and_then(|sums| stored(sums, node)) {
+                Some(hash) => hashes.push(hash),
+                None => hashes.extend(leaves.node_hashes(node_bytes, node, 1)?),
+            }
+        }
+        Ok(hashes)
+    }
+
+    /// The blocks of the disk `number` that are not as the `known` leaves have them.
+    pub fn blocks(&mut self, number: u16, known: &[KnownLeaf]) -> Result<Vec<Extent>, Refusal> {
+        let invalid =
+            || Refusal::invalid("leaves", &known.len().to_string(), "name up to 8 leaves of a disk of the point");
+        let disk = self.point.entry().disks.get(usize::from(number)).filter(|_| known.len() <= LEAVES_MAX);
+        let disk = disk.ok_or_else(invalid)?;
+        let open = match self.open.take().filter(|open| open.number == number) {
+            Some(open) => open,
+            None => OpenDisk { number, content: self.point.open(disk)?, leaves: self.leaves_of(disk)? },
+        };
+        let open = self.open.insert(open);
+        let mut extents = Vec::new();
+        for KnownLeaf { leaf, entry } in known {
+            let theirs = entry.as_slice().try_into().ok().filter(|_| *leaf < open.leaves.count());
+            let theirs = Entry::from_bytes(theirs.ok_or_else(invalid)?);
+            let range = range_of(disk, *leaf);
+            let mut data = vec![0; (range.end - range.start) as usize];
+            open.content.read_at(range.start, &mut data)?;
+            let hashes = block_hashes::of_data(range.start, &data);
+            let ours = Entry::of(disk.bytes, &hashes);
+            if open.leaves.read(*leaf, 1)? != [ours.hash] {
+                return Err(self.point.damaged(disk, range, "its bytes do not match their hash"));
+            }
+            let blocks: Vec<usize> = (0..hashes.len()).filter(|block| ours.differs(&theirs, *block)).collect();
+            extents.extend(extents_of(number, range.start, &data, &blocks));
+        }
+        Ok(extents)
+    }
+}

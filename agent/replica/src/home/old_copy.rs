@@ -1,0 +1,117 @@
+//! Has the other site keep what the images hold, before they are overwritten (R15). Only what it lacks is uploaded.
+
+use landfall_proto::id::DiskTarget;
+use landfall_proto::message::data::{Content, DataRequest, Extent};
+use landfall_proto::message::rounds::{OldCopyBranch, RoundAnswer, RoundRequest};
+use landfall_proto::model::DiskSpec;
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+
+use super::comparing::{Comparing, Holder, unexpected};
+use super::{HomeDisk, HomeDisks};
+use crate::image::extent::{self, Order};
+use crate::image::qemu::Writable;
+use crate::image::tree::{self, LEAF_BYTES};
+use crate::image::{Image, Readable};
+use crate::pack::Packer;
+
+impl HomeDisks {
+    /// Has the images of these `targets` kept as a branch, unless they are. They have been read.
+    pub fn keep_old_copy(
+        &mut self,
+        targets: &[DiskTarget],
+        holder: &mut dyn Holder,
+        packer: &mut Packer,
+    ) -> Result<(), Refusal> {
+        if self.record.branch.is_some() {
+            return Ok(());
+        }
+        let are_recent = self.record.holds.is_some();
+        let has_data =
+            |disk: &&HomeDisk| (are_recent || disk.new_because.is_none()) && !planted::is(Bug::UnsentNotKept);
+        let kept: Vec<HomeDisk> =
+            targets.iter().filter_map(|target| self.disk(target)).filter(has_data).cloned().collect();
+        let described = |HomeDisk { image, root, .. }: &HomeDisk| {
+            let root = root.ok_or_else(|| Refusal::not_found("index", image.target.as_str()))?;
+            Ok((DiskSpec { target: image.target.clone(), bytes: image.bytes }, root))
+        };
+        let disks = kept.iter().map(described).collect::<Result<_, Refusal>>()?;
+        let RoundAnswer::Branch(branch) = holder.ask_one(RoundRequest::OpenBranch { disks, are_recent })? else {
+            return Err(unexpected());
+        };
+        let mut done =
+            self.uploaded.take().filter(|(id, _)| *id == branch.id).map(|(_, done)| done).unwrap_or_default();
+        for (number, HomeDisk { image, .. }) in (0..).zip(&kept).filter(|_| !branch.is_whole) {
+            let was_known = self.is_known(&image.target);
+            let uploaded = self.upload(number, image, &mut done, holder, packer);
+            self.uploaded = Some((branch.id, done));
+            if was_known {
+                self.renew_stamps(&image.target)?;
+            }
+            uploaded?;
+        }
+        loop {
+            match holder.ask_one(RoundRequest::Verify) {
+                Ok(RoundAnswer::Working) => {}
+                Ok(RoundAnswer::Done) => break,
+                Ok(_) => return Err(unexpected()),
+                Err(why) => {
+                    self.uploaded.take_if(|_| why.class != Class::Unreachable);
+                    return Err(why);
+                }
+            }
+        }
+        self.uploaded = None;
+        self.record.branch = Some(OldCopyBranch { is_whole: true, ..branch });
+        self.save()
+    }
+
+    fn upload(
+        &self,
+        disk: u16,
+        image: &Image,
+        done: &mut Order,
+        holder: &mut dyn Holder,
+        packer: &mut Packer,
+    ) -> Result<(), Refusal> {
+        let before = *done;
+        let index = self.index(&image.target)?;
+        let mut opened = None;
+        let comparing =
+            Comparing { target: &image.target, index: &index, is_done: &|end| before.has_passed(disk, end) };
+        let mut send = |holder: &mut dyn Holder, leaves: &[u64]| {
+            let content = match &opened {
+                Some(content) => content,
+                None => opened.insert(Writable::open(image, &self.volumes)?),
+            };
+            let mut requests = Vec::new();
+            let mut sent = *done;
+            for leaf in leaves {
+                let offset = leaf * LEAF_BYTES;
+                let mut data = vec![0; tree::node_length(image.bytes, LEAF_BYTES, *leaf) as usize];
+                content.read_at(offset, &mut data)?;
+                let extent = match tree::is_zero(&data) {
+                    true => Extent { disk, offset, content: Content::Zero(data.len() as u64) },
+                    false => extent::data(disk, offset, data),
+                };
+                sent.check(&extent)?;
+                requests.push(RoundRequest::Upload(DataRequest::from(packer.pack(extent))));
+            }
+            holder.ask(requests)?;
+            *done = sent;
+            Ok(true)
+        };
+        comparing.run(holder, &mut send).map(drop)
+    }
+
+    /// Tells the other site that the old copy is about to be overwritten. If its branch is gone, it is uploaded again.
+    pub fn announce_writing(&mut self, holder: &mut dyn Holder) -> Result<(), Refusal> {
+        let branch = self.record.branch.ok_or_else(|| Refusal::not_found("branch", "of the old copy"))?;
+        let answer = holder.ask_one(RoundRequest::Overwrite(branch.id));
+        if answer.as_ref().is_err_and(|why| why.class == Class::NotFound) {
+            self.record.branch = None;
+            self.save()?;
+        }
+        answer.map(drop)
+    }
+}

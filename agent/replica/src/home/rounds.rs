@@ -1,0 +1,293 @@
+//! One round: its differences are logged, checked against the images, and then written as those of a restore.
+
+use std::path::{Path, PathBuf};
+
+use landfall_proto::id::{DiskTarget, Root};
+use landfall_proto::message::data::DataRequest;
+use landfall_proto::message::rounds::{KnownLeaf, LEAVES_MAX, OfferedPoint, RoundAnswer, RoundRequest};
+use landfall_proto::{Class, Refusal};
+use serde::{Deserialize, Serialize};
+
+use super::HomeDisks;
+use super::comparing::{Comparing, Holder, unexpected};
+use crate::codes;
+use crate::evidence::{ONLY_COPY, Uses};
+use crate::image::change_set::{HEADER_BYTES, logged_bytes};
+use crate::image::entry::{Entry, LEAF_ENTRY_BYTES};
+use crate::image::extent::{self, Order};
+use crate::image::restore::RestoredDisk;
+use crate::image::{ChangeSetWriter, HashIndex, Image, LEAF_BYTES, durable};
+use crate::pack::Unpacker;
+
+/// The most that one leaf takes in a log.
+const LEAF_LOGGED: u64 = LEAF_BYTES + 64;
+
+/// How much of a point one log takes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Scope {
+    /// All that differs.
+    Whole,
+    /// Up to so many bytes of that. Until the last part, the disks hold no point.
+    Part(u64),
+    /// Only this disk, whose image is a new one.
+    Disk(DiskTarget),
+}
+
+/// A round that is not written yet.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct OpenRound {
+    point: OfferedPoint,
+    scope: Scope,
+    log: PathBuf,
+    /// Whether the log has all that differs. That is known once it is sealed.
+    is_whole: Option<bool>,
+    /// What it makes of each disk, once that is checked.
+    checked: Option<Vec<RestoredDisk>>,
+}
+
+pub(super) struct OpenLog {
+    writer: ChangeSetWriter,
+    order: Order,
+    bytes: u64,
+}
+
+/// A disk whose image differs from a point.
+struct Due {
+    number: u16,
+    image: Image,
+    from: Root,
+    to: Root,
+}
+
+fn requests(
+    index: &HashIndex,
+    leaves: &[u64],
+    request: impl Fn(Vec<KnownLeaf>) -> RoundRequest,
+) -> Result<Vec<RoundRequest>, Refusal> {
+    let known =
+        |leaf: &u64| Ok(KnownLeaf { leaf: *leaf, entry: Entry::to_bytes(&index.entries(*leaf, 1)?, LEAF_ENTRY_BYTES) });
+    leaves.chunks(LEAVES_MAX).map(|some| some.iter().map(known).collect::<Result<_, _>>().map(&request)).collect()
+}
+
+fn no_round() -> Refusal {
+    Refusal::new(Class::Failed, codes::NOT_FOUND, "this host has no log of the round")
+}
+
+impl OpenLog {
+    fn resume(path: &Path) -> Result<Self, Refusal> {
+        // The record did not learn of a seal, so the trailer goes.
+        let extents =
+            crate::image::inspect(path).map(|found| found.counts.extents.saturating_sub(found.complete.into()));
+        match extents.ok().filter(|extents| *extents > 0).map(|extents| ChangeSetWriter::resume(path, extents)) {
+            Some(Ok((writer, found))) => {
+                Ok(Self { writer, order: found.order, bytes: path.metadata().map_or(0, |file| file.len()) })
+            }
+            _ => {
+                Ok(Self { writer: ChangeSetWriter::create(path, None)?, order: Order::default(), bytes: HEADER_BYTES })
+            }
+        }
+    }
+
+    /// Appends the extents of `answers`, which concern `disk`.
+    fn take(&mut self, disk: &Due, answers: Vec<RoundAnswer>) -> Result<(), Refusal> {
+        let sizes = vec![disk.image.bytes; usize::from(disk.number) + 1];
+        let mut unpacker = Unpacker::default();
+        for answer in answers {
+            let RoundAnswer::Extents(extents) = answer else { return Err(unexpected()) };
+            for carried in extents {
+                let DataRequest::Extent(extent) = unpacker.whole(carried)? else { return Err(unexpected()) };
+                extent::check(&extent, &sizes)?;
+                // A broken line may have left a part of a leaf.
+                if !self.order.has_passed(extent.disk, extent.offset + extent::length(&extent)) {
+                    self.order.check(&extent)?;
+                    self.writer.append(&extent)?;
+                    self.bytes += logged_bytes(&extent);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl HomeDisks {
+    fn due(&self, point: &OfferedPoint, scope: &Scope) -> Result<Vec<Due>, Refusal> {
+        let mut due = Vec::new();
+        for (number, (spec, to)) in (0..).zip(&point.disks) {
+            if matches!(scope, Scope::Disk(only) if *only != spec.target) {
+                continue;
+            }
+            let disk = self.disk(&spec.target).filter(|disk| disk.image.bytes == spec.bytes);
+            let (disk, from) =
+                disk.zip(self.root(&spec.target)).ok_or_else(|| Refusal::not_found("image", spec.target.as_str()))?;
+            due.extend((from != *to).then(|| Due { number, image: disk.image.clone(), from, to: *to }));
+        }
+        Ok(due)
+    }
+
+    /// Whether the images are known to hold `point`.
+    pub fn has(&self, point: &OfferedPoint) -> bool {
+        point.disks.iter().all(|(disk, root)| self.root(&disk.target) == Some(*root) && self.is_known(&disk.target))
+    }
+
+    /// The most room that the log of the open `point` takes. To be `exact`, the holder reads all that differs.
+    pub fn measure(&self, point: &OfferedPoint, holder: &mut dyn Holder, exact: bool) -> Result<u64, Refusal> {
+        let mut bytes = 2 * HEADER_BYTES;
+        for disk in self.due(point, &Scope::Whole)? {
+            let index = self.index(&disk.image.target)?;
+            Comparing { target: &disk.image.target, index: &index, is_done: &|_| false }.run(
+                holder,
+                &mut |holder, leaves| {
+                    if !exact {
+                        bytes += leaves.len() as u64 * LEAF_LOGGED;
+                        return Ok(true);
+                    }
+                    for answer in
+                        holder.ask(requests(&index, leaves, |known| RoundRequest::Measure(disk.number, known))?)?
+                    {
+                        let RoundAnswer::Bytes(more) = answer else { return Err(unexpected()) };
+                        bytes = bytes.saturating_add(more);
+                    }
+                    Ok(true)
+                },
+            )?;
+        }
+        Ok(bytes)
+    }
+
+    /// The point of the round that is begun and not written.
+    pub fn open_round(&self) -> Option<&OfferedPoint> {
+        Some(&self.record.round.as_ref()?.point)
+    }
+
+    /// Begins a round in place of any other. Its `log` is that file.
+    pub fn begin_round(&mut self, point: OfferedPoint, scope: Scope, log: PathBuf) -> Result<(), Refusal> {
+        self.drop_round()?;
+        durable::remove(&log)?;
+        durable::sync_folder(durable::folder_of(&log))?;
+        self.record.round = Some(OpenRound { point, scope, log, is_whole: None, checked: None });
+        self.save()
+    }
+
+    /// Gives up a round of which nothing is written.
+    pub fn drop_round(&mut self) -> Result<(), Refusal> {
+        self.log = None;
+        let Some(round) = self.record.round.take() else { return Ok(()) };
+        self.save()?;
+        durable::remove(&round.log)
+    }
+
+    /// Completes the log of the round, from where it was. `progress` gets its length, and may end it.
+    /// Returns whether the log has all that differs.
+    pub fn fetch(&mut self, holder: &mut dyn Holder, progress: super::Progress<'_>) -> Result<bool, Refusal> {
+        let round = self.record.round.clone().ok_or_else(no_round)?;
+        if let Some(is_whole) = round.is_whole {
+            return Ok(is_whole);
+        }
+        let mut log = self.log.take().map_or_else(|| OpenLog::resume(&round.log), Ok)?;
+        let has_all = match self.fill(&round, &mut log, holder, progress) {
+            Ok(has_all) => has_all,
+            Err(why) => {
+                // After any other failure, the file tells how far it is.
+                self.log = (why.class == Class::Unreachable).then_some(log);
+                return Err(why);
+            }
+        };
+        log.writer.seal(None)?;
+        let is_whole = has_all && !matches!(round.scope, Scope::Disk(_));
+        self.record.round = Some(OpenRound { is_whole: Some(is_whole), ..round });
+        self.save().map(|()| is_whole)
+    }
+
+    fn fill(
+        &self,
+        round: &OpenRound,
+        log: &mut OpenLog,
+        holder: &mut dyn Holder,
+        progress: super::Progress<'_>,
+    ) -> Result<bool, Refusal> {
+        let most = if let Scope::Part(bytes) = round.scope { bytes } else { u64::MAX };
+        let before = log.order;
+        for disk in self.due(&round.point, &round.scope)? {
+            let index = self.index(&disk.image.target)?;
+            let is_done = |end| before.has_passed(disk.number, end);
+            let mut take = |holder: &mut dyn Holder, mut leaves: &[u64]| {
+                while let fitting @ 1.. = (most.saturating_sub(log.bytes) / LEAF_LOGGED).min(leaves.len() as u64) {
+                    let (some, rest) = leaves.split_at(fitting as usize);
+                    log.take(
+                        &disk,
+                        holder.ask(requests(&index, some, |known| RoundRequest::Blocks(disk.number, known))?)?,
+                    )?;
+                    progress(log.bytes)?;
+                    leaves = rest;
+                }
+                Ok(leaves.is_empty())
+            };
+            if !(Comparing { target: &disk.image.target, index: &index, is_done: &is_done }).run(holder, &mut take)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Checks the log against the images and the point. Returns the most bytes by which each image that is written grows.
+    pub fn check(&mut self) -> Result<Vec<(Image, u64)>, Refusal> {
+        let round = self.record.round.clone().ok_or_else(no_round)?;
+        self.retain_indexes(None)?;
+        let mut checked = Vec::new();
+        let mut growth = Vec::new();
+        for Due { number, image, from, to } in self.due(&round.point, &round.scope)? {
+            let is_kept =
+                self.record.branch.is_some() || self.disk(&image.target).is_some_and(|disk| disk.new_because.is_some());
+            // Fetching may have taken days.
+            if !is_kept || !self.is_known(&image.target) {
+                return Err(Refusal::new(
+                    Class::Failed,
+                    ONLY_COPY,
+                    format!("its disk {} may have changed since it was read", image.target),
+                ));
+            }
+            let wanted = RestoredDisk { number, bytes: image.bytes, image: image.clone(), from, to };
+            let found = wanted.index_after(&round.log, &self.indexes, &self.volumes).and_then(|root| {
+                let is_part = matches!(round.scope, Scope::Part(_)) && round.is_whole != Some(true);
+                if is_part { Ok(root) } else { wanted.require(Some(root)).map(|()| root) }
+            });
+            let root = found.or_else(|why| self.doubt(&image.target, &why).and(Err(why)))?;
+            growth.push((image.clone(), wanted.growth(&round.log, &self.volumes)?));
+            self.renew_stamps(&image.target)?;
+            checked.extend((root != from).then_some(RestoredDisk { to: root, ..wanted }));
+        }
+        self.record.round = Some(OpenRound { checked: Some(checked), ..round });
+        self.save().map(|()| growth)
+    }
+
+    /// The log or the index of `target` has failed its check, and is made again.
+    fn doubt(&mut self, target: &DiskTarget, why: &Refusal) -> Result<(), Refusal> {
+        match why.code.as_str() {
+            ONLY_COPY => self.retain_indexes(Some(target)),
+            codes::ROOT_MISMATCH | codes::BAD_CHANGE_SET => self.drop_round(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether a round is checked, so that its writing may have begun.
+    pub fn is_checked(&self) -> bool {
+        self.record.round.as_ref().is_some_and(|round| round.checked.is_some())
+    }
+
+    /// Writes the round that is checked, if there is one. After a crash this comes before anything else.
+    pub fn write(&mut self, uses: &Uses, progress: &dyn Fn(u64)) -> Result<(), Refusal> {
+        let Some(OpenRound { point, log, is_whole, checked: Some(disks), .. }) = self.record.round.clone() else {
+            return Ok(());
+        };
+        for disk in &disks {
+            disk.write(&log, uses, &self.volumes, progress)?;
+            self.record_root(&disk.image.target, disk.to)?;
+        }
+        if is_whole == Some(true) {
+            let disks = point.disks.iter().filter_map(|(disk, _)| self.disk(&disk.target)).cloned().collect();
+            self.record.holds = Some(super::WholeRound { point, disks });
+        }
+        self.drop_round()?;
+        self.retain_indexes(None)
+    }
+}

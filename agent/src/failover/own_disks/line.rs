@@ -1,0 +1,120 @@
+//! The session with the host that has a VM's points, over which its differences come.
+
+use std::time::Duration;
+
+use landfall_proto::alpn::Alpn;
+use landfall_proto::endpoint::Target;
+use landfall_proto::frame::{self, FrameError};
+use landfall_proto::id::Fqdn;
+use landfall_proto::level::Form;
+use landfall_proto::message::data::Hello;
+use landfall_proto::message::rounds::{RoundAnswer, RoundRequest};
+use landfall_proto::model::Primary;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::home::Holder;
+use landfall_vm::aside::wait;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+
+use super::writing::run_ended;
+use crate::codes;
+use crate::failover::Failover;
+use crate::node::rewind::DEADLINE;
+use crate::send::limits::Pace;
+
+/// How long the holder may take for one answer.
+const STALL: Duration = Duration::from_secs(300);
+
+pub(super) fn broken(site: &Fqdn, error: &FrameError) -> Refusal {
+    Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, format!("the line to {site} broke: {error}"))
+}
+
+struct Exchange {
+    requests: Vec<RoundRequest>,
+    answers: oneshot::Sender<Result<Vec<RoundAnswer>, Refusal>>,
+}
+
+/// The session of a failback, for work that blocks. It ends with its last clone, or with the rounds.
+#[derive(Clone)]
+pub(super) struct Line(mpsc::Sender<Exchange>);
+
+impl Holder for Line {
+    fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal> {
+        let (answers, answered) = oneshot::channel();
+        wait(self.0.send(Exchange { requests, answers })).map_err(|_| run_ended())?;
+        wait(answered).map_err(|_| run_ended())?
+    }
+}
+
+impl Failover {
+    pub(super) async fn open_at_holder(&self, primary: &Primary) -> Result<landfall_proto::calls::Session, Refusal> {
+        let at = self.senders.locate(primary).await?;
+        let key = self.node.state().peers.get(&primary.to).and_then(|peer| Some(peer.list.by_id(at.member)?.key));
+        Ok(self
+            .node
+            .calls
+            .open(&Target { cap: primary.to.clone(), address: at.data, key }, Alpn::Data, DEADLINE)
+            .await?)
+    }
+
+    pub(super) async fn open_line(&self, primary: &Primary) -> Result<Line, Refusal> {
+        let vm = primary.vm.id;
+        let site = primary.to.clone();
+        let mut session = self.open_at_holder(primary).await?;
+        let hello = Hello::Rounds(Form, vm);
+        frame::send(&mut session.send, &hello, Alpn::Data.frame_max()).await.map_err(|error| broken(&site, &error))?;
+        let (line, mut exchanges) = mpsc::channel::<Exchange>(1);
+        let pace = self.senders.pace(primary);
+        let this = self.clone();
+        self.node.tasks.spawn(async move {
+            let serving = async {
+                while let Some(Exchange { requests, answers }) = exchanges.recv().await {
+                    _ = answers.send(this.exchange(&mut session, &site, &pace, &requests).await);
+                }
+            };
+            let mut states = this.node.consensus.watch_state();
+            tokio::select! {
+                () = serving => {}
+                _ = states.wait_for(|state| !state.fetches_rounds(vm)) => {}
+            }
+        });
+        Ok(Line(line))
+    }
+
+    async fn exchange(
+        &self,
+        session: &mut landfall_proto::calls::Session,
+        site: &Fqdn,
+        pace: &Pace,
+        requests: &[RoundRequest],
+    ) -> Result<Vec<RoundAnswer>, Refusal> {
+        let most = Alpn::Data.frame_max();
+        let sending = async {
+            for request in requests {
+                if let RoundRequest::Upload(extent) = request {
+                    sleep(pace.take(self.node.outside.clock.as_ref(), landfall_replica::pack::carried_bytes(extent)))
+                        .await;
+                }
+                // The answers tell why.
+                if frame::send(&mut session.send, request, most).await.is_err() {
+                    break;
+                }
+            }
+            Ok(())
+        };
+        let receiving = async {
+            let mut answers = Vec::new();
+            while answers.len() < requests.len() {
+                let next = timeout(STALL, frame::receive(&mut session.receive, most)).await;
+                match next.unwrap_or(Err(FrameError::Late(STALL))).map_err(|error| broken(site, &error))? {
+                    RoundAnswer::Refused(why) => {
+                        return Err(Refusal { message: format!("at {site}: {}", why.message), ..why });
+                    }
+                    answer => answers.push(answer),
+                }
+            }
+            Ok(answers)
+        };
+        tokio::try_join!(sending, receiving).map(|((), answers)| answers)
+    }
+}

@@ -1,0 +1,93 @@
+//! Where the log of a restore or of a failback's round lies: in whichever of this host's places has the most room.
+
+use std::collections::BTreeMap;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::PathBuf;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_replica::image::indirect::stored_in;
+use landfall_replica::image::{durable, room};
+use landfall_vm::service::Image;
+
+use crate::decide::failover::own_disks::left_free;
+use crate::failover::Failover;
+use crate::node::half_written::folder_of;
+use crate::node::work_dir::RESTORES;
+
+/// The file beside the record that names the log, unless that is in its usual place.
+const POINTER: &str = "log-path";
+
+/// A folder that can take a log.
+#[derive(Clone)]
+pub(super) struct LogPlace {
+    pub(super) folder: PathBuf,
+    /// What a log may take there.
+    pub(super) bytes: u64,
+    /// What it leaves free for others.
+    pub(super) left_bytes: u64,
+}
+
+impl Failover {
+    fn usual_log_folder(&self) -> PathBuf {
+        let apart = self.node.config.data_dir.join(RESTORES);
+        if apart.symlink_metadata().is_ok() { apart } else { self.node.config.data_dir.clone() }
+    }
+
+    /// The log of `vm`.
+    pub(super) fn restore_log(&self, vm: VmId) -> PathBuf {
+        let folder = folder_of(&self.node, vm);
+        if let Ok(path) = std::fs::read(folder.join(POINTER)) {
+            return std::ffi::OsString::from_vec(path).into();
+        }
+        let beside_record = folder.join("differences.log");
+        // A restore that began before the host had a `work_dir` keeps its log.
+        let is_apart = self.usual_log_folder() != self.node.config.data_dir && !beside_record.exists();
+        if is_apart { self.usual_log_folder().join(format!("{vm}.log")) } else { beside_record }
+    }
+
+    /// Of the usual place, the storage locations and the folders of `images`, the one with the most room. Blocks.
+    pub(super) fn roomiest(&self, images: &[Image]) -> Result<LogPlace, Refusal> {
+        let state = self.node.state();
+        let usual = self.usual_log_folder();
+        let storage = self.node.config.storage.iter().map(|location| location.path.as_path());
+        let beside =
+            images.iter().map(|image| stored_in(&image.path)).filter(|path| path.is_file()).map(durable::folder_of);
+        let has_replicas = state.replicas.values().any(|replica| replica.is_kept_at(self.node.me));
+        let mut places = BTreeMap::new();
+        for folder in
+            [usual.as_path()].into_iter().chain(storage.clone()).chain(beside).filter(|folder| folder.is_dir())
+        {
+            let balance = room::balance(folder)?;
+            let is_reserved = has_replicas && storage.clone().any(|location| location == folder);
+            let left_bytes = if is_reserved {
+                crate::decide::keep::reserve::of(state.settings_values(), balance.total)
+            } else {
+                left_free(balance.total)
+            };
+            let place = places.entry(balance.file_system.device).or_insert(LogPlace {
+                folder: folder.to_owned(),
+                bytes: 0,
+                left_bytes,
+            });
+            place.left_bytes = place.left_bytes.max(left_bytes);
+            place.bytes = balance.leaving(place.left_bytes);
+        }
+        let best = places.into_values().max_by_key(|place| (place.bytes, place.folder.clone()));
+        best.ok_or_else(|| Refusal::not_found("folder", &usual.to_string_lossy()))
+    }
+
+    /// Removes the log of `vm`, and has the next one in `place`. Returns its path. Blocks.
+    pub(super) fn place_log(&self, vm: VmId, place: &LogPlace) -> Result<PathBuf, Refusal> {
+        durable::remove(&self.restore_log(vm))?;
+        let pointer = folder_of(&self.node, vm).join(POINTER);
+        if place.folder == self.usual_log_folder() {
+            durable::remove(&pointer)?;
+        } else {
+            let log = place.folder.join(format!("landfall-{vm}.log"));
+            durable::remove(&log)?;
+            durable::replace(&pointer, log.as_os_str().as_bytes())?;
+        }
+        Ok(self.restore_log(vm))
+    }
+}

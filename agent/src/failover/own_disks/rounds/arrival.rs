@@ -1,0 +1,229 @@
+//! The end of a failback in rounds: the VM gets the definition of its last round, and starts if its run says so.
+//!
+//! Marks beside the record say how far that is, so that after a crash no VM is defined twice, or refused after it has run.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::VmId;
+use landfall_proto::message::data::Tip;
+use landfall_proto::model::{Goal, HomeStep, RunStep, VmSpec};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::NetworkPlaces;
+use landfall_replica::home::WholeRound;
+use landfall_replica::image::durable;
+use landfall_replica::image::unchanged::Volumes;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{Image, Registration, Startup, StartupImage, VmRole};
+use landfall_vm::site::Reservation;
+use tokio::time::sleep;
+
+use super::Rounds;
+use crate::codes;
+use crate::decide::failover::next_task::Task;
+use crate::failover::Failover;
+use crate::failover::running::{ending, giving_back, network};
+use crate::node::blocking::blocking;
+use crate::node::half_written::{folder_of, is_half_written};
+use crate::node::sightings;
+use crate::send::own;
+use crate::send::record::PointContent;
+
+/// The file with what is decided of the adapters.
+const NETWORK: &str = "network";
+
+/// The marks of one run's arrival.
+struct Marks {
+    /// The VM has its new definition.
+    defined: PathBuf,
+    /// It is not barred, or was not seen to be off afterwards.
+    may_have_run: PathBuf,
+    /// Its refusal is proposed, for the reason in this file. A commit without an answer may still count.
+    refused: PathBuf,
+}
+
+async fn set(mark: &Path, content: Vec<u8>) -> Result<(), Refusal> {
+    let mark = mark.to_owned();
+    blocking(move || durable::replace(&mark, &content)).await
+}
+
+impl Failover {
+    pub(in crate::failover) async fn arrive(&self, vm: VmId) -> Result<(), Refusal> {
+        self.step(vm, Step::Starting, None);
+        self.commit_home(vm, HomeStep::Define).await?;
+        let inbound = self.inbound(vm)?;
+        let rounds = self.rounds_of(vm).await?;
+        let mark = |name: &str| folder_of(&self.node, vm).join(format!("{name}-{}", inbound.token));
+        let marks = Marks { defined: mark("defined"), may_have_run: mark("may-have-run"), refused: mark("refused") };
+        let whole = rounds.disks.lock().holds().cloned();
+        let refused = std::fs::read(&marks.refused).ok().and_then(|why| serde_json::from_slice(&why).ok());
+        let refused = match refused.filter(|_| self.node.state().inbound_step(vm).is_some()) {
+            None => self.bring_home(&rounds, whole.as_ref(), &marks).await?,
+            refused => refused,
+        };
+        let service = self.node.vms.service()?;
+        if service.list().await?.iter().any(|report| report.vm.id == vm && report.role == VmRole::FailedOver) {
+            self.in_turn("take a VM over", service.adopt(vm)).await?;
+        }
+        if let Some(why) = refused {
+            self.node
+                .events
+                .record(Happening::warning(codes::GIVEN_BACK, format!("VM {vm}: {why}")).vm(vm).node(&self.node.name));
+            return self.commit_home(vm, HomeStep::Refuse(Box::new(why))).await;
+        }
+        self.node.vms.until_own(vm).await;
+        self.commit_home(vm, HomeStep::Arrive(whole.map(|whole| Box::new(whole.point.vm)))).await?;
+        self.change_home(vm, |home| home.rounds = None);
+        let mut own_files = rounds.images();
+        own_files.retain(|image| !is_disk_of_guest(image.target.as_str()));
+        blocking(move || {
+            for Image { path, .. } in own_files {
+                durable::remove(&path)?;
+                durable::remove(&path.with_file_name(NETWORK))?;
+                // It stays if the VM has got a file there.
+                _ = std::fs::remove_dir(durable::folder_of(&path));
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Defines and starts the VM. Returns why it goes back to the other site, if it does.
+    async fn bring_home(
+        &self,
+        rounds: &Rounds,
+        whole: Option<&WholeRound>,
+        marks: &Marks,
+    ) -> Result<Option<Refusal>, Refusal> {
+        let vm = rounds.vm;
+        let mut failures = 0;
+        let why = loop {
+            let tried = async {
+                self.define(rounds, whole, marks).await?;
+                self.start_at_home(vm, marks).await
+            };
+            let Err(why) = Box::pin(tried).await else { return Ok(None) };
+            if why.class == Class::Unreachable {
+                return Err(why);
+            }
+            failures += 1;
+            if failures == giving_back::TRIES {
+                break why;
+            }
+            self.fault(vm, Task::Arrive, Some(why));
+            sleep(Duration::from_millis(self.node.config.testing.minute_ms() / 8)).await;
+        };
+        let was_handed_back = self.node.state().site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failback);
+        if was_handed_back && !marks.may_have_run.exists() {
+            let verdict = giving_back::verdict(&self.node.name, why);
+            set(&marks.refused, serde_json::to_vec(&verdict).unwrap_or_default()).await?;
+            return Ok(Some(verdict));
+        }
+        if !marks.defined.exists() {
+            return Err(why);
+        }
+        // It is an ordinary VM from now on, which a person can mend and start.
+        self.node.events.record(
+            Happening::critical("vm_power", format!("VM {vm} does not start: {why}")).vm(vm).node(&self.node.name),
+        );
+        Ok(None)
+    }
+
+    async fn define(&self, rounds: &Rounds, whole: Option<&WholeRound>, marks: &Marks) -> Result<(), Refusal> {
+        let vm = rounds.vm;
+        if marks.defined.exists() {
+            return Ok(());
+        }
+        let uses = ending::uses(&self.node, vm).await;
+        let point = whole.map(|whole| whole.point.clone());
+        let relationship = self.node.state().primaries.get(&vm).map(|primary| primary.created_at).unwrap_or_default();
+        let sender_folder = self.senders.sender_folder(vm);
+        let closing = rounds.with(move |disks| {
+            disks.drop_round()?;
+            disks.remove_unused(&uses)?;
+            let known = point.as_ref().filter(|point| disks.has(point)).map(|point| PointContent {
+                tip: Tip { sequence: point.round.point.sequence, root: point.round.point.root },
+                disks: point.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect(),
+            });
+            disks.volumes = Volumes::default();
+            let root = known.as_ref().map(|known| known.tip.root);
+            if point.is_some() { sender_folder.begin_at(relationship, known).map(|()| root) } else { Ok(None) }
+        });
+        let known = closing.await?;
+        if let Some(whole) = whole
+            && !self.runs_now(vm).await?
+        {
+            self.replace_definition(rounds, whole).await?;
+            self.release_images(vm).await?;
+            // Without this the first cycle reads the disks whole.
+            if let Some(root) = known
+                && let Err(refusal) = own::track_as(&self.node, vm, root, || true).await
+            {
+                tracing::info!(%vm, %refusal, "the writes of a VM that has come home are not recorded from its start");
+            }
+        }
+        set(&marks.defined, Vec::new()).await
+    }
+
+    /// Sets the old definition aside, and derives the new one from both (R14).
+    async fn replace_definition(&self, rounds: &Rounds, whole: &WholeRound) -> Result<(), Refusal> {
+        let Rounds { vm, id, .. } = *rounds;
+        let service = self.node.vms.service()?;
+        let state = self.node.state();
+        let replica = state.as_replica(whole.point.vm.clone(), self.node.me)?;
+        let folder = self.own_files(rounds, &replica)?;
+        let places = NetworkPlaces { network: folder.join(NETWORK), seed: folder.join("seed.img") };
+        let planned = replica.clone();
+        let network = blocking(move || network::decide(&state, &planned, id, &places)).await?;
+        self.in_turn("set a VM aside", service.retire(vm, id)).await?;
+        let mut terms = self.terms_at_home(rounds, &replica).await?;
+        let (old, new): (Vec<_>, Vec<_>) = whole.disks.iter().partition(|disk| disk.new_because.is_none());
+        terms.own_disks = old.iter().map(|disk| disk.image.target.clone()).collect();
+        // This removes the bitmaps of the old definition.
+        let images = old.iter().map(|disk| disk.image.clone()).collect();
+        service.reserve_images(vm, &Reservation { images, terms: terms.clone() }).await?;
+        let images = new
+            .iter()
+            .map(|disk| StartupImage { target: disk.image.target.clone(), path: disk.image.path.clone() })
+            .collect();
+        let run = Startup { test: false, command: replica.vm.launch.command.clone(), images, seed: network.seed };
+        let registration = Registration {
+            vm: VmSpec { disks: super::images::specs(&whole.point), adapters: network.adapters, ..replica.vm },
+            primary: replica.primary,
+            epoch: replica.epoch,
+            folder,
+            run: Some(run),
+        };
+        self.in_turn("register a VM", service.register_with(&registration, &terms)).await
+    }
+
+    async fn start_at_home(&self, vm: VmId, marks: &Marks) -> Result<(), Refusal> {
+        let mut states = self.node.consensus.watch_state();
+        drop(states.wait_for(|state| state.inbound_step(vm) != Some(RunStep::Released)).await);
+        let state = self.node.state();
+        let is_wanted = state
+            .site
+            .run_of(vm)
+            .is_some_and(|(_, row)| row.progress.step == RunStep::Starting && !row.progress.stays_off);
+        if !is_wanted || state.vm(vm).is_locked() || is_half_written(&self.node, vm) {
+            return Ok(());
+        }
+        sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+        self.release_images(vm).await?;
+        let was_certain = !marks.may_have_run.exists();
+        set(&marks.may_have_run, Vec::new()).await?;
+        self.lock(vm, false).await?;
+        let Err(why) = self.in_turn("start a VM", self.node.vms.service()?.start(vm)).await else {
+            self.node.vms.until_reported(vm, true).await;
+            return Ok(());
+        };
+        self.lock(vm, true).await?;
+        if was_certain && why.class != Class::Unreachable && !self.runs_now(vm).await? {
+            let mark = marks.may_have_run.clone();
+            blocking(move || durable::remove(&mark)).await?;
+        }
+        Err(why)
+    }
+}

@@ -1,0 +1,279 @@
+//! What comes before a round: this host alone chooses the images, bars and reads them, and tries the VM's definition.
+
+use std::path::PathBuf;
+
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::message::rounds::OfferedPoint;
+use landfall_proto::model::{DiskSpec, HomeContent, Replica, RunStep};
+use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::evidence::Uses;
+use landfall_replica::home::Scope;
+use landfall_replica::image::durable::{self, fault};
+use landfall_replica::image::links;
+use landfall_replica::image::unchanged::Volumes;
+use landfall_replica::pack::Packer;
+use landfall_vm::admission::{Candidate, FetchedDefinition, Freshness};
+use landfall_vm::launching::{MACHINE_DISK, is_disk_of_guest};
+use landfall_vm::retired::retired_definition;
+use landfall_vm::service::{Image, Terms, VmReport, VmRole};
+use landfall_vm::site::Reservation;
+
+use super::{Fetch, Rounds};
+use crate::codes;
+use crate::decide::failover::own_disks::{DiskAction, new_image_note, unusable};
+use crate::failover::Failover;
+use crate::failover::own_disks::choice::excluded;
+use crate::failover::own_disks::survey::Planned;
+use crate::node::blocking::blocking;
+
+pub(super) fn specs(point: &OfferedPoint) -> Vec<DiskSpec> {
+    point.disks.iter().map(|(disk, _)| disk.clone()).collect()
+}
+
+fn is_of_guest(image: &Image) -> bool {
+    is_disk_of_guest(image.target.as_str())
+}
+
+impl Failover {
+    /// Refuses unless this host could write the `wanted` disks of `vm` in rounds.
+    pub(crate) async fn check_rounds(&self, vm: VmId, wanted: Vec<DiskSpec>) -> Result<(), Refusal> {
+        if !self.node.vms.defines_vms().await? {
+            return Err(Refusal::new(Class::Refused, codes::NOT_SUPPORTED, "its VM service defines no VMs"));
+        }
+        let state = self.node.state();
+        if state.site.transient.contains(&vm) {
+            return Err(unusable("its host forgets its definition whenever it stops".to_owned()));
+        }
+        // Its images are chosen, and its volumes held.
+        if state.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old) {
+            return self.refuse_stand_ins(vm, &wanted);
+        }
+        self.change_home(vm, |home| home.rounds = None);
+        self.own_report(vm).await?;
+        self.plan_rounds(vm, Vec::new(), &wanted, Volumes::default()).await.map(drop)
+    }
+
+    /// What stood in for an excluded disk stays as a branch of a replica.
+    fn refuse_stand_ins(&self, vm: VmId, wanted: &[DiskSpec]) -> Result<(), Refusal> {
+        let state = self.node.state();
+        let Some(disk) = wanted.iter().find(|disk| excluded(&state, vm).contains(&disk.target)) else { return Ok(()) };
+        Err(unusable(format!("it has another disk in place of its excluded disk {}", disk.target))
+            .remedy("repeat the failback"))
+    }
+
+    /// Plans the `wanted` disks in the `images` that are chosen already, and otherwise in those of the old copy.
+    async fn plan_rounds(
+        &self,
+        vm: VmId,
+        mut images: Vec<Image>,
+        wanted: &[DiskSpec],
+        volumes: Volumes,
+    ) -> Result<Planned, Refusal> {
+        self.refuse_stand_ins(vm, wanted)?;
+        let state = self.node.state();
+        let spec = state.vm(vm).spec().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        if let Some(report) = self.old_copy(vm).await? {
+            if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
+                return Err(Refusal { class: Class::Failed, ..waiting });
+            }
+            // A disk that was never sent is not the one of that name at the other site.
+            let mut old = report.images;
+            old.retain(|image| is_of_guest(image) && spec.disks.iter().any(|disk| disk.target == image.target));
+            if self.own_images(vm, &old) != old {
+                return Err(unusable("its old copy runs from the files of a replica".to_owned()));
+            }
+            old.retain(|old| images.iter().all(|chosen| chosen.target != old.target));
+            images.extend(old);
+        }
+        self.plan_disks(self.homecoming(spec, &images, wanted, &[]).await?, volumes).await
+    }
+
+    /// The VM as this host has it, unless its definition is set aside.
+    pub(super) async fn old_copy(&self, vm: VmId) -> Result<Option<VmReport>, Refusal> {
+        let listed = self.node.vms.service()?.list().await?;
+        Ok(listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary))
+    }
+
+    /// Gives each disk of the round an image whose content is known, and kept at the other site.
+    pub(super) async fn prepare_round(&self, fetch: &Fetch) -> Result<(), Refusal> {
+        let Fetch { rounds, point, .. } = fetch;
+        let wanted = specs(point);
+        wanted.iter().try_for_each(|disk| crate::node::zeroes::check(&self.node, disk))?;
+        self.add_own_files(fetch).await?;
+        if rounds.disks.lock().branch().is_none() && self.inbound(rounds.vm)?.content == HomeContent::Old {
+            self.fetch_definition(fetch).await?;
+            self.try_definition(fetch).await?;
+        }
+        self.choose_images(rounds, &wanted).await?;
+        let uses = self.hold_rounds(rounds).await?;
+        let this = self.clone();
+        let mut fetch = fetch.clone();
+        let mut packer = Packer::new(self.node.state().resolved_settings().compression);
+        let preparing = rounds.with(move |disks| {
+            let clock = this.node.outside.clock.as_ref();
+            for disk in &wanted {
+                disks.read(&disk.target, clock, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
+            }
+            let of_guest =
+                wanted.iter().map(|disk| disk.target.clone()).filter(|target| is_disk_of_guest(target.as_str()));
+            disks.keep_old_copy(&of_guest.collect::<Vec<_>>(), &mut fetch.line, &mut packer)?;
+            for disk in &wanted {
+                disks.grow(disk, &uses)?;
+                disks.read(&disk.target, clock, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
+            }
+            Ok(())
+        });
+        preparing.await
+    }
+
+    async fn choose_images(&self, rounds: &Rounds, wanted: &[DiskSpec]) -> Result<(), Refusal> {
+        let chosen: Vec<Image> = rounds.images().into_iter().filter(is_of_guest).collect();
+        // Any other objection to an image that is chosen may pass, and the round waits for that.
+        let is_settled = |disk: &DiskSpec| {
+            let is_there =
+                |image: &Image| !image.path.is_absolute() || image.path.exists() || links::is_on_volume(&image.path);
+            chosen.iter().any(|image| image.target == disk.target && image.bytes == disk.bytes && is_there(image))
+        };
+        let open: Vec<DiskSpec> =
+            wanted.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()) && !is_settled(disk)).cloned().collect();
+        if open.is_empty() {
+            return Ok(());
+        }
+        let is_whole = self.inbound(rounds.vm)?.content.is_whole();
+        let volumes = std::mem::take(&mut rounds.disks.lock().volumes);
+        let Planned { plan, volumes, .. } = self.plan_rounds(rounds.vm, chosen, &open, volumes).await?;
+        let choosing = rounds.with(move |disks| {
+            disks.volumes = volumes;
+            for (target, action) in plan.actions {
+                match action {
+                    DiskAction::Written { image, .. } if disks.disk(&target).is_none() => disks.add_old(image)?,
+                    // A torn image would no longer be barred.
+                    DiskAction::New { why, .. }
+                        if !is_whole && disks.disk(&target).is_some_and(|disk| disk.image.path.exists()) =>
+                    {
+                        return Err(unusable(why).remedy("repair that, and repeat the failback"));
+                    }
+                    DiskAction::New { path, bytes, why } => disks.add_new(&DiskSpec { target, bytes }, path, why)?,
+                    _ => {}
+                }
+            }
+            Ok(())
+        });
+        choosing.await
+    }
+
+    /// Sees that the VM is off on every host, and bars and opens its images.
+    pub(super) async fn hold_rounds(&self, rounds: &Rounds) -> Result<Uses, Refusal> {
+        let vm = rounds.vm;
+        let mut terms = Terms::default();
+        terms.in_place = true;
+        match self.old_copy(vm).await? {
+            Some(_) => drop(self.stopped(vm).await?),
+            None => terms.retired = self.retired_for(rounds).await?,
+        }
+        let images = rounds.images().into_iter().filter(is_of_guest).collect();
+        let volumes = std::mem::take(&mut rounds.disks.lock().volumes);
+        let (uses, volumes) = self.hold_images(vm, rounds.id, Reservation { images, terms }, volumes).await?;
+        rounds.disks.lock().volumes = volumes;
+        Ok(uses)
+    }
+
+    async fn retired_for(&self, rounds: &Rounds) -> Result<Option<String>, Refusal> {
+        let path = self.node.config.vm_service.as_ref().map(|service| service.path.clone());
+        let Rounds { vm, id, .. } = *rounds;
+        blocking(move || Ok(path.and_then(|path| retired_definition(&path, vm, id)))).await
+    }
+
+    /// The terms on which the VM of `replica` is defined here again.
+    pub(super) async fn terms_at_home(&self, rounds: &Rounds, replica: &Replica) -> Result<Terms, Refusal> {
+        let mut terms = self.terms(replica).await?;
+        terms.retired = self.retired_for(rounds).await?;
+        terms.left_from_here = true;
+        terms.left_by = Some(rounds.id.to_string());
+        Ok(terms)
+    }
+
+    /// Where the definition of the VM of `replica` is fetched to. The VM may keep files there that it boots from.
+    pub(super) fn own_files(&self, rounds: &Rounds, replica: &Replica) -> Result<PathBuf, Refusal> {
+        let beside = self.replicas.folder(&replica.storage, rounds.vm)?;
+        Ok(beside.with_file_name(format!("home-{}-{}", rounds.vm, rounds.id)))
+    }
+
+    /// Makes the images of the disks that are no guest's.
+    async fn add_own_files(&self, Fetch { rounds, point, .. }: &Fetch) -> Result<(), Refusal> {
+        let folder = self.own_files(rounds, &self.node.state().as_replica(point.vm.clone(), self.node.me)?)?;
+        let mut wanted = specs(point);
+        wanted.retain(|disk| !is_disk_of_guest(disk.target.as_str()));
+        let adding = rounds.with(move |disks| {
+            for disk in wanted {
+                let path = folder.join(format!("{}.{}.qcow2", disk.target, disk.bytes));
+                if disks.disk(&disk.target).is_none_or(|known| known.image.path != path || !path.exists()) {
+                    std::fs::create_dir_all(&folder).map_err(|error| fault("create", &folder, &error))?;
+                    durable::sync_folder(durable::folder_of(&folder))?;
+                    durable::remove(&path)?;
+                    disks.add_new(&disk, path, String::new())?;
+                }
+            }
+            Ok(())
+        });
+        adding.await
+    }
+
+    /// A VM that would not start here is found out before its old copy is read or overwritten.
+    async fn fetch_definition(&self, fetch: &Fetch) -> Result<(), Refusal> {
+        let this = self.clone();
+        let Fetch { rounds, point, mut line, .. } = fetch.clone();
+        let fetching = fetch.rounds.with(move |disks| {
+            let machine: DiskTarget = MACHINE_DISK.parse()?;
+            disks.read(&machine, this.node.outside.clock.as_ref(), &mut |_| Ok(()))?;
+            disks.begin_round(point, Scope::Disk(machine), this.place_log(rounds.vm, &this.roomiest(&[])?)?)?;
+            disks.fetch(&mut line, &mut |_| Ok(()))?;
+            disks.check()?;
+            disks.write(&Ok(Vec::new()), &|_| ())
+        });
+        fetching.await
+    }
+
+    /// Refuses unless this host admits the VM with the definition of the round (R19).
+    pub(super) async fn try_definition(&self, Fetch { rounds, point, .. }: &Fetch) -> Result<(), Refusal> {
+        let vm = rounds.vm;
+        let replica = self.node.state().as_replica(point.vm.clone(), self.node.me)?;
+        let machine = rounds.images().into_iter().find(|image| image.target.as_str() == MACHINE_DISK);
+        let root = point.disks.iter().find(|(disk, _)| disk.target.as_str() == MACHINE_DISK).map(|(_, root)| *root);
+        let (machine, root) = machine.zip(root).ok_or_else(|| Refusal::not_found("disk", MACHINE_DISK))?;
+        let targets = point.disks.iter().map(|(disk, _)| disk.target.to_string()).collect();
+        let terms = self.terms_at_home(rounds, &replica).await?;
+        let mut candidate =
+            Candidate::new(point.vm.launch.command.clone(), terms, self.own_files(rounds, &replica)?, Freshness::Now);
+        candidate.fetched = Some(FetchedDefinition { machine: machine.path, root, targets });
+        let mut is_same = false;
+        self.change_home(vm, |home| {
+            is_same = home.candidate.replace(candidate.clone()) == Some(candidate) && home.signs.fault.is_none()
+        });
+        // Once the VM is off, its start is the quicker trial.
+        if (is_same && self.was_admitted_lately(vm)) || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping) {
+            self.change_home(vm, |home| home.signs.fault = None);
+            return Ok(());
+        }
+        self.admit_here(vm, point.was_off).await?;
+        self.change_home(vm, |home| home.written_at = Some(self.node.outside.clock.now()));
+        Ok(())
+    }
+
+    /// Has the run say which images are new, and where the old copy is kept.
+    pub(super) fn show_notes(&self, rounds: &Rounds) {
+        let disks = rounds.disks.lock();
+        let held = disks.holds().into_iter().flat_map(|whole| &whole.disks).filter(|disk| is_of_guest(&disk.image));
+        let new = held
+            .filter_map(|disk| Some(new_image_note(&disk.image.target, &disk.image.path, disk.new_because.as_ref()?)));
+        let branch = disks.branch().filter(|branch| !branch.was_sent).map(|branch| branch.id);
+        let kept = branch.zip(self.node.state().vm(rounds.vm).peer().cloned());
+        let kept =
+            kept.map(|(branch, site)| format!("what its old copy had written stays at {site} as branch {branch}"));
+        let notes: Vec<String> = new.chain(kept).collect();
+        self.change_home(rounds.vm, |home| {
+            home.signs.branch = branch;
+            home.signs.note = (!notes.is_empty()).then(|| notes.join("; "));
+        });
+    }
+}

@@ -1,0 +1,328 @@
+//! A failback at the host that has the VM's disks: it fetches the differences in rounds, while the VM runs at the other site.
+//!
+//! `images` chooses and reads the images, this file logs and writes a round, and `arrival` ends the failback. What the
+//! disks hold is committed before and after each writing, and the mark of a restore says the same to this host alone.
+
+mod arrival;
+mod images;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::VmId;
+use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
+use landfall_proto::model::{Command, FailbackStep, HomeContent, HomeStep, PointName, PromotionId, RunStep};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::Uses;
+use landfall_replica::home::{Holder, HomeDisks, Scope};
+use landfall_replica::image::durable::{self, fault};
+use landfall_replica::image::{room, tree};
+use landfall_store::State;
+use landfall_store::state::Inbound;
+use landfall_vm::service::Image;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::growth::Growth;
+use super::line::Line;
+use super::writing::run_ended;
+use crate::codes;
+use crate::decide::failover::next_task::Task;
+use crate::decide::failover::own_disks::left_free;
+use crate::decide::keep::share::size;
+use crate::decide::vms::verb::failback_command;
+use crate::failover::Failover;
+use crate::node::answers::mismatched;
+use crate::node::blocking::blocking;
+use crate::node::half_written::{WRITING, folder_of, is_half_written};
+
+/// After a round that has taken less, the VM may shut down.
+const SHORT: Duration = Duration::from_secs(60);
+
+/// The pause between rounds while the VM runs, and while it shuts down.
+const PAUSE: Duration = Duration::from_secs(10);
+const LAST_PAUSE: Duration = Duration::from_millis(300);
+
+/// What a part takes: at least the head of a log and one leaf.
+const PART_BYTES: std::ops::RangeInclusive<u64> = (200 << 10)..=(1 << 30);
+
+/// The disks of one VM. Only the VM's one task uses them.
+#[derive(Clone)]
+pub(in crate::failover) struct Rounds {
+    vm: VmId,
+    /// That of its committed row.
+    id: PromotionId,
+    disks: Arc<Mutex<HomeDisks>>,
+}
+
+impl Rounds {
+    async fn with<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut HomeDisks) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let disks = Arc::clone(&self.disks);
+        blocking(move || work(&mut disks.lock())).await
+    }
+
+    fn images(&self) -> Vec<Image> {
+        self.disks.lock().disks().iter().map(|disk| disk.image.clone()).collect()
+    }
+}
+
+/// The round under way.
+#[derive(Clone)]
+struct Fetch {
+    rounds: Rounds,
+    point: OfferedPoint,
+    line: Line,
+    begun: Instant,
+}
+
+impl Failover {
+    fn inbound(&self, vm: VmId) -> Result<Inbound, Refusal> {
+        self.node.state().site.inbound.get(&vm).copied().ok_or_else(run_ended)
+    }
+
+    async fn commit_home(&self, vm: VmId, step: HomeStep) -> Result<(), Refusal> {
+        self.node.proposer.commit(failback_command(vm, FailbackStep::Home(self.node.me, step))).await.map(drop)
+    }
+
+    async fn rounds_of(&self, vm: VmId) -> Result<Rounds, Refusal> {
+        let known = self.homecomings.lock().get(&vm).and_then(|home| home.rounds.clone());
+        if let Some(known) = known.filter(|known| self.inbound(vm).is_ok_and(|inbound| inbound.id == known.id)) {
+            return Ok(known);
+        }
+        // A node that replays its log meets failbacks that are long done.
+        self.node.proposer.commit(Command::Probe).await?;
+        let id = self.inbound(vm)?.id;
+        let folder = folder_of(&self.node, vm);
+        let sender_folder = self.senders.sender_folder(vm);
+        let disks = blocking(move || {
+            std::fs::create_dir_all(&folder).map_err(|error| fault("create", &folder, &error))?;
+            durable::sync_folder(durable::folder_of(&folder))?;
+            let _turn = sender_folder.enter();
+            HomeDisks::open(&folder.join(format!("failback-{id}.json")), sender_folder.indexes()?)
+        });
+        let rounds = Rounds { vm, id, disks: Arc::new(Mutex::new(disks.await?)) };
+        self.change_home(vm, |home| home.rounds = Some(rounds.clone()));
+        Ok(rounds)
+    }
+
+    /// Brings the disks of `vm` to its newest point, and pauses if that was quick.
+    pub(in crate::failover) async fn fetch_round(&self, vm: VmId) -> Result<(), Refusal> {
+        self.step(vm, Step::Returning, None);
+        self.complete_round(vm).await?;
+        let begun = Instant::now();
+        match Box::pin(self.next_round(vm, begun)).await {
+            _ if !self.node.state().fetches_rounds(vm) => return Ok(()),
+            done => done.inspect_err(|_| self.change_home(vm, |home| home.signs.written_percent = None))?,
+        }
+        self.fault(vm, Task::FetchRound, None);
+        let is_short = begun.elapsed() < SHORT;
+        self.change_home(vm, |home| home.signs.written_percent = Some(if is_short { 100 } else { 99 }));
+        let vm_runs = |state: &State| matches!(state.inbound_step(vm), Some(RunStep::Writing | RunStep::Prepared));
+        if !vm_runs(&self.node.state()) {
+            sleep(LAST_PAUSE).await;
+        } else if is_short {
+            _ = timeout(PAUSE, self.node.consensus.watch_state().wait_for(|state| !vm_runs(state))).await;
+        }
+        Ok(())
+    }
+
+    async fn next_round(&self, vm: VmId, begun: Instant) -> Result<(), Refusal> {
+        let rounds = self.rounds_of(vm).await?;
+        let primary = self.node.state().primaries.get(&vm).filter(|_| self.node.state().fetches_rounds(vm)).cloned();
+        let line = self.open_line(&primary.ok_or_else(run_ended)?).await?;
+        let point = open_point(&rounds, line.clone(), None).await?;
+        let mut fetch = Fetch { rounds, point, line, begun };
+        let point = fetch.point.clone();
+        let is_committed = self.inbound(vm)?.content == HomeContent::Written(point.round);
+        if !is_committed || !fetch.rounds.with(move |disks| Ok(disks.has(&point))).await? {
+            self.prepare_round(&fetch).await?;
+            let _turn = self.log_turn.acquire().await;
+            let mut left_bytes = None;
+            while !self.write_log(&mut fetch, &mut left_bytes).await? {}
+        }
+        self.show_notes(&fetch.rounds);
+        self.try_definition(&fetch).await
+    }
+
+    /// Logs and writes the round, or its next part. Returns whether the disks hold the point.
+    async fn write_log(&self, fetch: &mut Fetch, left_bytes: &mut Option<u64>) -> Result<bool, Refusal> {
+        let vm = fetch.rounds.vm;
+        // The copies of the other site may have changed since the last part.
+        let offered = open_point(&fetch.rounds, fetch.line.clone(), Some(fetch.point.round.point)).await?;
+        if offered.round != fetch.point.round {
+            return Err(Refusal::new(Class::Failed, codes::RUN_MOVED_ON, "the round begins again with a newer point"));
+        }
+        fetch.point = offered;
+        let this = self.clone();
+        let mut own = fetch.clone();
+        let known = *left_bytes;
+        let logged = fetch.rounds.with(move |disks| this.log_round(disks, &mut own, known)).await?;
+        *left_bytes = Some(logged.left_bytes);
+        if !logged.is_whole {
+            self.refuse_tearing(fetch, logged.left_bytes, None)?;
+        }
+        // Somebody may have begun to use an image while the log was fetched.
+        let uses = self.hold_rounds(&fetch.rounds).await?;
+        let is_first = self.inbound(vm)?.content == HomeContent::Old;
+        let mut line = fetch.line.clone();
+        let checking = fetch.rounds.with(move |disks| {
+            let growth = Growth::of_images(disks.check()?)?;
+            if is_first { disks.announce_writing(&mut line).map(|()| growth) } else { Ok(growth) }
+        });
+        let growth = checking.await?;
+        let content = if logged.is_whole { HomeContent::Logged(fetch.point.round) } else { HomeContent::Torn };
+        self.commit_home(vm, HomeStep::Holds(content)).await?;
+        self.write_checked(&fetch.rounds, uses, growth).await.map(|()| logged.is_whole)
+    }
+
+    /// Finds room for the log, and fetches it. An earlier part has left `known_bytes`. Blocks.
+    fn log_round(&self, disks: &mut HomeDisks, fetch: &mut Fetch, known_bytes: Option<u64>) -> Result<Logged, Refusal> {
+        let vm = fetch.rounds.vm;
+        let mut bytes = known_bytes.map_or_else(|| disks.measure(&fetch.point, &mut fetch.line, false), Ok)?;
+        if disks.open_round().is_none_or(|open| open.round != fetch.point.round) {
+            disks.drop_round()?;
+            let images: Vec<Image> = disks.disks().iter().map(|disk| disk.image.clone()).collect();
+            let place = self.roomiest(&images)?;
+            if bytes > place.bytes && known_bytes.is_none() {
+                bytes = disks.measure(&fetch.point, &mut fetch.line, true)?;
+            }
+            // Thin images may grow on the same file system, by as much again.
+            let is_tight = bytes > place.bytes / 2 && self.refuse_tearing(fetch, bytes, None).is_ok();
+            let scope = if bytes <= place.bytes && !is_tight {
+                Scope::Whole
+            } else {
+                self.refuse_tearing(fetch, bytes, Some(&place))?;
+                Scope::Part((place.bytes / 4).clamp(*PART_BYTES.start(), *PART_BYTES.end()))
+            };
+            disks.begin_round(fetch.point.clone(), scope, self.place_log(vm, &place)?)?;
+        }
+        let log = self.restore_log(vm);
+        let mut logged_bytes = 0;
+        let mut line = fetch.line.clone();
+        let fetched = disks.fetch(&mut line, &mut |length| {
+            logged_bytes = length;
+            self.show_round(fetch, length, bytes)?;
+            // Guests and the site's own state come first.
+            let balance = room::balance(&log)?;
+            room::reserve(durable::folder_of(&log), "the log of a round", 0)?.resize(1, left_free(balance.total) / 2)
+        });
+        if fetched.as_ref().is_err_and(|why| why.code == codes::DISK_FULL) {
+            disks.drop_round()?;
+        }
+        Ok(Logged { is_whole: fetched?, left_bytes: bytes.saturating_sub(logged_bytes) })
+    }
+
+    /// Refuses to write a round of `bytes` in place, unless an operator has allowed it and the VM has all its copies.
+    fn refuse_tearing(&self, fetch: &Fetch, bytes: u64, place: Option<&super::log::LogPlace>) -> Result<(), Refusal> {
+        let inbound = self.inbound(fetch.rounds.vm)?;
+        // Disks that are torn already have nothing more to lose.
+        if inbound.content == HomeContent::Torn {
+            return Ok(());
+        }
+        if !fetch.point.may_tear && !self.node.state().site.in_place.contains(&inbound.token) {
+            let found =
+                place.map(|place| format!(", and has at most {} in {}", size(place.bytes), place.folder.display()));
+            let message = format!(
+                "{} needs {} for the log of the differences{}",
+                self.node.name,
+                size(bytes),
+                found.unwrap_or_default()
+            );
+            return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(
+                "`landfall site failback --in-place` writes them piece by piece, and the VM exists only where it runs until that \
+                 is done; or give that host room in a storage location or `work_dir`",
+            ));
+        }
+        if fetch.point.has_all_copies {
+            return Ok(());
+        }
+        Err(Refusal::new(
+            Class::Failed,
+            codes::SINGLE_COPY,
+            "it is written in place only while all its copies are in sync",
+        )
+        .remedy("`landfall vm show VM` where it runs shows its copies"))
+    }
+
+    /// Shows that a long step has come to `done` of `all` bytes. Refused once the rounds have ended.
+    fn show_round(&self, fetch: &Fetch, done: u64, all: u64) -> Result<(), Refusal> {
+        let vm = fetch.rounds.vm;
+        let percent = Some((done / (all / 100).max(1)).min(99) as u8);
+        self.fault(vm, Task::FetchRound, None);
+        self.change_home(vm, |home| {
+            if home.signs.written_percent != Some(100) || fetch.begun.elapsed() >= SHORT {
+                home.signs.written_percent = percent;
+            }
+        });
+        if self.node.state().fetches_rounds(vm) { Ok(()) } else { Err(run_ended()) }
+    }
+
+    /// Writes a round or a part whose writing may have begun. The other site is not needed for that.
+    pub(in crate::failover) async fn complete_round(&self, vm: VmId) -> Result<(), Refusal> {
+        let rounds = self.rounds_of(vm).await?;
+        let is_checked = rounds.disks.lock().is_checked();
+        if is_checked {
+            // A commit without an answer may have counted.
+            self.node.proposer.commit(Command::Probe).await?;
+        }
+        let content = self.inbound(vm)?.content;
+        let has_begun = is_checked && (content == HomeContent::Torn || is_half_written(&self.node, vm));
+        if !has_begun && !matches!(content, HomeContent::Logged(_)) {
+            return Ok(());
+        }
+        self.step(vm, Step::Returning, None);
+        let uses = self.hold_rounds(&rounds).await?;
+        self.write_checked(&rounds, uses, Growth::default()).await
+    }
+
+    async fn write_checked(&self, rounds: &Rounds, uses: Uses, growth: Growth) -> Result<(), Refusal> {
+        let mark = folder_of(&self.node, rounds.vm).join(WRITING);
+        let logged =
+            Some(self.inbound(rounds.vm)?.content).filter(|content| !content.is_whole()).and_then(HomeContent::round);
+        let growth = Mutex::new(growth);
+        let written = rounds.with(move |disks| {
+            durable::replace(&mark, b"")?;
+            disks.write(&uses, &|_| growth.lock().release_written())?;
+            let whole = disks.holds().map(|whole| whole.point.round).filter(|round| Some(*round) == logged);
+            if whole.is_some() {
+                durable::remove(&mark)?;
+                durable::sync_folder(durable::folder_of(&mark))?;
+            }
+            Ok(whole)
+        });
+        match written.await? {
+            Some(round) => self.commit_home(rounds.vm, HomeStep::Holds(HomeContent::Written(round))).await,
+            // This host has lost the record of its log, so only the other site can complete the disks.
+            None if logged.is_some() => self.commit_home(rounds.vm, HomeStep::Holds(HomeContent::Torn)).await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// What fetching has left in the log.
+struct Logged {
+    /// Whether that is all that differs.
+    is_whole: bool,
+    /// About how much differs beside it.
+    left_bytes: u64,
+}
+
+/// Opens the point that is `wanted`, or that of the round that is begun. If it is gone, the newest.
+async fn open_point(rounds: &Rounds, mut line: Line, wanted: Option<PointName>) -> Result<OfferedPoint, Refusal> {
+    let vm = rounds.vm;
+    let opening = rounds.with(move |disks| {
+        match line.ask_one(RoundRequest::Open(wanted.or(disks.open_round().map(|open| open.round.point))))? {
+            RoundAnswer::Point(point)
+                if point.vm.id == vm && tree::content_root_of(&point.disks) == point.round.point.root =>
+            {
+                tree::check_disks(&images::specs(&point)).map(|()| *point)
+            }
+            _ => Err(mismatched("the holder")),
+        }
+    });
+    opening.await
+}

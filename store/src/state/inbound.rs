@@ -1,0 +1,229 @@
+//! A failback in rounds, at the VM's home. The VM stays a primary, whose disks are written as in a restore.
+//!
+//! The row outlasts its run: the VM is barred and is not sent until its definition fits its disks again.
+
+use landfall_proto::id::{MemberId, UnixMillis, VmId};
+use landfall_proto::model::{
+    Goal, HomeContent, HomeStep, PromotionId, Replica, RunStep, Side, SiteRun, UnknownRight, VmSpec,
+};
+use landfall_proto::{Class, Refusal};
+use serde::{Deserialize, Serialize};
+
+use super::forks::moved_on;
+use super::replica::first_assignment;
+use super::run::{departure_in, overtaken};
+use super::vm::check_vm;
+use super::{Entry, SiteState, State};
+use crate::codes;
+
+/// How far a VM is on its way home.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum InboundStage {
+    /// Its disks follow the other site whenever a failback is under way.
+    Following,
+    /// Its host replaces its definition, and completes that whatever happens.
+    Defining,
+    /// It has not started here. It stays barred, so that the other site can start it again.
+    Refused,
+}
+
+/// The disks of a VM that a failback writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Inbound {
+    /// Names the host's record of those disks. It stays the same through several runs.
+    pub id: PromotionId,
+    /// The token of the latest site run.
+    pub token: PromotionId,
+    /// The host that writes them.
+    pub host: MemberId,
+    /// What they hold.
+    pub content: HomeContent,
+    /// How far the VM is.
+    pub stage: InboundStage,
+}
+
+impl SiteState {
+    /// No failback will complete the disks of `vm`. If they are half written, they stay barred.
+    pub(super) fn drop_inbound(&mut self, vm: VmId) {
+        if self.inbound.take(&vm).is_some_and(|inbound| !inbound.content.is_whole()) {
+            self.half_restored.put(vm, ());
+        }
+    }
+}
+
+impl State {
+    /// The host that has the disks of `vm` for a failback in rounds, if this is its home and still its primary's site.
+    pub fn inbound_host(&self, vm: VmId) -> Option<MemberId> {
+        let primary = self.primaries.get(&vm).filter(|_| self.homes.contains(&vm))?;
+        let writer = self.site.inbound.get(&vm).map(|inbound| inbound.host);
+        writer.filter(|host| self.members.contains(host)).or(primary.sender)
+    }
+
+    /// The step of `vm` in the run that writes its disks, or that starts it from them.
+    pub fn inbound_step(&self, vm: VmId) -> Option<RunStep> {
+        let token = self.site.inbound.get(&vm)?.token;
+        self.site.run_of(vm).filter(|(run, _)| run.token == token).map(|(_, row)| row.progress.step)
+    }
+
+    /// Whether the host of `vm` fetches rounds now.
+    pub fn fetches_rounds(&self, vm: VmId) -> bool {
+        let is_following = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.stage == InboundStage::Following);
+        is_following && matches!(self.inbound_step(vm), Some(RunStep::Writing | RunStep::Prepared | RunStep::Stopping))
+    }
+
+    /// Whether `vm` is this site's again, so that its host ends the failback with what the disks hold.
+    pub fn is_back(&self, vm: VmId) -> bool {
+        self.site.inbound.get(&vm).is_some_and(|inbound| match inbound.stage {
+            InboundStage::Following => {
+                let is_awaited = self.inbound_step(vm).is_some_and(|step| step < RunStep::Released);
+                inbound.content.is_whole() && !self.vm(vm).is_locked() && !is_awaited
+            }
+            InboundStage::Defining => true,
+            InboundStage::Refused => false,
+        })
+    }
+
+    /// The replica that the VM of `spec` would have here. Its terms and addresses follow from that.
+    pub fn as_replica(&self, spec: VmSpec, host: MemberId) -> Result<Replica, Refusal> {
+        check_vm(&spec)?;
+        let primary = self.require_primary(spec.id)?;
+        let entry = Entry { position: self.applied, at: UnixMillis(0) };
+        let often = (primary.frequency, primary.recovery_points);
+        Ok(first_assignment(entry, spec, primary.to.clone(), self.permit(&primary.to)?, often, host))
+    }
+
+    /// Refuses what needs the disks of `vm` while a failback has only partly written them.
+    pub fn refuse_torn(&self, vm: VmId) -> Result<(), Refusal> {
+        let is_torn = |inbound: &&Inbound| {
+            inbound.content == HomeContent::Torn
+                || (!inbound.content.is_whole() && !self.members.contains(&inbound.host))
+        };
+        if self.site.inbound.get(&vm).filter(is_torn).is_none() {
+            return Ok(());
+        }
+        let message = format!("a failback has left the disks of VM {vm} at {} half written", self.named());
+        Err(Refusal::new(Class::Refused, codes::IMAGE_HALF_WRITTEN, message)
+            .remedy("`landfall site failback --in-place` completes them, once the VM is failed over to the other site and that answers"))
+    }
+
+    /// Refuses what must wait while a failback works on the disks of `vm`.
+    pub(super) fn refuse_inbound_run(&self, vm: VmId) -> Result<(), Refusal> {
+        let is_completed = |inbound: &Inbound| {
+            matches!(inbound.content, HomeContent::Logged(_)) && self.members.contains(&inbound.host)
+        };
+        if self.inbound_step(vm).is_none() && !self.site.inbound.get(&vm).is_some_and(is_completed) {
+            return Ok(());
+        }
+        Err(Refusal::new(Class::Refused, codes::SITE_RUN, format!("a failback is writing the disks of VM {vm}"))
+            .remedy("`landfall site status` shows how far it is; `landfall site cancel` takes it back"))
+    }
+
+    pub(super) fn begin_inbound(&mut self, run: &SiteRun, vm: VmId) {
+        let Some((host, primary)) = self.inbound_host(vm).zip(self.primaries.get(&vm).cloned()) else { return };
+        let content = if self.site.half_restored.take(&vm).is_some() { HomeContent::Torn } else { HomeContent::Old };
+        let first =
+            Inbound { id: departure_in(run, vm), token: run.token, host, content, stage: InboundStage::Following };
+        let mut inbound = self.site.inbound.get(&vm).copied().unwrap_or(first);
+        if self.refuse_torn(vm).is_err() {
+            inbound.content = HomeContent::Torn;
+        }
+        self.leave_home(&primary.vm);
+        self.site.inbound.put(vm, Inbound { token: run.token, host, ..inbound });
+    }
+
+    /// The failover `run` starts `vm` from its last whole round. If the other site returns, the VM has two versions.
+    pub(super) fn claim_inbound(&mut self, entry: Entry, run: &SiteRun, vm: VmId) {
+        let is_usable = self.refuse_torn(vm).is_ok();
+        let Some(inbound) = self.site.inbound.edit(&vm).filter(|_| is_usable) else { return };
+        inbound.token = run.token;
+        self.end_refusal(vm);
+        self.rivals.take(&vm);
+        // That site has the right to run it, and must learn that this is contested.
+        if self.departures.take(&vm).is_some() || self.is_right_unknown(vm) {
+            self.unknown_rights.put(vm, UnknownRight { since: entry.at, lost_run: false, decided: Some(Side::Here) });
+        }
+    }
+
+    /// Something else than home's refusal keeps `vm` from running twice now.
+    pub(super) fn end_refusal(&mut self, vm: VmId) {
+        if let Some(inbound) = self.site.inbound.edit(&vm).filter(|inbound| inbound.stage == InboundStage::Refused) {
+            inbound.stage = InboundStage::Following;
+        }
+    }
+
+    /// `cluster recover` has given hosts up. One that was fetching may have begun to write since.
+    pub(super) fn doubt_inbound(&mut self) {
+        let is_lost = |(vm, inbound): &(&VmId, &Inbound)| {
+            !self.members.contains(&inbound.host) && self.inbound_step(**vm).is_some()
+        };
+        for vm in self.site.inbound.iter().filter(is_lost).map(|(vm, _)| *vm).collect::<Vec<_>>() {
+            self.site.inbound.edit(&vm).into_iter().for_each(|inbound| inbound.content = HomeContent::Torn);
+        }
+    }
+
+    pub(super) fn allow_in_place(&mut self, number: u64) -> Result<(), Refusal> {
+        let run = self.site.runs.get(&number).ok_or_else(|| overtaken(number))?;
+        if !matches!(run.goal, Goal::Failback) {
+            return Err(Refusal::invalid("run", &number.to_string(), "name a failback"));
+        }
+        if run.ended_at.is_none() {
+            self.site.in_place.put(run.token, ());
+        }
+        Ok(())
+    }
+
+    pub(super) fn home_step(&mut self, entry: Entry, vm: VmId, host: MemberId, step: &HomeStep) -> Result<(), Refusal> {
+        let own = self.site.inbound.get(&vm).filter(|_| self.inbound_host(vm) == Some(host));
+        let mut inbound = *own.ok_or_else(|| moved_on(vm))?;
+        match step {
+            HomeStep::Holds(content @ HomeContent::Written(_)) => inbound.content = *content,
+            HomeStep::Holds(HomeContent::Torn) if !inbound.content.is_whole() => inbound.content = HomeContent::Torn,
+            HomeStep::Holds(content) if self.fetches_rounds(vm) => {
+                self.refuse_second_tear(vm, *content)?;
+                inbound.content = *content;
+            }
+            HomeStep::Define if self.is_back(vm) => inbound.stage = InboundStage::Defining,
+            HomeStep::Arrive(spec) if self.is_back(vm) => return self.arrive(vm, spec.as_deref()),
+            HomeStep::Refuse(why) if inbound.stage == InboundStage::Defining => {
+                inbound.stage = if self.rivals.contains(&vm) { InboundStage::Following } else { InboundStage::Refused };
+                self.fail_in_site_run(entry, vm, why);
+            }
+            _ => return Err(moved_on(vm)),
+        }
+        self.site.inbound.put(vm, Inbound { host, ..inbound });
+        Ok(())
+    }
+
+    /// One VM after the other is written in place, so that the loss of the other site costs at most one.
+    fn refuse_second_tear(&self, vm: VmId, content: HomeContent) -> Result<(), Refusal> {
+        let is_torn = |vm: &VmId| self.site.inbound.get(vm).is_some_and(|inbound| inbound.content == HomeContent::Torn);
+        let other = self.site.inbound.keys().find(|other| is_torn(other) && self.fetches_rounds(**other));
+        match other.filter(|_| content == HomeContent::Torn && !is_torn(&vm)) {
+            Some(other) => {
+                Err(Refusal::new(Class::Unreachable, codes::SITE_RUN, format!("it waits until VM {other} is written")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn arrive(&mut self, vm: VmId, spec: Option<&VmSpec>) -> Result<(), Refusal> {
+        if let Some(spec) = spec.filter(|spec| spec.id == vm) {
+            check_vm(spec)?;
+            let spec = self.at_home(spec.clone());
+            // Its first cycle would otherwise drop the disks that it has gained.
+            if let Some(primary) = self.primaries.edit(&vm).filter(|primary| primary.vm.disks != spec.disks) {
+                primary.vm = spec;
+            }
+            if let Some(primary) = self.primaries.edit(&vm) {
+                // A new image may have another format, and a pause was meant for the old copy.
+                primary.formats = Default::default();
+                primary.paused = None;
+            }
+            self.site.debts.take(&vm);
+        }
+        self.site.inbound.take(&vm);
+        Ok(())
+    }
+}

@@ -1,0 +1,171 @@
+//! Histories of a failback in rounds. The seed chooses one of its steps, and what is lost or typed at that moment.
+
+use std::time::Duration;
+
+use landfall_proto::model::{HomeContent, RunStep};
+use landfall_replica::image::room::STATE_BYTES;
+use landfall_store::State;
+use tokio::time::sleep;
+
+use super::commands::date;
+use super::world::{INTERVAL, MINUTE, SiteShape, cap};
+use super::{History, live};
+use crate::seeds::each_seed;
+
+const HOME: usize = 0;
+const AWAY: usize = 1;
+const DB: usize = 0;
+
+/// Too little for the log of a busy guest's whole round.
+const TIGHT_ROOM: u64 = 440 << 10;
+
+/// How far the database is when the trouble comes.
+#[derive(Clone, Copy, Debug)]
+enum Moment {
+    Step { site: usize, step: RunStep },
+    HalfWritten,
+}
+
+const MOMENTS: [Moment; 9] = [
+    Moment::Step { site: HOME, step: RunStep::Prepared },
+    Moment::HalfWritten,
+    Moment::Step { site: AWAY, step: RunStep::Released },
+    Moment::Step { site: HOME, step: RunStep::Waiting },
+    Moment::Step { site: HOME, step: RunStep::Writing },
+    Moment::Step { site: AWAY, step: RunStep::Stopping },
+    Moment::Step { site: AWAY, step: RunStep::Stopped },
+    Moment::Step { site: HOME, step: RunStep::Stopped },
+    Moment::Step { site: HOME, step: RunStep::Starting },
+];
+
+/// Coprime to the number of moments, so that seeds in a row meet every pair.
+const TROUBLES: u64 = 7;
+
+impl History {
+    fn content_at_home(&self, vm: usize) -> Option<HomeContent> {
+        Some(self.world.state(HOME)?.site.inbound.get(&self.id(vm))?.content)
+    }
+
+    async fn until(&mut self, moment: Moment) {
+        let step_at = |state: &State| state.site.run_of(self.id(DB)).map(|(_, row)| row.progress.step);
+        let deadline = self.now() + 10 * MINUTE;
+        while !match moment {
+            Moment::Step { site, step } => self.world.state(site).is_some_and(|state| step_at(&state) >= Some(step)),
+            Moment::HalfWritten => self.content_at_home(DB).is_some_and(|content| !content.is_whole()),
+        } {
+            assert!(self.now() < deadline, "the failback does not come to {moment:?}");
+            sleep(Duration::from_millis(1)).await;
+        }
+        self.record(&format!("the failback has come to {moment:?}"));
+    }
+
+    /// R21: until its hand-back, a VM has its points on two hosts.
+    fn check_protection(&self) {
+        let state = self.world.state(AWAY).unwrap();
+        for vm in self.vms().map(|vm| self.id(vm)) {
+            assert_eq!(state.replicas.get(&vm).map(|replica| replica.in_sync.len()), Some(2), "a copy has ended");
+            assert!(state.makes_own_points(vm) || !state.site.holds_release(vm), "its points have ended");
+        }
+    }
+
+    fn limit_home(&self, room: Option<u64>) {
+        for host in self.world.hosts_of(HOME) {
+            let all = self.hypervisors();
+            self.world.ground.limit(&all.hosts[host].root.join("data"), room.map(|room| STATE_BYTES + room / 2));
+            self.world.ground.limit(&all.hosts[host].storage(), room.map(|room| 2 * room));
+            self.world.ground.limit(&all.hosts[host].images, room);
+        }
+    }
+
+    async fn type_at_site(&mut self, site: usize, line: &str) {
+        self.type_at(self.world.agents_of(site)[0], line, false).await;
+    }
+
+    async fn lose_away_and_start_at_home(&mut self) {
+        self.lose(AWAY).await;
+        self.pass(2 * MINUTE).await;
+        let has_round = |vm: &usize| self.content_at_home(*vm).is_some_and(|content| content.round().is_some());
+        let whole: Vec<usize> = self.vms().filter(has_round).collect();
+        // A person would rather wait than go back to before the outage.
+        let except = self.vms().filter(|vm| self.content_at_home(*vm) == Some(HomeContent::Old));
+        let except: Vec<String> = except.map(|vm| format!(" --except {}", self.name(vm))).collect();
+        self.type_at_site(HOME, &format!("site failover {} --yes{}", cap(AWAY), except.concat())).await;
+        assert!(whole.iter().all(|vm| self.runs_at(*vm, HOME) == 1), "a VM does not start from its last round");
+    }
+
+    async fn trouble(&mut self, kind: u64, host_away: usize) {
+        let writer = self
+            .world
+            .state(HOME)
+            .and_then(|state| Some(state.members.get(&state.inbound_host(self.id(DB))?)?.node.clone()));
+        let host_home =
+            self.world.nodes.iter().position(|node| node.name == writer.as_ref().unwrap().as_str()).unwrap();
+        match kind {
+            0 => self.lose_away_and_start_at_home().await,
+            1 => self.lose_host(host_home).await,
+            2 => {
+                self.lose_host(host_away).await;
+                self.pass(MINUTE).await;
+                self.type_at_site(
+                    AWAY,
+                    &format!("site failover --lost-host {} --yes", self.world.nodes[host_away].name),
+                )
+                .await;
+            }
+            3 => {
+                self.lose(HOME).await;
+                self.type_at_site(AWAY, "site cancel --yes").await;
+            }
+            4 => {
+                self.type_at_site(self.random.below(2), "site cancel --yes").await;
+                self.type_at_site(AWAY, "failover cancel db --yes").await;
+                self.type_at_site(HOME, "failover resolve web --keep here --yes").await;
+            }
+            5 => {
+                self.type_at_site(AWAY, &format!("vm restore db --before {} --yes", date(self.now() - 2 * INTERVAL)))
+                    .await
+            }
+            _ => self.disturb().await,
+        }
+    }
+}
+
+async fn history(seed: u64) -> String {
+    let is_tight = seed % 2 == 1;
+    let home = SiteShape { hosts: if seed % 4 == 2 { 3 } else { 1 }, shares_storage: true };
+    let history =
+        History::new(seed, &[home, SiteShape { hosts: 3, shares_storage: false }], vec![[0, 1]]).with_busy_guests(3);
+    history.world.ground.add_storage(&history.hypervisors().hosts[0].images);
+    live(history, async |history| {
+        if seed % 5 == 4 {
+            history.type_at_site(HOME, "failover planned web --yes --wait").await;
+        }
+        history.lose(HOME).await;
+        history.pass(INTERVAL).await;
+        history.type_at_site(AWAY, &format!("site failover {} --yes", cap(HOME))).await;
+        let host_away = history.hypervisors().running(history.id(DB))[0];
+        history.repair(1, true).await;
+        history.pass(3 * INTERVAL).await;
+        history.limit_home(is_tight.then_some(TIGHT_ROOM));
+        history.type_at_site(history.random.below(2), "site failback --yes --no-wait --in-place").await;
+        history.until(MOMENTS[seed as usize % MOMENTS.len()]).await;
+        history.record(&format!("its disks at home are {:?}", history.content_at_home(DB)));
+        history.check_protection();
+        history.trouble(seed % TROUBLES, host_away).await;
+        history.pause(&[0, 8, 40]).await;
+        history.start_any();
+        history.limit_home(None);
+        history.end().await;
+    })
+    .await
+}
+
+#[test]
+fn a_failback_outlives_either_site_and_each_host() {
+    each_seed("sites::failbacks::a_failback_outlives_either_site_and_each_host", 4, history);
+}
+
+#[test]
+fn it_does_so_at_every_step_in_further_histories() {
+    each_seed("sites::failbacks::it_does_so_at_every_step_in_further_histories", 59, |seed| history(seed + 4));
+}

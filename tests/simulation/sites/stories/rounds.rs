@@ -1,0 +1,65 @@
+//! A failback in rounds: what it leaves at both sites, and what is refused once it has begun to write.
+
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use crate::sites::watching::entries;
+use crate::sites::{History, live};
+
+impl History {
+    async fn after_an_outage(&mut self) {
+        self.lose_home().await;
+        while self.repair(1, true).await {}
+        self.pass(A_WHILE).await;
+    }
+}
+
+#[test]
+fn a_vm_comes_home_in_rounds_and_its_old_copy_stays_at_the_other_site() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
+            let own = history.images_of_db();
+            history.after_an_outage().await;
+            let first_own = history.world.state(1).unwrap().first_own_point(history.id(DB)).unwrap();
+            history.world.narrow_lines(100_000);
+            let said = history.expect(1, "site failback --yes", 0).await;
+            history.find_writes();
+            history.pass(A_WHILE).await;
+            assert_eq!(history.images_of_db(), own);
+            assert!(said.contains("stays at away.example.com as branch"), "{said}");
+            let cancelled_at = history.world.state(1).unwrap().cancelled_at(history.id(DB), first_own);
+            assert_eq!(cancelled_at, None, "the replica lacks the outage");
+            let left = entries(&history.hypervisors().hosts[0].storage());
+            assert!(left.iter().all(|entry| !entry.is_dir()), "home keeps {left:?}");
+            history.end().await;
+        })
+        .await
+    });
+}
+
+#[test]
+fn rounds_go_on_while_the_vm_runs_and_then_nothing_returns_to_the_old_copy() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.after_an_outage().await;
+            let host = history.hypervisors().running(history.id(DB)).into_iter().max().unwrap();
+            history.hypervisors().hosts[host].holds_shutdowns = true;
+            history.expect(1, "site failback --yes --no-wait", 0).await;
+            history.pass(A_WHILE).await;
+            let round = |history: &History| history.world.state(0)?.site.inbound.get(&history.id(DB))?.content.round();
+            let first = round(history).unwrap();
+            history.pass(A_WHILE / 2).await;
+            assert!(round(history).unwrap().taken_at > first.taken_at);
+            history.expect(1, "site cancel --yes", 0).await;
+            history.hypervisors().hosts[host].holds_shutdowns = false;
+            history.pass(A_WHILE).await;
+            for (site, line) in [(1, "cancel db"), (1, "resolve db --keep there"), (0, "resolve db --keep here")] {
+                let said = history.expect(site, &format!("failover {line} --yes"), 3).await;
+                assert!(said.contains("branch"), "{said}");
+            }
+            assert!(history.hypervisors().start(0, history.id(DB)).is_err());
+            assert_eq!(history.host_of_db(), host);
+            history.expect(0, "site failback --yes", 0).await;
+            assert_eq!(history.host_of_db(), 0);
+        })
+        .await
+    });
+}
