@@ -129,6 +129,9 @@ fn words(run: &SiteRun, progress: &Progress, ready: Option<u64>) -> String {
         (RunResult::Booted, Some((_, proof))) => format!("ready after {} ({proof})", exact(ready.unwrap_or_default())),
         (RunResult::Booted | RunResult::Unproven, _) => "started, unproven".to_owned(),
         (RunResult::Pending, _) => match progress.step {
+            RunStep::Waiting if progress.percent.is_some() => {
+                format!("it runs on; the differences are fetched{percent}")
+            }
             RunStep::Stopped if run.goal == Goal::Restore => format!("off; the differences are fetched{percent}"),
             RunStep::Released if run.goal == Goal::Restore => format!("its images are written{percent}"),
             RunStep::Protecting => format!("being protected{percent}"),

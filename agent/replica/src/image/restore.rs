@@ -5,7 +5,7 @@
 use std::fs::Metadata;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use landfall_proto::id::Root;
 use landfall_proto::message::data::{Content, Extent};
@@ -123,25 +123,71 @@ fn read(disk: &Writable, range: Range<u64>) -> Result<Vec<u8>, Refusal> {
     disk.read_at(range.start, &mut data).map(|()| data)
 }
 
+/// Where a restore logs how to undo what the guest has written while `log` was fetched.
+pub fn late_log(log: &Path) -> PathBuf {
+    log.with_extension("late")
+}
+
+fn blocks_of(whole: &Extent) -> impl Iterator<Item = Extent> {
+    let length = extent::length(whole);
+    (0..length).step_by(BLOCK_BYTES as usize).map(move |start| {
+        let end = length.min(start + BLOCK_BYTES);
+        match &whole.content {
+            Content::Data(data, _) => {
+                extent::data(whole.disk, whole.offset + start, data[start as usize..end as usize].to_vec())
+            }
+            Content::Zero(_) => {
+                Extent { disk: whole.disk, offset: whole.offset + start, content: Content::Zero(end - start) }
+            }
+        }
+    })
+}
+
 impl RestoredDisk {
     fn refused(&self, code: &str, why: &str) -> Refusal {
         Refusal::new(Class::Refused, code, format!("the image {} {why}", quoted(&self.image.path.to_string_lossy())))
     }
 
-    /// Hands its extents in the `log` to `each`. Another site has sent them, so they are held to the disk and its order.
+    /// Hands its extents in the `log` to `each`, and those blocks of its [`late_log`] that the `log` lacks.
     fn each_extent(&self, log: &Path, mut each: impl FnMut(&Extent) -> Result<(), Refusal>) -> Result<(), Refusal> {
-        let (mut log, mut order) = (ChangeSetReader::open_sealed(log)?, extent::Order::default());
-        let (mut next, sizes) = (log.first_of(self.number)?, vec![self.bytes; usize::from(self.number) + 1]);
-        while let Some(extent) = next.filter(|extent| extent.disk == self.number) {
-            extent::check_place(&extent, &sizes)?;
-            order.check(&extent)?;
-            if extent::length(&extent) > LEAF_BYTES {
-                return Err(self.refused(codes::ROOT_MISMATCH, "would get an extent that is too long"));
+        let late = Some(late_log(log)).filter(|late| late.exists()).map(|late| self.extents(&late)).transpose()?;
+        let in_blocks = |extent: Result<Extent, Refusal>| {
+            extent.map_or_else(|why| vec![Err(why)], |extent| blocks_of(&extent).map(Ok).collect())
+        };
+        let mut late = late.into_iter().flatten().flat_map(in_blocks).peekable();
+        for extent in self.extents(log)? {
+            let extent = extent?;
+            let end = extent.offset + extent::length(&extent);
+            while let Some(block) =
+                late.next_if(|block| !block.as_ref().is_ok_and(|block| block.offset >= end)).transpose()?
+            {
+                if block.offset < extent.offset {
+                    each(&block)?;
+                }
             }
             each(&extent)?;
-            next = log.next_extent()?;
         }
-        Ok(())
+        late.try_for_each(|block| each(&block?))
+    }
+
+    /// Its extents in one `log`. Another site has sent them, so they are held to the disk and its order.
+    fn extents<'a>(&'a self, log: &Path) -> Result<impl Iterator<Item = Result<Extent, Refusal>> + use<'a>, Refusal> {
+        let mut log = ChangeSetReader::open_sealed(log)?;
+        let mut order = extent::Order::default();
+        let sizes = vec![self.bytes; usize::from(self.number) + 1];
+        let first = log.first_of(self.number).transpose();
+        let all = std::iter::successors(first, move |_| log.next_extent().transpose());
+        Ok(all.take_while(|extent| !extent.as_ref().is_ok_and(|extent| extent.disk != self.number)).map(
+            move |extent| {
+                let extent = extent?;
+                extent::check_place(&extent, &sizes)?;
+                order.check(&extent)?;
+                if extent::length(&extent) > LEAF_BYTES {
+                    return Err(self.refused(codes::ROOT_MISMATCH, "would get an extent that is too long"));
+                }
+                Ok(extent)
+            },
+        ))
     }
 
     /// Refuses unless the point of `index` has every block that the `log` overwrites (R15), and the result has its root.

@@ -75,7 +75,9 @@ fn branch_of_stand_ins(id: PromotionId) -> PromotionId {
 
 impl Failover {
     pub(in crate::failover) fn forget_homecomings(&self, state: &State) {
-        self.homecomings.lock().retain(|vm, _| arriving(state, *vm).is_some() || state.site.is_being_restored(*vm));
+        self.homecomings.lock().retain(|vm, _| {
+            arriving(state, *vm).is_some() || state.site.is_being_restored(*vm) || state.site.restore_of(*vm).is_some()
+        });
         // What an earlier run has found says nothing of the next.
         let is_idle = |vm: &VmId| state.site.inbound.contains(vm) && state.inbound_step(*vm) < Some(RunStep::Writing);
         for (_, home) in self.homecomings.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {

@@ -16,7 +16,8 @@ use landfall_replica::pack::Packer;
 use landfall_vm::aside::wait;
 use quinn::SendStream;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::time::{Instant, timeout};
 
 use super::{FRAMES_AHEAD, Receiver};
 use crate::codes;
@@ -80,8 +81,8 @@ impl Receiver {
         if disks.len() > MAX_DISKS {
             return Err(Refusal::invalid("disks", &disks.len().to_string(), "name each disk of the VM once"));
         }
-        // One session a VM, of either kind: its sender rests during a restore.
-        let (replaced, reading) = (self.begin_session(vm), self.replicas.read(vm));
+        let mut replaced = self.rounds.begin_session(vm);
+        let reading = self.replicas.read(vm);
         let store = self.replicas.store(replica).await?.lock_owned().await;
         let pin = |point: PointName| match store.pin(Some(point.sequence))? {
             pinned if pinned.entry().root == point.root => Ok(pinned),
@@ -93,10 +94,13 @@ impl Receiver {
         self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
         let mut packer = Packer::new(state.resolved_settings().compression);
         let state = std::sync::Arc::clone(&state);
+        let chosen = self.replicas.chosen.clone();
         blocking(move || {
             let (_reading, mut extents) = (reading, 0);
-            let send = |answer| {
-                let is_newest = !*replaced.borrow();
+            let mut send = |answer| {
+                // The restore goes on from both after a broken line, and once its VM is off.
+                [from, to].iter().for_each(|point| chosen.renew(vm, point.sequence, Instant::now()));
+                let is_newest = replaced.try_recv() == Err(TryRecvError::Empty);
                 let sent = (is_newest && wait(found.send(answer)).is_ok()).then_some(());
                 sent.ok_or_else(|| Refusal::new(Class::Unreachable, codes::COPY_BROKEN, "another session has begun"))
             };

@@ -51,6 +51,17 @@ pub(super) struct Shared {
     readings: Mutex<BTreeMap<VmId, Reading>>,
 }
 
+impl Shared {
+    /// One session at a time reads the points of `vm` for its home. The answer closes when the next one begins.
+    pub(super) fn begin_session(&self, vm: VmId) -> oneshot::Receiver<()> {
+        let (newest, replaced) = oneshot::channel();
+        let mut sessions = self.sessions.lock();
+        sessions.retain(|_, session| !session.is_closed());
+        sessions.insert(vm, newest);
+        replaced
+    }
+}
+
 #[derive(Clone)]
 struct Reading {
     branch: PromotionId,
@@ -90,9 +101,7 @@ impl Receiver {
         if let Err(why) = self.failback_for(&home) {
             return frame::send(&mut send, &RoundAnswer::Refused(why), most).await;
         }
-        let (newest, replaced) = oneshot::channel();
-        self.rounds.sessions.lock().retain(|_, session| !session.is_closed());
-        self.rounds.sessions.lock().insert(home.vm, newest);
+        let replaced = self.rounds.begin_session(home.vm);
         let packer = Packer::new(self.node.state().resolved_settings().compression);
         let session = Arc::new(Mutex::new(Opened { offer: None, upload: None, packer, credit: 0 }));
         let serving = async {

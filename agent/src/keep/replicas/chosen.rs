@@ -35,7 +35,7 @@ impl Chosen {
     }
 
     /// Begins the time anew if `sequence` is the chosen point: reading it back may have taken hours.
-    pub(super) fn renew(&self, vm: VmId, sequence: u64, now: Instant) {
+    pub(crate) fn renew(&self, vm: VmId, sequence: u64, now: Instant) {
         if let Some((_, until)) = self.0.lock().get_mut(&vm).filter(|(chosen, _)| *chosen == sequence) {
             *until = now + CHOSEN_FOR;
         }

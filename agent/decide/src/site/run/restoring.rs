@@ -9,7 +9,7 @@ use crate::codes;
 /// The steps of a restore. A run stores them under the names of a move's steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RestoreStep {
-    /// The other site makes the point, while the VM runs.
+    /// The other site makes the point, and its differences are logged while the VM runs.
     Preparing,
     /// The VM shuts down, and its last state becomes the point that undoes the restore.
     Stopping,
@@ -84,7 +84,7 @@ impl Situation<'_> {
                 self.lasts(row, Refusal { message: format!("{}; nothing is written", fault.message), ..fault }, minutes)
             }
             (_, None) => {
-                let is_long = matches!(step, RestoreStep::Fetching | RestoreStep::Writing);
+                let is_long = matches!(step, RestoreStep::Preparing | RestoreStep::Fetching | RestoreStep::Writing);
                 let percent = signs?.written_percent.filter(|_| is_long).map(|percent| percent - percent % 10);
                 advance(row, Progress { percent, obstacle: None, ..row.progress.clone() }, None)
             }

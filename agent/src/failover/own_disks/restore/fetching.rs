@@ -10,7 +10,9 @@ use landfall_proto::message::data::{DataRequest, Hello};
 use landfall_proto::message::rewind::{FetchAnswer, FetchHello};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::change_set::ChangeSetWriter;
+use landfall_replica::image::durable::total_bytes;
 use landfall_replica::image::extent::{self, Order};
+use landfall_replica::image::restore::late_log;
 use landfall_replica::pack::Unpacker;
 use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
@@ -18,6 +20,8 @@ use tokio::time::timeout;
 
 use super::images::Prepared;
 use super::{Failover, Restore};
+use crate::decide::failover::own_disks::left_free;
+use crate::decide::site::run::restoring::RestoreStep;
 use crate::failover::own_disks::line;
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
@@ -37,13 +41,24 @@ fn resume(path: &Path) -> Result<Option<(ChangeSetWriter, Order)>, Refusal> {
 
 impl Failover {
     pub(super) async fn fetch(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
-        let (vm, log) = (restore.vm(), self.restore_log(restore.vm()));
+        let vm = restore.vm();
+        let late_to = prepared.ahead.filter(|_| RestoreStep::of(restore.progress.step) == RestoreStep::Fetching);
+        let log = if late_to.is_some() { late_log(&self.restore_log(vm)) } else { self.restore_log(vm) };
+        let path = log.clone();
         let Some((writer, mut order)) = blocking(move || resume(&log)).await? else { return Ok(()) };
         let disks = prepared.disks.iter().map(|disk| disk.image.target.clone()).collect();
-        let hello = FetchHello { vm, from: prepared.from, to: prepared.to, disks, resume_at: writer.counts().extents };
+        let hello = FetchHello {
+            vm,
+            from: prepared.from,
+            to: late_to.unwrap_or(prepared.to),
+            disks,
+            resume_at: writer.counts().extents,
+        };
         let (this, prepared, (arrived, mut parts)) = (self.clone(), prepared.clone(), mpsc::channel(EXTENTS_AHEAD));
         let writing = blocking(move || {
-            let (mut writer, mut unpacker) = (writer.leaving(0), Unpacker::default());
+            // Guests may write to the same file system.
+            let mut writer = writer.leaving(left_free(total_bytes(&path)?));
+            let mut unpacker = Unpacker::default();
             let sizes: Vec<u64> = prepared.disks.iter().map(|disk| disk.bytes).collect();
             while let Some(part) = wait(parts.recv()) {
                 match unpacker.whole(part)? {

@@ -11,7 +11,7 @@ use landfall_replica::evidence::Uses;
 use landfall_replica::folder::leftover;
 use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::durable::{self, fault};
-use landfall_replica::image::restore::RestoredDisk;
+use landfall_replica::image::restore::{RestoredDisk, late_log};
 use landfall_replica::image::unchanged::Volumes;
 use landfall_vm::service::{Image, Terms};
 use landfall_vm::site::Reservation;
@@ -39,9 +39,26 @@ pub(super) struct Prepared {
     /// What is said of the disks that it does not set back.
     #[serde(default)]
     pub(super) left_alone: Vec<String>,
+    /// The point from which its log was fetched while the VM ran. A late log then leads from `from` back to that point.
+    #[serde(default)]
+    pub(super) ahead: Option<PointName>,
 }
 
 impl Prepared {
+    /// The same on top of the log of `earlier`, if that has the same images in their full sizes.
+    pub(super) fn after(&self, earlier: &Self) -> Option<Self> {
+        let mut others = self.disks.clone();
+        let mut disks = Vec::new();
+        for logged in &earlier.disks {
+            disks.push(others.extract_if(.., |disk| disk.image == logged.image && disk.to == logged.to).next()?);
+        }
+        // Those that the guest has changed only since then.
+        disks.extend(others);
+        (0..).zip(&mut disks).for_each(|(number, disk)| disk.number = number);
+        let has_grown = disks.iter().any(|disk| disk.bytes != disk.image.bytes);
+        (!has_grown).then(|| Self { disks, ahead: earlier.ahead, ..self.clone() })
+    }
+
     /// How far into all disks `offset` of one is.
     pub(super) fn percent(&self, disk: u16, offset: u64) -> u8 {
         let bytes = |count: usize| self.disks.iter().take(count).map(|disk| disk.bytes).sum::<u64>();
@@ -53,9 +70,16 @@ fn images_of(disks: &[RestoredDisk]) -> Vec<Image> {
     disks.iter().map(|disk| disk.image.clone()).collect()
 }
 
+/// Blocks.
+fn write_record(folder: &Path, prepared: &Prepared) -> Result<(), Refusal> {
+    let bytes = serde_json::to_vec(prepared).map_err(|error| fault("write", folder, &error.into()))?;
+    durable::replace(&folder.join(RECORD), &bytes)
+}
+
 /// The log goes first, and durably: the next restore would take it for its own. Blocks.
 fn remove_restore(folder: &Path, log: &Path) -> Result<(), Refusal> {
     if log.exists() {
+        durable::remove(&late_log(log))?;
         durable::remove(log)?;
         durable::sync_folder(durable::folder_of(log))?;
     }
@@ -210,10 +234,15 @@ impl Failover {
             std::fs::create_dir(&folder).map_err(|error| fault("create", &folder, &error))?;
             durable::sync_folder(durable::folder_of(&folder))?;
             this.place_log(vm, &this.roomiest(&images_of(&prepared.disks))?)?;
-            let bytes = serde_json::to_vec(&prepared).map_err(|error| fault("write", &folder, &error.into()))?;
-            durable::replace(&folder.join(RECORD), &bytes)
+            write_record(&folder, &prepared)
         })
         .await
+    }
+
+    /// Replaces the record, and keeps the log that was fetched while the VM ran.
+    pub(super) async fn update_prepared(&self, vm: VmId, prepared: Prepared) -> Result<(), Refusal> {
+        let folder = folder_of(&self.node, vm);
+        blocking(move || write_record(&folder, &prepared)).await
     }
 
     async fn read_prepared(&self, vm: VmId) -> Result<Prepared, Refusal> {

@@ -2,9 +2,9 @@
 //!
 //! | step | what this node does |
 //! |---|---|
-//! | `Preparing` | has the other site make the point |
+//! | `Preparing` | has the other site make the point, and logs the differences while the VM runs |
 //! | `Stopping` | shuts the VM down, and has its last state kept as the point that undoes the restore |
-//! | `Fetching` | fetches all differences, bars the images, and checks both against each other |
+//! | `Fetching` | fetches what the log still lacks, bars the images, and checks both against each other |
 //! | `Writing` | writes them; the other site is not needed for that |
 //! | `Starting`, `Sending` | starts the VM, and sends its first point |
 
@@ -13,11 +13,14 @@ mod images;
 mod planning;
 
 use landfall_api::shapes::words::Step;
+use landfall_proto::feature;
+use landfall_proto::id::Root;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::rewind::Which;
 use landfall_proto::model::{Command, Label, Primary, Progress, PromotionId, SiteChange};
+use landfall_proto::model::{DiskSpec, PointName};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::service::{VmReport, VmState};
@@ -76,7 +79,8 @@ impl Failover {
                 let (_, disks) = self.while_wanted(restore, self.target(restore)).await?;
                 self.plan_restore(vm, &disks).await?;
                 // The VM is stopped only once the other site has shown that it takes a point.
-                drop(self.while_wanted(restore, self.senders.point_now(vm, false)).await?);
+                let taken = self.while_wanted(restore, self.senders.point_now(vm, false)).await?;
+                Box::pin(self.fetch_ahead(restore, taken, &disks)).await?;
                 let is_owed = self.node.state().site.debts.contains(&vm);
                 let stays_off = self.own_report(vm).await?.state != VmState::Running && !is_owed;
                 Progress { stays_off, ..at(RestoreStep::Stopping) }
@@ -84,8 +88,7 @@ impl Failover {
             RestoreStep::Stopping => self.keep_present(restore).await.map(|()| at(RestoreStep::Fetching))?,
             RestoreStep::Fetching => {
                 let prepared = self.prepared(restore).await?;
-                self.fetch(restore, &prepared).await?;
-                self.check_images(restore, &prepared).await?;
+                Box::pin(self.complete_log(restore, &prepared)).await?;
                 let undo = format!("`landfall vm restore {vm} --point {}` undoes this", prepared.from.sequence);
                 let note = [prepared.left_alone, vec![undo]].concat().join("; ");
                 Progress { note: Some(note), ..at(RestoreStep::Writing) }
@@ -113,6 +116,63 @@ impl Failover {
         };
         let change = SiteChange::Restored(Form, self.node.me, restore.number, before.step, Box::new(next));
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+    }
+
+    /// Logs the differences between the point that was just `taken` and the `wanted` disks, while the VM runs.
+    async fn fetch_ahead(&self, restore: &Restore, taken: Taken, wanted: &[(DiskSpec, Root)]) -> Result<(), Refusal> {
+        let vm = restore.vm();
+        let state = self.node.state();
+        let level = state.peers.get(&restore.primary.to).map(|peer| peer.list.level.0.min(state.level));
+        let Some(to) = restore.progress.point.filter(|_| level >= Some(feature::ROUNDS)) else { return Ok(()) };
+        // Asking for a point keeps it for a while.
+        let hold = |point: PointName| {
+            self.while_wanted(
+                restore,
+                rewind::made(Which::Number(point.sequence), |asked| rewind::ask(&self.node, &restore.primary, asked)),
+            )
+        };
+        if let Ok(begun) = self.prepared(restore).await {
+            match hold(begun.from).await {
+                Ok(_) => {
+                    drop(taken);
+                    return self.fetch(restore, &begun).await;
+                }
+                Err(why) if why.is_retryable() => return Err(why),
+                Err(_) => {}
+            }
+        }
+        let from = name_of(&taken.point);
+        hold(from).await?;
+        let report = self.own_report(vm).await?;
+        let matching = self
+            .while_wanted(restore, self.match_disks(&restore.primary, &report, taken.content.clone(), wanted))
+            .await?;
+        drop(taken);
+        let disks = matching.restored(&self.plan_matched(&matching).await?);
+        let prepared = Prepared { token: restore.token, from, to, disks, left_alone: Vec::new(), ahead: Some(from) };
+        if prepared.after(&prepared).is_none() {
+            return Ok(());
+        }
+        self.save_prepared(vm, prepared.clone()).await?;
+        self.fetch(restore, &prepared).await
+    }
+
+    /// Fetches what the log lacks, and checks it. If what was fetched ahead is of no use any more, all is fetched again.
+    async fn complete_log(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
+        let complete = async |prepared: &Prepared| {
+            self.fetch(restore, prepared).await?;
+            self.check_images(restore, prepared).await
+        };
+        let is_outdated =
+            |why: &Refusal| [codes::NOT_FOUND, codes::DISKS_CHANGED, codes::ROOT_MISMATCH].contains(&why.code.as_str());
+        match complete(prepared).await {
+            Err(why) if prepared.ahead.is_some() && is_outdated(&why) => {
+                let anew = Prepared { ahead: None, ..prepared.clone() };
+                self.save_prepared(restore.vm(), anew.clone()).await?;
+                complete(&anew).await
+            }
+            done => done,
+        }
     }
 
     /// Waits for the other site only until the restore is cancelled or given up: then the VM is to start again.
@@ -181,7 +241,12 @@ impl Failover {
             to: name_of(&target),
             disks: matching.restored(&plan),
             left_alone: plan.left_alone(),
+            ahead: None,
         };
-        self.save_prepared(vm, prepared).await
+        let logged = self.prepared(restore).await.ok().filter(|earlier| earlier.ahead.is_some());
+        match logged.and_then(|earlier| prepared.after(&earlier)) {
+            Some(after) => self.update_prepared(vm, after).await,
+            None => self.save_prepared(vm, prepared).await,
+        }
     }
 }
