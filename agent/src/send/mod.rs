@@ -19,6 +19,7 @@ pub mod transfers;
 pub mod unfollowed;
 
 mod application;
+mod asking;
 mod backlog;
 mod borrow;
 mod busy;

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::words::Activity;
-use landfall_proto::client::{BrokerClient, ReplicaRequest};
-use landfall_proto::feature;
+use landfall_proto::client::BrokerClient;
 use landfall_proto::id::MemberId;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{SenderFigures, Traffic};
-use landfall_proto::model::{Frequency, Primary, VmSpec};
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::model::Primary;
+use landfall_proto::{Class, Refusal};
 use landfall_store::state::State;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
@@ -45,9 +44,6 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long another node may take to report what it has sent of a VM.
 const FIGURES_DEADLINE: Duration = Duration::from_secs(3);
 
-/// How long a question to a CAP on a user's behalf may take.
-const BROKER_DEADLINE: Duration = Duration::from_secs(20);
-
 /// The senders of this node.
 #[derive(Clone)]
 pub struct Senders {
@@ -55,7 +51,7 @@ pub struct Senders {
     replicas: Replicas,
     running: Arc<Mutex<BTreeMap<VmId, Running>>>,
     claiming: Arc<Mutex<BTreeSet<VmId>>>,
-    passed_over: Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>,
+    pub(super) passed_over: Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>,
     unfollowed: Unfollowed,
     places: Places,
     transfers: Transfers,
@@ -271,17 +267,6 @@ impl Senders {
         self.node.config.data_dir.join(SENDERS_FOLDER).join(vm.to_string())
     }
 
-    /// A client of the broker at `to`, which must be a peer.
-    fn broker(&self, state: &State, to: &Fqdn) -> Result<BrokerClient, Refusal> {
-        let peer = state.peers.get(to).ok_or_else(|| {
-            Refusal::new(Class::NotFound, Code::UnknownPeer.word(), format!("this site is not paired with {to}"))
-                .field("to")
-                .remedy("pair the sites first: `landfall peer invite` there, then `landfall peer accept CODE` here")
-        })?;
-        let agents = peer.list.dialled().collect();
-        Ok(BrokerClient::new(self.node.calls.clone(), to.clone(), agents))
-    }
-
     /// Records a peer's notice of a replica's new location. It is only a hint: the receiver checks epochs.
     pub fn moved(&self, from: &Fqdn, vm: VmId, to: Location) {
         let running = self.running.lock();
@@ -377,69 +362,5 @@ impl Senders {
         }
         self.tallies.reset(vm, self.node.outside.clock.wall());
         Ok(())
-    }
-
-    /// Why the other nodes were not taken when the VM was last placed from this node.
-    pub fn passed_over(&self, vm: VmId) -> Vec<PassedOver> {
-        self.passed_over.lock().get(&vm).cloned().unwrap_or_default()
-    }
-
-    /// Places the replica of a VM that is about to be enabled.
-    pub async fn place(
-        &self,
-        to: &Fqdn,
-        vm: &VmSpec,
-        frequency: Frequency,
-        recovery_points: u8,
-    ) -> Result<Location, Refusal> {
-        self.placed(to, vm, (frequency, recovery_points), false).await
-    }
-
-    /// As [`Senders::place`]; a replica that is another cluster's becomes this one's.
-    pub async fn take_over(
-        &self,
-        to: &Fqdn,
-        vm: &VmSpec,
-        frequency: Frequency,
-        recovery_points: u8,
-    ) -> Result<Location, Refusal> {
-        // In an older cluster every placement takes over.
-        let peer = self.node.state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
-        self.placed(to, vm, (frequency, recovery_points), peer >= feature::FIXED_PRIMARY).await
-    }
-
-    async fn placed(
-        &self,
-        to: &Fqdn,
-        vm: &VmSpec,
-        (frequency, recovery_points): (Frequency, u8),
-        takes_over: bool,
-    ) -> Result<Location, Refusal> {
-        let broker = self.broker(&self.node.state(), to)?;
-        let lineage = self.node.state().lineage_for(vm.id, to);
-        let wish = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of: None, lineage };
-        let (at, passed_over) = match takes_over {
-            true => broker.take_over(wish, BROKER_DEADLINE).await?,
-            false => broker.place(wish, BROKER_DEADLINE).await?,
-        };
-        let reasons = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();
-        self.passed_over.lock().insert(vm.id, reasons);
-        Ok(at)
-    }
-
-    /// Asks a primary's CAP where the replica is.
-    pub async fn locate(&self, primary: &Primary) -> Result<Location, Refusal> {
-        let broker = self.broker(&self.node.state(), &primary.to)?;
-        broker.locate(primary.vm.id, broker.position(), BROKER_DEADLINE).await
-    }
-
-    /// Asks the CAP `to` where a replica is that it has just made.
-    pub(crate) async fn locate_at(&self, to: &Fqdn, vm: VmId) -> Result<Location, Refusal> {
-        self.broker(&self.node.state(), to)?.locate_newest(vm, BROKER_DEADLINE).await
-    }
-
-    /// Notifies a primary's CAP that the relationship is over.
-    pub async fn give_up(&self, primary: &Primary) -> Result<(), Refusal> {
-        self.broker(&self.node.state(), &primary.to)?.remove(primary.vm.id, BROKER_DEADLINE).await.map(drop)
     }
 }
