@@ -39,7 +39,6 @@ landfall_proto::declare_codes! {
     NO_SENDMAIL = "no_sendmail", Stays, "`notify_mail` is set, but this host cannot send mail.";
     NO_SIGNALS = "no_signals", Stays, "The program cannot handle signals.";
     NO_STORAGE = "no_storage", Stays, "The host has no such storage location.";
-    NO_WAY_HOME = "no_way_home", Stays, "VMs that fail over could not replicate back.";
     NOBODY_ANSWERS = "nobody_answers", Stays, "No agent that the token or code names answers.";
     NOBODY_ISSUES = "nobody_issues", Stays, "No member with the CA's key answers.";
     NODE_UNREACHABLE = "node_unreachable", Stays, "The host that was asked does not answer.";

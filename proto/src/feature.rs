@@ -84,6 +84,7 @@ pub const PROOFS_BY_BLOCKS: Level = Level(7);
 pub const FAILED_OVER_RECORDS: Level = Level(7);
 /// The end of a failed-over VM's run on a host is committed, and a host gives back a VM that it cannot start.
 pub const ENDED_RUNS: Level = Level(7);
-
 /// Home fetches the differences of a failback in rounds, and a holder serves a restore beside its sender.
 pub const ROUNDS: Level = Level(7);
+/// A failed-over VM keeps its points until its next destination has one, and moves in by them.
+pub const SENDING_AHEAD: Level = Level(7);

@@ -233,7 +233,7 @@ impl Verb {
     /// The verb of a data session.
     pub fn of_session(hello: &Hello) -> Self {
         match hello {
-            Hello::Send { .. } | Hello::Fetch(..) | Hello::Rounds(..) => Self::Send,
+            Hello::Send { .. } | Hello::Fetch(..) | Hello::FetchFrom(..) | Hello::Rounds(..) => Self::Send,
             Hello::Copy { .. } => Self::Copy,
             Hello::Pass(_) | Hello::SendOwn { .. } => Self::Pass,
             Hello::Leaves { .. } => Self::Leaves,

@@ -60,6 +60,7 @@ landfall_proto::declare_codes! {
     NO_POOL = "no_pool", Stays, "libvirt's pool `default` cannot take a new image.";
     NO_QUORUM_LEFT = "no_quorum_left", Stays, "Ending the CA's rotation now would leave no majority.";
     NO_SENDER = "no_sender", Stays, "No host sends the VM now.";
+    NO_WAY_HOME = "no_way_home", Stays, "VMs that fail over could not come home.";
     NODE_BEHIND = "node_behind", Stays, "The host does not have the site's newest state yet.";
     NODE_DOWN = "node_down", Stays, "The host is considered lost.";
     NODE_QUARANTINED = "node_quarantined", Stays, "The host comes and goes, and gets nothing new for a while.";

@@ -12,7 +12,7 @@ use crate::level::Form;
 use crate::message::broker::Location;
 use crate::message::control::{Consistency, Point};
 use crate::message::pass::PassHello;
-use crate::message::rewind::FetchHello;
+use crate::message::rewind::{FetchHello, FetchPlace, FetchUse};
 use crate::model::DiskSpec;
 use crate::refusal::Refusal;
 
@@ -63,6 +63,8 @@ pub enum Hello {
     },
     /// The home of this failed-over VM fetches it in [rounds](super::rounds).
     Rounds(Form<7>, VmId),
+    /// As `Fetch`, from a place on.
+    FetchFrom(Form<7>, Box<FetchHello>, FetchPlace, FetchUse),
 }
 
 /// The answer to [`Hello`].

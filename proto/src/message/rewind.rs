@@ -145,6 +145,27 @@ pub struct FetchHello {
     pub resume_at: u64,
 }
 
+/// Where a fetch goes on. The holder reads nothing before that place.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FetchPlace {
+    /// The disk, by its place in [`FetchHello::disks`].
+    pub disk: u16,
+    /// The end of the last extent that the primary has.
+    pub offset: u64,
+}
+
+/// What the primary does with the extents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum FetchUse {
+    /// It logs all of them before it writes one.
+    Log,
+    /// It is about to write them in place, so the replica must have all its copies.
+    FirstPart,
+    /// It has written some in place.
+    LaterPart,
+}
+
 /// A frame of the answer to a [`FetchHello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FetchAnswer {

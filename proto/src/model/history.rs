@@ -190,6 +190,8 @@ impl Label {
     pub const DAYS: u64 = 7;
     /// The most days.
     pub const DAYS_MAX: u64 = 90;
+    /// The text for the point whose content a restore writes in place.
+    pub const IN_PLACE: &str = "the target of a restore in place";
     const TEXT_MAX: usize = 100;
 
     /// Refuses a `text` that is not one short line, and too many `seconds`.

@@ -193,11 +193,11 @@ pub struct RunOptions {
     pub before: Option<UnixMillis>,
     /// The VMs move at this time.
     pub start_at: Option<UnixMillis>,
-    /// VMs start although they may run at their own site.
+    /// VMs start although they may run at their own site. Since level 7, a restore may write in place.
     pub force: bool,
     /// No point is read back before its VM starts, nor after a drill.
     pub skip_verify: bool,
-    /// The VMs of a drill keep running.
+    /// The VMs of a drill keep running. Since level 7, those of a move keep their points at the new site.
     pub keep: bool,
 }
 

@@ -28,7 +28,7 @@ use landfall_proto::message::join::{self, Ask, Invitation, JoinAnswer, JoinReque
 use landfall_proto::message::leaves::{LeafAnswer, LeafRequest};
 use landfall_proto::message::pass::{PassAnswer, PassHello, PassRequest};
 use landfall_proto::message::reading::{CopyProgress, DiskReading, GuestFreeze, Note, ReadingFigures};
-use landfall_proto::message::rewind::FetchHello;
+use landfall_proto::message::rewind::{FetchHello, FetchPlace, FetchUse};
 use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Answer, AuthorizationEntry, CaLine, CapAddress, Command, Departure,
@@ -943,10 +943,14 @@ fn data_messages() {
     };
     let copying = Hello::Copy { vm: vm(), epoch: epoch(4) };
     let (from, to, disks) = (point_name(), point_name(), vec!["vda".parse().unwrap()]);
-    let fetching = Hello::Fetch(Form, Box::new(FetchHello { vm: vm(), from, to, disks, resume_at: 2 }));
+    let asked = Box::new(FetchHello { vm: vm(), from, to, disks, resume_at: 2 });
+    let going_on = Hello::FetchFrom(Form, asked.clone(), FetchPlace { disk: 1, offset: 4096 }, FetchUse::LaterPart);
     let own = Hello::SendOwn { form: Form, vm: vm(), epoch: epoch(4), disks: spec().disks };
     let (passing, leaves) = (Hello::Pass(Box::new(passing)), Hello::Leaves { vm: vm() });
-    check_all("data_hello", &[sending, copying, passing, leaves, fetching, own]);
+    check_all(
+        "data_hello",
+        &[sending, copying, passing, leaves, Hello::Fetch(Form, asked), own, Hello::Rounds(Form, vm()), going_on],
+    );
     let staged = Some(Staged { tip: tip(), extents: 77 });
     let welcomes = [
         Welcome::Ready { newest: Some(tip()), staged, comparable: true, points: vec![point()], confirmed: true },

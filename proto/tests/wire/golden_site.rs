@@ -118,6 +118,7 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::Settle(Form, vm(), promotion_id()),
         SiteChange::Unbar(Form, vm()),
         SiteChange::HasRules(Form, run().peer, true),
+        SiteChange::InPlace(Form, 1),
     ]
 }
 
@@ -157,7 +158,7 @@ fn rewind() -> Box<Rewind> {
     })
 }
 
-fn history_steps() -> [HistoryStep; 22] {
+fn history_steps() -> [HistoryStep; 24] {
     let changed = |change| HistoryStep::Stay(Form, StayStep::Change(Form, promotion_id(), change));
     let (id, point, node) = (promotion_id(), point_name(), MemberId::from_number(3));
     [
@@ -188,6 +189,8 @@ fn history_steps() -> [HistoryStep; 22] {
         changed(StayChange::HandOver(id)),
         changed(StayChange::GiveBack(Box::new(refusal()))),
         HistoryStep::Stay(Form, StayStep::Vacated(Form, id, "r1".parse().unwrap())),
+        HistoryStep::DepartOvercommitted(Form, id),
+        HistoryStep::Failback(Form, landfall_proto::model::FailbackStep::Overwrite(id)),
     ]
 }
 
@@ -261,7 +264,7 @@ fn site_answers() -> [SiteAnswer; 5] {
     ]
 }
 
-fn job_requests() -> [MemberRequest; 24] {
+fn job_requests() -> [MemberRequest; 25] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         MemberRequest::Signs(vec![vm()]),
@@ -288,6 +291,7 @@ fn job_requests() -> [MemberRequest; 24] {
         MemberRequest::Exports(Form, vm()),
         MemberRequest::StopExports(Form, vm()),
         MemberRequest::GiveUpRun(Form, vm(), Some(MemberId::from_number(2))),
+        MemberRequest::TakesRounds(Form, vm(), disks()),
     ]
 }
 

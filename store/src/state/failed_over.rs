@@ -88,6 +88,13 @@ impl State {
         self.site.failed_over.edit(&vm)
     }
 
+    /// The failed-over `vm` is to reach another site through its points.
+    pub(super) fn end_pause(&mut self, vm: VmId) {
+        let Some(record) = self.edit_failed_over(vm) else { return };
+        record.sending.paused = None;
+        self.replicas.edit(&vm).into_iter().for_each(|replica| replica.paused = None);
+    }
+
     /// How `vm` is sent from this site, to be changed.
     pub(super) fn edit_sending(&mut self, vm: VmId) -> Result<&mut Primary, Refusal> {
         let sending = match self.primaries.contains(&vm) {

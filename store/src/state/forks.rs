@@ -84,7 +84,7 @@ impl State {
     /// Whether the host that runs the failed-over `vm` sends it into its replica now.
     pub fn makes_own_points(&self, vm: VmId) -> bool {
         let is_open = self.promotions.get(&vm).is_some_and(|promotion| !promotion.state.is_over());
-        is_open && self.has_forked(vm) && self.moves_in_as(vm).is_none()
+        is_open && self.has_forked(vm) && (self.moves_in_as(vm).is_none() || self.level >= feature::SENDING_AHEAD)
     }
 
     /// The number from which on the points of `vm` are its own, as long as the primary's do not follow again.

@@ -97,10 +97,11 @@ impl State {
         self.refuse_tested(vm)?;
         let under = match self.promotions.get(&vm).map(|promotion| (promotion.id, promotion.state)) {
             Some((id, state)) => {
+                let is_agreed = state == PromotionState::Reversing && self.third_destination(vm).is_none();
                 self.cancel_failback(entry, vm);
                 self.set_promotion(vm, PromotionState::Abandoning)?;
                 // The other site has agreed to keep its replica under that failover, and may do so already.
-                self.rewound_under(vm).or((state == PromotionState::Reversing).then_some(id))
+                self.rewound_under(vm).or(is_agreed.then_some(id))
             }
             None => Some(self.make_own_replica(entry, vm, rewind)?),
         };

@@ -143,6 +143,19 @@ impl State {
         (self.promotions.get(&vm)?.id == *id).then_some(site)
     }
 
+    /// That destination, if it is not the site that `vm` has come from, and its first copy is sent ahead.
+    pub fn third_destination(&self, vm: VmId) -> Option<&Fqdn> {
+        self.destination(vm).filter(|to| self.level >= feature::SENDING_AHEAD && Some(*to) != self.vm(vm).peer())
+    }
+
+    /// `vm` no longer waits for that first copy, and is simply failed over again.
+    pub(super) fn give_third_destination_up(&mut self, entry: Entry, vm: VmId) {
+        let Some((to, sending)) = self.third_destination(vm).cloned().zip(self.sending(vm)) else { return };
+        self.remember_farewell(entry, &Primary { to, ..sending });
+        self.change_origin(vm, |origin| origin.destination = None);
+        self.promotions.edit(&vm).into_iter().for_each(|promotion| promotion.state = PromotionState::Running);
+    }
+
     /// Whether a branch of the primary `vm` at `site` counts although the VM replicates elsewhere: that site has had its
     /// replica, or may take the VMs of the present destination over.
     pub fn may_have_branch(&self, vm: VmId, site: &Fqdn) -> bool {
@@ -268,6 +281,7 @@ impl State {
             return Ok(Outcome::Done);
         };
         self.change_origin(vm, |origin| origin.destination = Some((id, to.clone())));
+        self.end_pause(vm);
         self.set_promotion(vm, PromotionState::Reversing)
     }
 
@@ -307,6 +321,13 @@ impl State {
         self.refuse_unknown(vm)?;
         if let Some(id) = self.promotions.get(&vm).map(|promotion| promotion.id) {
             self.may_start(vm, id)?;
+            if let Some(to) = self.third_destination(vm).filter(|to| self.peers.contains(*to)) {
+                let message =
+                    format!("the first copy of VM {vm} is on its way to {to}, and its recovery points would end");
+                return Err(Refusal::new(Class::Refused, codes::REVERSING, message).field("vm").remedy(format!(
+                    "repeat this once `landfall status` shows the VM as sent; if that site is lost too, first run `landfall peer remove {to}`"
+                )));
+            }
             self.refuse_detaching()?;
             self.set_promotion(vm, PromotionState::Completed)?;
             return self.detach(entry, vm, id);

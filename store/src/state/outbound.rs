@@ -32,9 +32,9 @@ impl State {
     pub fn may_leave_in_rounds(&self, vm: VmId) -> bool {
         let record = self.vm(vm);
         let is_open = record.promotion.is_some_and(|promotion| promotion.state != PromotionState::Reversing);
-        let is_bound_home = self.home_of(vm) == record.peer() && self.destination(vm).is_none();
-        is_open
-            && is_bound_home
+        let is_bound_home = (is_open && self.destination(vm).is_none()) || self.third_destination(vm).is_some();
+        is_bound_home
+            && self.home_of(vm) == record.peer()
             && self.makes_own_points(vm)
             && self.rewound_under(vm).is_none()
             && !record.is_right_unknown()
@@ -75,12 +75,11 @@ impl State {
         )))
     }
 
-    pub(super) fn begin_outbound(&mut self, vm: VmId, token: PromotionId) {
+    pub(super) fn begin_outbound(&mut self, entry: Entry, vm: VmId, token: PromotionId) {
         let run = self.running(vm).map_or(token, |running| running.id);
         self.site.outbound.put(vm, Outbound { token, run, point: None, is_last: false });
-        // Its writes go home through its points.
-        self.edit_failed_over(vm).into_iter().for_each(|record| record.sending.paused = None);
-        self.replicas.edit(&vm).into_iter().for_each(|replica| replica.paused = None);
+        self.end_pause(vm);
+        self.give_third_destination_up(entry, vm);
     }
 
     pub(super) fn failback_step(&mut self, entry: Entry, vm: VmId, step: &FailbackStep) -> Result<(), Refusal> {

@@ -1,6 +1,7 @@
 //! Paired clusters: one CA is pinned to one CAP name and one name to one CA, and a member list never goes back.
 
 use landfall_proto::id::{Fingerprint, Fqdn, VmId};
+use landfall_proto::level::Level;
 use landfall_proto::model::{Answer, CapAddress, MemberList, Outcome, Peer, TicketKind};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -26,6 +27,11 @@ fn check_list(list: &MemberList) -> Result<(), Refusal> {
 }
 
 impl State {
+    /// The level that every host of this site and of the site `peer` speaks.
+    pub fn level_with(&self, peer: &Fqdn) -> Level {
+        self.peers.get(peer).map_or(Level::FIRST, |peer| peer.list.level.0).min(self.level)
+    }
+
     /// Pairs with a cluster; the same pairing again only takes over a newer member list.
     pub(super) fn pair(&mut self, entry: Entry, peer: &Peer, ticket: Option<(u64, Fingerprint)>) -> Answer {
         let code = ticket.map(|(id, key)| self.usable_ticket(entry, id, &key, Purpose::Pair)).transpose()?;

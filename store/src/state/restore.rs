@@ -88,7 +88,10 @@ impl State {
         self.may_start(vm, promotion.id)?;
         // The site that has handed it over would take the end of this failover for a cancel, and start the VM again.
         if promotion.order.is_some() && self.rewound_under(vm).is_none() {
-            let remedy = format!("protect it first: `landfall failover reverse {vm} --wait`");
+            let remedy = format!(
+                "protect it first: `landfall failover reverse {vm} --wait`; if its home has no room for a replica, bring it \
+                 there with `landfall site failback {vm}`, and restore it there"
+            );
             return refused(codes::FAILED_OVER, "was handed over, and is not replicated back yet", remedy);
         }
         Ok(())

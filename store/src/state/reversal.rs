@@ -12,7 +12,7 @@ use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::{
-    Answer, HomeContent, Outcome, PointName, Primary, Promotion, PromotionId, PromotionState, Rival, Side,
+    Answer, Goal, HomeContent, Outcome, PointName, Primary, Promotion, PromotionId, PromotionState, Rival, Side,
 };
 use landfall_proto::{Class, Refusal};
 
@@ -90,10 +90,17 @@ impl State {
             return Ok(Outcome::Done);
         }
         let promotion = self.require_promotion(vm, id)?;
-        if let Some(blocker) = Self::not_final(promotion) {
+        let is_of_failback = promotion.state == PromotionState::Running && self.keeps_earlier_points(vm);
+        if let Some(blocker) = Self::not_final(promotion).filter(|_| !is_of_failback) {
             return Err(blocker);
         }
+        self.end_pause(vm);
         self.set_promotion(vm, PromotionState::Reversing)
+    }
+
+    /// Whether a failback reverses the replication of `vm` without completing its failover, which would remove points (R21).
+    pub fn keeps_earlier_points(&self, vm: VmId) -> bool {
+        self.level >= feature::SENDING_AHEAD && self.site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failback)
     }
 
     fn is_reversed(&self, vm: VmId, id: PromotionId) -> bool {
@@ -119,7 +126,9 @@ impl State {
         let limit = self.sending(vm).and_then(|sending| sending.limit);
         let SentAs { mut excluded, regained, .. } = self.site.take_sent_as(vm);
         let regained = regained.0.filter(|(by, _)| *by == id).map(|(_, disks)| disks).unwrap_or_default();
-        let spec = replica.vm.clone().without(&regained);
+        // The destination may have a point with the disks that the VM has gained.
+        let present = self.sending(vm).map(|sending| sending.vm).filter(|spec| spec.disks != replica.vm.disks);
+        let spec = present.unwrap_or_else(|| replica.vm.clone()).without(&regained);
         // The other site may have given a new disk the target of an excluded one.
         excluded.retain(|target| spec.disks.iter().all(|disk| disk.target != *target));
         let primary = Primary {

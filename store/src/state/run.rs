@@ -60,6 +60,11 @@ impl SiteState {
         self.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failover && !run.cancelled)
     }
 
+    /// Whether a move brings `vm` here from a site that has no room for its replica, so that it stays failed over.
+    pub fn stays_failed_over(&self, vm: VmId) -> bool {
+        self.run_of(vm).is_some_and(|(run, _)| run.arrives && run.goal == Goal::Move && run.options.keep)
+    }
+
     /// Whether the node that has shut `vm` down must wait for the other VMs of its run.
     pub fn holds_release(&self, vm: VmId) -> bool {
         self.run_of(vm).is_some_and(|(run, row)| !run.arrives && row.progress.step < RunStep::Released)
@@ -183,7 +188,7 @@ impl State {
                 Goal::Failover => self.claim_inbound(entry, run, row.vm),
                 _ if !run.plans_rounds(row) => {}
                 _ if run.arrives => self.begin_inbound(run, row.vm),
-                _ => self.begin_outbound(row.vm, run.token),
+                _ => self.begin_outbound(entry, row.vm, run.token),
             }
         }
     }

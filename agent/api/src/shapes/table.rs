@@ -329,6 +329,10 @@ macro_rules! site_operations {
         POST "/v1/vms/{vm}/restore" => "vm restore"
         read vm_restore(path vm: VmSelector, body request: VmRestore, caller caller: Caller)
             -> Result<RunStatus, Refusal> { Err(not_supported()) }
+        /// The same, but differences that its host has no room to log whole are written piece by piece.
+        POST "/v1/vms/{vm}/restore/in-place" => "vm restore --in-place"
+        read vm_restore_in_place(path vm: VmSelector, body request: VmRestore, caller caller: Caller)
+            -> Result<RunStatus, Refusal> { Err(not_supported()) }
         /// Why each point of a VM stays. The site that sends the VM asks the other one too.
         GET "/v1/vms/{vm}/points/holds"
         call point_holds(path vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> { Err(not_supported()) }

@@ -1,0 +1,72 @@
+//! Golden bytes of a failback in rounds, and of a restore in place.
+
+use landfall_proto::id::{MemberId, Root, UnixMillis};
+use landfall_proto::message::data::DataRequest;
+use landfall_proto::message::rewind::FetchUse;
+use landfall_proto::message::rounds::{KnownLeaf, OfferedPoint, OldCopyBranch, RoundAnswer, RoundRequest};
+use landfall_proto::model::{DiskSpec, FailbackStep, HomeContent, HomeStep, Round};
+
+use crate::golden::{check_all, point_name, promotion_id, refusal, spec};
+
+fn round() -> Round {
+    Round { point: point_name(), taken_at: UnixMillis(41) }
+}
+
+fn disks() -> Vec<(DiskSpec, Root)> {
+    spec().disks.into_iter().map(|disk| (disk, Root([4; 32]))).collect()
+}
+
+#[test]
+fn what_both_sites_commit() {
+    let contents = [HomeContent::Old, HomeContent::Logged(round()), HomeContent::Written(round()), HomeContent::Torn];
+    check_all("home_content", &contents);
+    let at_home = [
+        HomeStep::Holds(HomeContent::Torn),
+        HomeStep::Define,
+        HomeStep::Arrive(Some(Box::new(spec()))),
+        HomeStep::Refuse(Box::new(refusal())),
+    ];
+    check_all("home_step", &at_home);
+    let steps = [
+        FailbackStep::Offer { token: promotion_id(), point: point_name(), is_last: true },
+        FailbackStep::Overwrite(promotion_id()),
+        FailbackStep::Home(MemberId::from_number(3), HomeStep::Define),
+    ];
+    check_all("failback_step", &steps);
+}
+
+#[test]
+fn what_home_and_the_holder_say() {
+    let known = || vec![KnownLeaf { leaf: 7, entry: vec![1, 2, 3] }];
+    let requests = [
+        RoundRequest::Open(Some(point_name())),
+        RoundRequest::OpenBranch { disks: disks(), are_recent: true },
+        RoundRequest::Hashes { disk: "vda".parse().unwrap(), node_bytes: 65_536, first: 128 },
+        RoundRequest::Blocks(1, known()),
+        RoundRequest::Measure(1, known()),
+        RoundRequest::Upload(DataRequest::End { extents: 2 }),
+        RoundRequest::Verify,
+        RoundRequest::Overwrite(promotion_id()),
+    ];
+    check_all("round_request", &requests);
+    let point = OfferedPoint {
+        round: round(),
+        disks: disks(),
+        vm: spec(),
+        was_off: true,
+        has_all_copies: true,
+        may_tear: false,
+    };
+    let answers = [
+        RoundAnswer::Point(Box::new(point)),
+        RoundAnswer::Branch(OldCopyBranch { id: promotion_id(), was_sent: true, is_whole: false }),
+        RoundAnswer::Hashes(vec![[5; 32]]),
+        RoundAnswer::Extents(vec![DataRequest::End { extents: 2 }]),
+        RoundAnswer::Bytes(4096),
+        RoundAnswer::Working,
+        RoundAnswer::Done,
+        RoundAnswer::Refused(refusal()),
+    ];
+    check_all("round_answer", &answers);
+    check_all("fetch_use", &[FetchUse::Log, FetchUse::FirstPart, FetchUse::LaterPart]);
+}
