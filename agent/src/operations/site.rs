@@ -35,6 +35,7 @@ use crate::decide::site::run_view::{self, state_of};
 use crate::decide::vms::verb::no_failover;
 use crate::failover::test_vm;
 use crate::node::answers::mismatched;
+use crate::site::restoring::WithoutRoom;
 use crate::site::{self, ask_node, commands, overview, plans, protecting, screens};
 use crate::vms::actions::points::with_point;
 use crate::vms::actions::rewinding;
@@ -253,7 +254,19 @@ impl SiteOperations for Agent {
 
     async fn vm_restore(&self, vm: VmSelector, request: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
-        site::restoring::begin(&context, &vm, request, format!("{caller} at {}", context.node.name)).await
+        let by = format!("{caller} at {}", context.node.name);
+        site::restoring::begin(&context, &vm, request, WithoutRoom::Refuse, by).await
+    }
+
+    async fn vm_restore_in_place(
+        &self,
+        vm: VmSelector,
+        request: VmRestore,
+        caller: Caller,
+    ) -> Result<RunStatus, Refusal> {
+        let context = self.context()?;
+        let by = format!("{caller} at {}", context.node.name);
+        site::restoring::begin(&context, &vm, request, WithoutRoom::InPlace, by).await
     }
 
     async fn point_holds(&self, vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> {

@@ -41,11 +41,21 @@ struct Way {
     notes: Vec<String>,
 }
 
+/// What a restore does if its log fits nowhere.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WithoutRoom {
+    /// It ends before the VM is stopped.
+    Refuse,
+    /// It writes piece by piece.
+    InPlace,
+}
+
 /// Plans a restore and begins it. If the same one is under way, that is the answer.
 pub async fn begin(
     context: &AgentContext,
     vm: &VmSelector,
     request: VmRestore,
+    without_room: WithoutRoom,
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let node = &context.node;
@@ -73,6 +83,12 @@ pub async fn begin(
         Some(arrival) => Box::pin(from_here(context, &state, vm, arrival, which)).await?,
         None => Box::pin(from_there(context, &state, vm, which)).await?,
     };
+    let in_place = without_room == WithoutRoom::InPlace && way.goal == Goal::Restore;
+    if in_place && state.level_with(peer) < feature::ROUNDS {
+        let message = format!("--in-place needs Landfall 0.5.0 on every host of this site and of {peer}");
+        return Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
+            .remedy("upgrade them, or leave --in-place out; `landfall node list` at each site shows the versions"));
+    }
     let mut row = Selection::default().row(&state, spec);
     row.progress = way.progress;
     let run = SiteRun {
@@ -81,7 +97,7 @@ pub async fn begin(
         peer: peer.clone(),
         arrives: true,
         by,
-        options: RunOptions { before, ..RunOptions::default() },
+        options: RunOptions { before, force: in_place, ..RunOptions::default() },
         begun_at: now,
         ended_at: None,
         cancelled: false,
@@ -144,6 +160,9 @@ async fn from_here(
     let node = Some(name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
     let mut notes = rewinding::dropped_disks(context, vm, point.sequence).await?;
+    notes.extend(state.third_destination(vm).map(|to| {
+        format!("its first copy to {to} stops; afterwards `landfall site protect --to {to}` goes on with it")
+    }));
     if let Which::Before(time) = which {
         notes.extend(dating::skipped_states(state, vm, time, &point));
     }

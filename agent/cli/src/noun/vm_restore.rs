@@ -25,6 +25,10 @@ pub(crate) struct Restoring {
     /// A point instead, by its number in `point list`. Default: none. Example: --point 41
     #[arg(long, value_name = "POINT", conflicts_with = "before")]
     point: Option<u64>,
+    /// Writes piece by piece what its host has no room to log whole. The VM is then off while that travels, and the restore
+    /// cannot be cancelled. Default: off.
+    #[arg(long)]
+    in_place: bool,
     #[command(flatten)]
     sure: Confirmation,
     /// Only shows what would be done. Default: off.
@@ -39,8 +43,9 @@ pub(crate) struct Restoring {
 }
 
 pub(super) async fn restore(asked: Restoring, session: &mut Session<'_>) -> Result<(), Ended> {
-    let Restoring { vm, before, point, sure: Confirmation { yes, name }, dry_run, no_wait, wait: _ } = asked;
-    let (path, mut request) = (at(&vm, &["restore"]), VmRestore { before, point, name, yes, dry_run });
+    let Restoring { vm, before, point, in_place, sure: Confirmation { yes, name }, dry_run, no_wait, wait: _ } = asked;
+    let path = if in_place { at(&vm, &["restore", "in-place"]) } else { at(&vm, &["restore"]) };
+    let mut request = VmRestore { before, point, name, yes, dry_run };
     if !yes && !dry_run && request.name.is_none() && session.console().can_ask() {
         let check = VmRestore { dry_run: true, ..request.clone() };
         let plan: RunStatus = session.ask_to_end(Method::POST, &path, Some(&check), None, "checking").await?.shape()?;

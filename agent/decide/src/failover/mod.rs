@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod hosts;
+pub mod log_room;
 pub mod network;
 pub mod next_task;
 pub mod own_disks;

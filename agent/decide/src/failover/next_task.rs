@@ -7,7 +7,7 @@ use landfall_store::state::VmRecord;
 use landfall_vm::service::VmRole;
 
 use super::hosts::{is_old_copy, must_give_way};
-use super::own_points::{is_arriving, may_remove_earlier_points};
+use super::own_points::{is_arriving, may_remove_earlier_points, next_destination};
 use crate::site::run::restoring::RestoreStep;
 
 /// What a host can do for a VM, the most urgent first.
@@ -105,6 +105,8 @@ pub struct HostFacts {
     pub run: RunProgress,
     /// Whether the point of that run is being read back.
     pub is_verifying: bool,
+    /// Whether its points are on their way to its next destination.
+    pub is_sending_ahead: bool,
     /// Whether its test has started.
     pub is_test_up: bool,
     /// Whether [`Task::RetainPoint`] is done.
@@ -142,7 +144,9 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     let is_stray = facts.role == Some(VmRole::Primary)
         && (is_stray(vm, host, facts.runs) || super::hosts::is_outdated(state, id, host));
     let is_failed_over = facts.role == Some(VmRole::FailedOver);
-    let is_reversing = failover.is_some_and(|promotion| promotion.state == PromotionState::Reversing);
+    let can_send = || state.sending(id).is_some_and(|sending| sending.sender.is_some() && sending.paused.is_none());
+    let waits = facts.is_sending_ahead || (next_destination(state, id).is_some() && !can_send());
+    let is_reversing = failover.is_some_and(|promotion| promotion.state == PromotionState::Reversing) && !waits;
     let is_given_up = vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There));
 
     let mut due = Vec::new();

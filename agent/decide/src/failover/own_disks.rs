@@ -323,6 +323,18 @@ impl Plan {
             .filter_map(|(_, action)| if let DiskAction::Written { image, .. } = action { Some(image) } else { None })
     }
 
+    /// The size of the leaves that differ; `None` unless the hashes of two points have shown that for each disk.
+    pub fn differing_bytes(&self) -> Option<u64> {
+        let of_disk = |(_, action): &(DiskTarget, DiskAction)| match action {
+            DiskAction::Written { content: Content { change: Change::Estimated(overlap), .. }, .. } => {
+                Some(overlap.differing_bytes)
+            }
+            DiskAction::Written { .. } => None,
+            _ => Some(0),
+        };
+        self.actions.iter().map(of_disk).sum()
+    }
+
     /// Whether a disk gets a new image.
     pub fn has_new_images(&self) -> bool {
         self.actions.iter().any(|(_, action)| matches!(action, DiskAction::New { .. }))

@@ -1,6 +1,7 @@
 //! Extents: checked where they come in, split into blocks where they are hashed.
 
 use landfall_proto::message::data::{Content, EXTENT_MAX, Extent};
+use landfall_proto::message::rewind::FetchPlace;
 use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
@@ -100,6 +101,11 @@ impl Order {
     /// Whether everything before `end` of `disk` has come.
     pub(crate) fn has_passed(&self, disk: u16, end: u64) -> bool {
         self.next >= Some((disk, end))
+    }
+
+    /// Up to where everything has come.
+    pub fn place(&self) -> FetchPlace {
+        self.next.map(|(disk, offset)| FetchPlace { disk, offset }).unwrap_or_default()
     }
 
     /// Notes that everything before `end` of `disk` has come.

@@ -209,7 +209,7 @@ impl Drop for Closing {
 impl Writable {
     pub(crate) fn open(image: &Image, volumes: &Volumes) -> Result<Self, Refusal> {
         if let Some(export) = volumes.export(&image.path) {
-            return Ok(Self { path: image.path.clone(), disk: Nbd::open(export, WRITE_DEADLINE)?, _server: None });
+            return Ok(Self { path: image.path.clone(), disk: Nbd::open(&export, WRITE_DEADLINE)?, _server: None });
         }
         let mut command = Command::new("/bin/sh");
         command.args(["-c", WHILE_INPUT_IS_OPEN, "sh", QEMU_NBD]).stdin(Stdio::piped());

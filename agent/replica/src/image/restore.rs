@@ -206,7 +206,7 @@ impl RestoredDisk {
     }
 
     /// Checks what the `log` overwrites as [`RestoredDisk::check`] does. Keeps the index of the result, and returns its root.
-    pub(crate) fn index_after(&self, log: &Path, indexes: &IndexFolder, volumes: &Volumes) -> Result<Root, Refusal> {
+    pub fn index_after(&self, log: &Path, indexes: &IndexFolder, volumes: &Volumes) -> Result<Root, Refusal> {
         let target = &self.image.target;
         let index = indexes.find(target, &self.from)?.ok_or_else(|| Refusal::not_found("index", target.as_str()))?;
         let mut update = indexes.begin_update(target, &index)?;

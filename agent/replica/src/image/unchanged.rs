@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use rustix::fs::{Advice, Mode, OFlags, major, minor};
 use rustix::io::Errno;
 
@@ -19,9 +21,12 @@ use super::qemu::is_device;
 use super::{FileStamp, links};
 use crate::evidence::IN_USE;
 
-/// The volumes that are held exclusively, so that nobody on this host mounts them. Dropping this lets them go.
+/// The volumes that are held exclusively, so that nobody on this host mounts them. Dropping the last clone lets them go.
+#[derive(Clone, Debug, Default)]
+pub struct Volumes(Arc<Mutex<Held>>);
+
 #[derive(Debug, Default)]
-pub struct Volumes {
+struct Held {
     devices: BTreeMap<PathBuf, Volume>,
     served: BTreeMap<PathBuf, Served>,
 }
@@ -56,23 +61,25 @@ impl Volume {
 impl Volumes {
     /// The indirect disk at `path` is read and written through `export`. Gives its size.
     pub fn serve(&mut self, path: &Path, export: Export) -> Result<u64, Refusal> {
-        if let Some(served) = self.served.get(path).filter(|served| served.export == export) {
+        let mut held = self.0.lock();
+        if let Some(served) = held.served.get(path).filter(|served| served.export == export) {
             return Ok(served.witness.bytes());
         }
         let witness = Nbd::open(&export, nbd::DEADLINE)?;
         let bytes = witness.bytes();
-        self.served.insert(path.to_owned(), Served { export, witness, is_known: false });
+        held.served.insert(path.to_owned(), Served { export, witness, is_known: false });
         Ok(bytes)
     }
 
-    pub(crate) fn export(&self, path: &Path) -> Option<&Export> {
-        self.served.get(path).map(|served| &served.export)
+    pub(crate) fn export(&self, path: &Path) -> Option<Export> {
+        self.0.lock().served.get(path).map(|served| served.export.clone())
     }
 
     /// Holds the volumes of the image at `path`. Refused if one is mounted, or part of another device.
     pub fn hold(&mut self, path: &Path) -> Result<(), Refusal> {
+        let mut held = self.0.lock();
         for path in links::written(path)?.into_iter().filter(|path| is_device(path)) {
-            if self.devices.contains_key(&path) {
+            if held.devices.contains_key(&path) {
                 continue;
             }
             let file = match rustix::fs::open(&path, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {
@@ -82,17 +89,23 @@ impl Volumes {
                 }
                 opened => opened.map_err(|error| fault("open", &path, &error.into()))?,
             };
-            self.devices.insert(path, Volume { file: file.into(), known: None });
+            held.devices.insert(path, Volume { file: file.into(), known: None });
         }
         Ok(())
+    }
+
+    /// Lets them all go, also for the clones.
+    pub fn release(&self) {
+        *self.0.lock() = Held::default();
     }
 
     /// Records the image at `path` as it is now. Returns the stamps of its files, which outlast this process.
     pub fn record(&mut self, path: &Path) -> Result<Vec<FileStamp>, Refusal> {
         let mut stamps = Vec::new();
-        self.served.get_mut(path).into_iter().for_each(|served| served.is_known = true);
+        let mut held = self.0.lock();
+        held.served.get_mut(path).into_iter().for_each(|served| served.is_known = true);
         for file in files(path)? {
-            match self.devices.get_mut(&file) {
+            match held.devices.get_mut(&file) {
                 Some(volume) => volume.known = volume.writes(),
                 None => stamps.extend(FileStamp::of(&file)?),
             }
@@ -102,13 +115,14 @@ impl Volumes {
 
     /// Whether the image at `path` is certainly as it was when `stamps` were recorded.
     pub fn is_unchanged(&self, path: &Path, stamps: &[FileStamp]) -> Result<bool, Refusal> {
+        let held = self.0.lock();
         let is_unbroken = |served: &Served| served.is_known && served.witness.flush().is_ok();
-        if is_indirect(path) && !self.served.get(path).is_some_and(is_unbroken) {
+        if is_indirect(path) && !held.served.get(path).is_some_and(is_unbroken) {
             return Ok(false);
         }
         let mut stamps = stamps.iter();
         for file in files(path)? {
-            let is_same = match self.devices.get(&file) {
+            let is_same = match held.devices.get(&file) {
                 Some(volume) => volume.known.is_some() && volume.known == volume.writes(),
                 None => FileStamp::of(&file)?.is_some_and(|now| stamps.next() == Some(&now)),
             };

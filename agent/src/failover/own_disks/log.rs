@@ -12,6 +12,7 @@ use landfall_vm::service::Image;
 
 use crate::decide::failover::own_disks::left_free;
 use crate::failover::Failover;
+use crate::node::blocking::blocking;
 use crate::node::half_written::folder_of;
 use crate::node::work_dir::RESTORES;
 
@@ -26,6 +27,13 @@ pub(super) struct LogPlace {
     pub(super) bytes: u64,
     /// What it leaves free for others.
     pub(super) left_bytes: u64,
+}
+
+impl LogPlace {
+    /// What one part takes here, if disks are written in place: at least the head of a log and one leaf.
+    pub(super) fn part_bytes(&self) -> u64 {
+        (self.bytes / 4).clamp(200 << 10, 1 << 30)
+    }
 }
 
 impl Failover {
@@ -75,6 +83,12 @@ impl Failover {
         }
         let best = places.into_values().max_by_key(|place| (place.bytes, place.folder.clone()));
         best.ok_or_else(|| Refusal::not_found("folder", &usual.to_string_lossy()))
+    }
+
+    /// The same for a caller that must not block.
+    pub(super) async fn place_for(&self, images: Vec<Image>) -> Result<LogPlace, Refusal> {
+        let this = self.clone();
+        blocking(move || this.roomiest(&images)).await
     }
 
     /// Removes the log of `vm`, and has the next one in `place`. Returns its path. Blocks.

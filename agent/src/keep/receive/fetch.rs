@@ -5,12 +5,13 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::frame::{self, FrameError};
-use landfall_proto::id::{DiskTarget, Fingerprint, Fqdn};
+use landfall_proto::id::{DiskTarget, Fingerprint, Fqdn, UnixMillis, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::message::data::DataRequest;
-use landfall_proto::message::rewind::{FetchAnswer, FetchHello};
-use landfall_proto::model::{PointName, SameDisk};
+use landfall_proto::message::rewind::{FetchAnswer, FetchHello, FetchPlace, FetchUse};
+use landfall_proto::model::{Command, Label, PointName, SameDisk, SiteChange};
 use landfall_proto::{Class, Refusal};
-use landfall_replica::folder::changes::changes;
+use landfall_replica::folder::changes::changes_from;
 use landfall_replica::image::tree::MAX_DISKS;
 use landfall_replica::pack::Packer;
 use landfall_vm::aside::wait;
@@ -21,12 +22,21 @@ use tokio::time::{Instant, timeout};
 
 use super::{FRAMES_AHEAD, Receiver};
 use crate::codes;
+use crate::decide::keep::copies::{has_all_copies, single_copy};
 use crate::keep::replicas::identity::TwoPoints;
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers};
 
 /// How long the primary may take no frame. Both points are pinned meanwhile.
 const STALL: Duration = Duration::from_secs(60);
+
+/// What a primary asks for.
+pub(super) struct Fetch {
+    pub(super) hello: FetchHello,
+    /// Without it, the extents that the primary has are read again and counted.
+    pub(super) place: Option<FetchPlace>,
+    pub(super) used_for: FetchUse,
+}
 
 /// The disks that a primary has `asked` for by their present names. One of version 0.3.0 takes a name for the disk.
 fn paired(asked: &[DiskTarget], same: &[SameDisk]) -> Result<Vec<SameDisk>, Refusal> {
@@ -47,12 +57,12 @@ impl Receiver {
     pub(super) async fn serve_fetch(
         &self,
         (primary, key): (&Fqdn, Fingerprint),
-        hello: FetchHello,
+        asked: Fetch,
         mut send: SendStream,
     ) -> Result<(), FrameError> {
         let (most, (found, mut answers)) = (Alpn::Data.frame_max(), mpsc::channel(FRAMES_AHEAD));
         let reading = async move {
-            if let Err(refusal) = self.read_changes((primary, key), hello, found.clone()).await {
+            if let Err(refusal) = self.read_changes((primary, key), asked, found.clone()).await {
                 _ = found.send(FetchAnswer::Refused(refusal)).await;
             }
         };
@@ -66,10 +76,17 @@ impl Receiver {
         tokio::join!(reading, writing).1
     }
 
+    /// Keeps the `point` that half written disks need, for a week after each part.
+    async fn label_target(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
+        let until = UnixMillis(self.node.outside.clock.wall().0 + Label::DAYS * self.node.config.testing.day_ms());
+        let label = Label { point, text: Label::IN_PLACE.to_owned(), until, undoes: true };
+        self.node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Label(Form, vm, label)))).await.map(drop)
+    }
+
     async fn read_changes(
         &self,
         (primary, key): (&Fqdn, Fingerprint),
-        FetchHello { vm, from, to, disks, resume_at }: FetchHello,
+        Fetch { hello: FetchHello { vm, from, to, disks, resume_at }, place, used_for }: Fetch,
         found: mpsc::Sender<FetchAnswer>,
     ) -> Result<(), Refusal> {
         peers::outdated(&self.node, primary).map_or(Ok(()), Err)?;
@@ -90,13 +107,22 @@ impl Receiver {
         };
         let points = TwoPoints::of(&store, pin(to)?, pin(from)?);
         drop(store);
-        let message = format!("{primary} fetches point {} of {}, to restore it", to.sequence, replica.vm.name);
-        self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
+        if used_for == FetchUse::FirstPart && !has_all_copies(&state, replica) {
+            return Err(single_copy());
+        }
+        if used_for != FetchUse::Log {
+            self.label_target(vm, to).await?;
+        }
+        if used_for != FetchUse::LaterPart {
+            let message = format!("{primary} fetches point {} of {}, to restore it", to.sequence, replica.vm.name);
+            self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
+        }
         let mut packer = Packer::new(state.resolved_settings().compression);
         let state = std::sync::Arc::clone(&state);
         let chosen = self.replicas.chosen.clone();
         blocking(move || {
-            let (_reading, mut extents) = (reading, 0);
+            let _reading = reading;
+            let mut extents = if place.is_some() { resume_at } else { 0 };
             let mut send = |answer| {
                 // The restore goes on from both after a broken line, and once its VM is off.
                 [from, to].iter().for_each(|point| chosen.renew(vm, point.sequence, Instant::now()));
@@ -105,7 +131,7 @@ impl Receiver {
                 sent.ok_or_else(|| Refusal::new(Class::Unreachable, codes::COPY_BROKEN, "another session has begun"))
             };
             let disks = paired(&disks, &points.same_disks(&state, vm))?;
-            changes(&points.now, &points.then, &disks, &mut |extent| {
+            changes_from(&points.now, &points.then, &disks, place.unwrap_or_default(), &mut |extent| {
                 extents += u64::from(extent.is_some());
                 match extent.map(|extent| (extents > resume_at).then(|| packer.pack(extent))) {
                     Some(Some(carried)) => send(FetchAnswer::Part(carried.into())),

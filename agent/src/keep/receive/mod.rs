@@ -24,6 +24,7 @@ use landfall_proto::level::{Form, Level};
 use landfall_proto::limits::DATA_STREAMS;
 use landfall_proto::message::control::{Point, Traffic};
 use landfall_proto::message::data::{DataAnswer, DataRequest, Hello, POINTS_TOLD, Welcome};
+use landfall_proto::message::rewind::FetchUse;
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::Verb;
@@ -148,7 +149,12 @@ impl Receiver {
                 self.serve_sender(link, (vm, &site), admitting, send, receive).await
             }
             (Hello::Fetch(_, hello), Caller::PeerNode { cap, member }) if allowed => {
-                Box::pin(self.serve_fetch((cap, member.key), *hello, send)).await
+                let asked = fetch::Fetch { hello: *hello, place: None, used_for: FetchUse::Log };
+                Box::pin(self.serve_fetch((cap, member.key), asked, send)).await
+            }
+            (Hello::FetchFrom(_, hello, place, used_for), Caller::PeerNode { cap, member }) if allowed => {
+                let asked = fetch::Fetch { hello: *hello, place: Some(place), used_for };
+                Box::pin(self.serve_fetch((cap, member.key), asked, send)).await
             }
             (Hello::Rounds(_, vm), Caller::PeerNode { cap, member }) if allowed => {
                 Box::pin(self.serve_rounds(rounds::Home { site: cap, key: member.key, vm }, send, receive)).await

@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Receiver;
 use crate::codes;
+use crate::decide::keep::copies::has_all_copies;
 use crate::decide::keep::holds::BRANCH_DAYS;
 use crate::decide::send::pacing::{self, Bucket};
 use crate::decide::vms::verb::failback_command;
@@ -263,13 +264,12 @@ impl Receiver {
             self.node.proposer.commit(failback_command(vm, offer)).await?;
         }
         let state = self.node.state();
-        let hosts = state.members.values().filter(|member| !member.witness).count();
         let offered = OfferedPoint {
             round: Round { point, taken_at: entry.taken_at },
             disks: entry.specs(),
             vm: state.sending(vm).ok_or_else(out_of_order)?.vm,
             was_off: entry.consistency == Consistency::Off,
-            has_all_copies: replica.in_sync.len() >= hosts.min(state.resolved_settings().copies),
+            has_all_copies: has_all_copies(&state, replica),
             may_tear: state.site.in_place.contains(&outbound.token),
         };
         session.lock().offer = Some(Offer::new(pinned));

@@ -6,6 +6,9 @@ use landfall_proto::model::{Progress, RunStep, RunVm};
 use super::{FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, SILENT_MINUTES, Situation, advance, failure, node_silent};
 use crate::codes;
 
+/// The minutes for which a fault may hold up a log that has begun.
+const LOGGING_MINUTES: u64 = 12 * 60;
+
 /// The steps of a restore. A run stores them under the names of a move's steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RestoreStep {
@@ -80,7 +83,12 @@ impl Situation<'_> {
             (RestoreStep::Starting, Some(fault)) if signs.is_some() => self.lasts(row, fault, FAULT_MINUTES),
             (RestoreStep::Starting | RestoreStep::Sending, Some(fault)) => self.lasts(row, fault, SILENT_MINUTES),
             (_, Some(fault)) => {
-                let minutes = if fault.is_retryable() { ORDER_MINUTES } else { 0 };
+                let minutes = match step {
+                    _ if !fault.is_retryable() => 0,
+                    // The VM still runs, and its log must outlast the night's break of the line.
+                    RestoreStep::Preparing if row.progress.percent.is_some() => LOGGING_MINUTES,
+                    _ => ORDER_MINUTES,
+                };
                 self.lasts(row, Refusal { message: format!("{}; nothing is written", fault.message), ..fault }, minutes)
             }
             (_, None) => {

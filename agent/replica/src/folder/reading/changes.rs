@@ -5,6 +5,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::message::data::{Content, Extent};
+use landfall_proto::message::rewind::FetchPlace;
 use landfall_proto::model::SameDisk;
 
 use super::export::PinnedPoint;
@@ -55,14 +56,27 @@ impl<'a> Side<'a> {
 
 /// Hands to `sink` what `disks` hold at `to` and not at `from`. What a disk has grown by since `to` is left out.
 pub fn changes(from: &PinnedPoint, to: &PinnedPoint, disks: &[SameDisk], sink: Sink<'_>) -> Result<(), Refusal> {
-    for (disk, same) in (0..=u16::MAX).zip(disks) {
+    changes_from(from, to, disks, FetchPlace::default(), sink)
+}
+
+/// The same without what lies before `place`.
+pub fn changes_from(
+    from: &PinnedPoint,
+    to: &PinnedPoint,
+    disks: &[SameDisk],
+    place: FetchPlace,
+    sink: Sink<'_>,
+) -> Result<(), Refusal> {
+    for (disk, same) in (0..=u16::MAX).zip(disks).skip(place.disk.into()) {
+        let start = if disk == place.disk { place.offset } else { 0 };
+        let first_leaf = start / LEAF_BYTES;
         let old = Side::open(from, &same.now)?;
         let new = Side::open(to, &same.then)?;
         if new.entry.bytes > old.entry.bytes {
             return Err(Refusal::invalid("disk", same.now.as_str(), "exclude any disk that was larger at that point"));
         }
         let count = tree::node_count(new.entry.bytes, LEAF_BYTES);
-        for first in (0..count).step_by(LEAVES_AT_ONCE as usize) {
+        for first in (first_leaf - first_leaf % LEAVES_AT_ONCE..count).step_by(LEAVES_AT_ONCE as usize) {
             sink(None)?;
             let leaves = first..first + LEAVES_AT_ONCE;
             if old.leaves.has_only_zeroes(leaves.clone())? && new.leaves.has_only_zeroes(leaves)? {
@@ -71,9 +85,12 @@ pub fn changes(from: &PinnedPoint, to: &PinnedPoint, disks: &[SameDisk], sink: S
             let [before, after] = [&old, &new].map(|side| side.leaves.stored(first, LEAVES_AT_ONCE.min(count - first)));
             for ((leaf, before), after) in (first..).zip(before?).zip(after?) {
                 // Zeroes have the same stored hash at any length.
-                if before != after || range_of(old.entry, leaf) != range_of(new.entry, leaf) {
+                if leaf >= first_leaf && (before != after || range_of(old.entry, leaf) != range_of(new.entry, leaf)) {
                     let extents = differing(disk, leaf * LEAF_BYTES, &old.read(leaf, before)?, &new.read(leaf, after)?);
-                    extents.into_iter().try_for_each(|extent| sink(Some(extent)))?;
+                    extents
+                        .into_iter()
+                        .filter(|extent| extent.offset >= start)
+                        .try_for_each(|extent| sink(Some(extent)))?;
                 }
             }
         }

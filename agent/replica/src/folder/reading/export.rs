@@ -18,6 +18,7 @@ use crate::folder::chains::chain::PointDisk;
 use crate::folder::layout::Layout;
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::pins::{Pin, Shared};
+use crate::image::Readable;
 use crate::image::durable::{self, fault};
 use crate::image::pieces::Piece;
 use crate::image::tree::{self, LEAF_BYTES};
@@ -76,6 +77,12 @@ impl PinnedPoint {
     pub fn disk_file(&self, target: &DiskTarget) -> Result<PathBuf, Refusal> {
         let entry = self.entry.disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
         Ok(self.layout().path(&entry.file))
+    }
+
+    /// Opens a disk for a reader that holds what it reads against the disk's root.
+    pub fn open_unverified(&self, target: &DiskTarget) -> Result<Box<dyn Readable>, Refusal> {
+        let entry = self.entry.disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
+        Ok(Box::new(self.open(entry)?))
     }
 
     pub(in crate::folder) fn open(&self, entry: &DiskEntry) -> Result<PointDisk, Refusal> {

@@ -1,27 +1,32 @@
 //! Brings the differences of a restore into a log on this node. After a broken line it goes on where it was.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::frame::{self, FrameError};
+use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::message::data::{DataRequest, Hello};
-use landfall_proto::message::rewind::{FetchAnswer, FetchHello};
-use landfall_proto::{Class, Refusal};
-use landfall_replica::image::change_set::ChangeSetWriter;
-use landfall_replica::image::durable::total_bytes;
+use landfall_proto::message::rewind::{FetchAnswer, FetchHello, FetchPlace, FetchUse};
+use landfall_proto::model::{PointName, Primary};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_replica::image::change_set::{ChangeSetWriter, logged_bytes};
+use landfall_replica::image::durable::{self, total_bytes};
 use landfall_replica::image::extent::{self, Order};
 use landfall_replica::image::restore::late_log;
 use landfall_replica::pack::Unpacker;
+use landfall_store::State;
 use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::images::Prepared;
-use super::{Failover, Restore};
+use super::{Failover, has_ended};
+use crate::codes;
+use crate::decide::failover::log_room;
+use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::left_free;
-use crate::decide::site::run::restoring::RestoreStep;
 use crate::failover::own_disks::line;
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
@@ -31,69 +36,130 @@ const STALL: Duration = Duration::from_secs(300);
 /// Extents between the line and the log, 1 MiB at most.
 const EXTENTS_AHEAD: usize = 16;
 
-/// The log at `path`, and how far its extents are; `None` if it is complete.
-fn resume(path: &Path) -> Result<Option<(ChangeSetWriter, Order)>, Refusal> {
-    match ChangeSetWriter::resume(path, u64::MAX) {
-        Ok((writer, found)) => Ok((!found.complete).then_some((writer, found.order))),
-        Err(_) => Ok(Some((ChangeSetWriter::create(path, None)?, Order::default()))),
+/// A log that is not complete.
+struct OpenLog {
+    path: PathBuf,
+    writer: ChangeSetWriter,
+    order: Order,
+}
+
+impl OpenLog {
+    /// The log at `path`; `None` if it is complete. That of a part begins anew, where the images are `written`. Blocks.
+    fn open(path: &Path, written: Option<FetchPlace>) -> Result<Option<Self>, Refusal> {
+        let mut order = Order::default();
+        written.into_iter().for_each(|place| order.passed(place.disk, place.offset));
+        let writer = match written.is_none().then(|| ChangeSetWriter::resume(path, u64::MAX)) {
+            Some(Ok((_, found))) if found.complete => return Ok(None),
+            Some(Ok((writer, found))) => {
+                order = found.order;
+                writer
+            }
+            _ => ChangeSetWriter::create(path, None)?,
+        };
+        // Guests may write to the same file system.
+        Ok(Some(Self { path: path.to_owned(), writer: writer.leaving(left_free(total_bytes(path)?)), order }))
     }
 }
 
 impl Failover {
-    pub(super) async fn fetch(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
-        let vm = restore.vm();
-        let late_to = prepared.ahead.filter(|_| RestoreStep::of(restore.progress.step) == RestoreStep::Fetching);
-        let log = if late_to.is_some() { late_log(&self.restore_log(vm)) } else { self.restore_log(vm) };
-        let path = log.clone();
-        let Some((writer, mut order)) = blocking(move || resume(&log)).await? else { return Ok(()) };
-        let disks = prepared.disks.iter().map(|disk| disk.image.target.clone()).collect();
-        let hello = FetchHello {
+    /// Completes the log that `prepared` needs next. If that is a part, returns where the next one begins.
+    pub(super) async fn fetch(&self, vm: VmId, prepared: &Prepared) -> Result<Option<FetchPlace>, Refusal> {
+        let state = self.node.state();
+        let primary = state.primaries.get(&vm).ok_or_else(has_ended)?;
+        let late_to = prepared.ahead.filter(|ahead| *ahead != prepared.from);
+        let path = if late_to.is_some() { late_log(&self.restore_log(vm)) } else { self.restore_log(vm) };
+        let written = prepared.parts.as_ref().map(|parts| parts.written);
+        let Some(log) = blocking(move || OpenLog::open(&path, written)).await? else { return Ok(None) };
+        let asked = Box::new(FetchHello {
             vm,
             from: prepared.from,
             to: late_to.unwrap_or(prepared.to),
-            disks,
-            resume_at: writer.counts().extents,
-        };
-        let (this, prepared, (arrived, mut parts)) = (self.clone(), prepared.clone(), mpsc::channel(EXTENTS_AHEAD));
-        let writing = blocking(move || {
-            // Guests may write to the same file system.
-            let mut writer = writer.leaving(left_free(total_bytes(&path)?));
-            let mut unpacker = Unpacker::default();
-            let sizes: Vec<u64> = prepared.disks.iter().map(|disk| disk.bytes).collect();
-            while let Some(part) = wait(parts.recv()) {
-                match unpacker.whole(part)? {
-                    DataRequest::Extent(extent) => {
-                        extent::check(&extent, &sizes)?;
-                        order.check(&extent)?;
-                        writer.append(&extent)?;
-                        this.show_restored(vm, prepared.percent(extent.disk, extent.offset));
-                    }
-                    DataRequest::End { extents } if extents == writer.counts().extents => {
-                        return writer.seal(None).map_err(|why| no_room(why, writer.lacks().is_some()));
-                    }
-                    _ => return Err(mismatched("the holder")),
-                }
-            }
-            writer.flush()
+            disks: prepared.disks.iter().map(|disk| disk.image.target.clone()).collect(),
+            resume_at: log.writer.counts().extents,
         });
-        let (written, received) =
-            tokio::join!(writing, self.while_wanted(restore, self.receive(restore, hello, arrived)));
-        written.and(received)
+        let used_for = match written {
+            None => FetchUse::Log,
+            Some(place) if place == FetchPlace::default() => FetchUse::FirstPart,
+            Some(_) => FetchUse::LaterPart,
+        };
+        let hello = match written.is_some() || state.level_with(&primary.to) >= feature::ROUNDS {
+            true => Hello::FetchFrom(Form, asked, log.order.place(), used_for),
+            false => Hello::Fetch(Form, asked),
+        };
+        let (arrived, frames) = mpsc::channel(EXTENTS_AHEAD);
+        let this = self.clone();
+        let own = prepared.clone();
+        let writing = blocking(move || this.fill_log(vm, log, &own, frames));
+        // Half written images need their parts also if the run is lost.
+        let is_wanted = |state: &State| {
+            state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == prepared.token)
+                || state.site.half_restored.contains(&vm)
+        };
+        let receiving = self.as_long_as(is_wanted, self.receive(primary, prepared.to, hello, arrived));
+        let (written, received) = tokio::join!(writing, receiving);
+        let next = written?;
+        received.map(|()| next)
+    }
+
+    /// Logs the `frames` until the last one, or until a part is full. Blocks.
+    fn fill_log(
+        &self,
+        vm: VmId,
+        OpenLog { path, mut writer, mut order }: OpenLog,
+        prepared: &Prepared,
+        mut frames: mpsc::Receiver<DataRequest>,
+    ) -> Result<Option<FetchPlace>, Refusal> {
+        let mut unpacker = Unpacker::default();
+        let sizes: Vec<u64> = prepared.disks.iter().map(|disk| disk.bytes).collect();
+        let mut left_bytes = prepared.parts.as_ref().map_or(u64::MAX, |parts| parts.bytes);
+        let mut is_first = true;
+        let next = loop {
+            // The receiver says why the frames have ended.
+            let Some(frame) = wait(frames.recv()) else { return writer.flush().map(|()| None) };
+            match unpacker.whole(frame)? {
+                DataRequest::Extent(extent) if logged_bytes(&extent) > left_bytes => break Some(order.place()),
+                DataRequest::Extent(extent) => {
+                    extent::check(&extent, &sizes)?;
+                    order.check(&extent)?;
+                    writer.append(&extent)?;
+                    left_bytes -= logged_bytes(&extent);
+                    // A percent of a large disk takes hours. A part's own trouble may come after its extents.
+                    if std::mem::take(&mut is_first) && prepared.parts.is_none() {
+                        self.fault(vm, Task::Restore, None);
+                    }
+                    self.show_restored(vm, prepared.percent(extent.disk, extent.offset));
+                }
+                DataRequest::End { extents } if extents == writer.counts().extents => break None,
+                _ => return Err(mismatched("the holder")),
+            }
+            if writer.lacks().is_some() {
+                return Err(self.no_room(&path));
+            }
+        };
+        writer.seal(None).map(|()| next).map_err(|why| if writer.lacks().is_some() { self.no_room(&path) } else { why })
+    }
+
+    /// Of this class the restore ends immediately, because each try would fetch everything again.
+    fn no_room(&self, log: &Path) -> Refusal {
+        let message =
+            format!("{} has no room for the differences in {}", self.node.name, durable::folder_of(log).display());
+        Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_room::REMEDY)
     }
 
     /// Passes the holder's frames on, up to their end.
     async fn receive(
         &self,
-        restore: &Restore,
-        hello: FetchHello,
+        primary: &Primary,
+        target: PointName,
+        hello: Hello,
         to: mpsc::Sender<DataRequest>,
     ) -> Result<(), Refusal> {
         // Another node may hold the replica by now, and lacks a point that was made of a tick.
-        self.target(restore).await?;
-        let mut session = self.open_at_holder(&restore.primary).await?;
+        self.make_point_there(primary, Some(target)).await?;
+        let mut session = self.open_at_holder(primary).await?;
         let most = Alpn::Data.frame_max();
-        let broken = |error| line::broken(&restore.primary.to, &error);
-        frame::send(&mut session.send, &Hello::Fetch(Form, Box::new(hello)), most).await.map_err(broken)?;
+        let broken = |error| line::broken(&primary.to, &error);
+        frame::send(&mut session.send, &hello, most).await.map_err(broken)?;
         loop {
             let next = timeout(STALL, frame::receive(&mut session.receive, most)).await;
             match next.unwrap_or(Err(FrameError::Late(STALL))).map_err(broken)? {
@@ -108,11 +174,4 @@ impl Failover {
             }
         }
     }
-}
-
-/// Without room the restore ends immediately, because each try would fetch everything again.
-fn no_room(why: Refusal, is_lacking: bool) -> Refusal {
-    let remedy = "free space there and repeat the restore, or start the VM at the other site: `landfall failover \
-                  unplanned VM --before TIME`";
-    if is_lacking { Refusal { class: Class::Refused, ..why }.remedy(remedy) } else { why }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
-use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, SiteChange};
+use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, RunStep, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
 use landfall_replica::folder::leftover;
@@ -13,11 +13,13 @@ use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::restore::{RestoredDisk, late_log};
 use landfall_replica::image::unchanged::Volumes;
+use landfall_store::State;
 use landfall_vm::service::{Image, Terms};
 use landfall_vm::site::Reservation;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::parts::Parts;
 use super::{Failover, Restore};
 use crate::codes;
 use crate::decide::failover::own_disks::{Change, Content, Disk};
@@ -42,6 +44,9 @@ pub(super) struct Prepared {
     /// The point from which its log was fetched while the VM ran. A late log then leads from `from` back to that point.
     #[serde(default)]
     pub(super) ahead: Option<PointName>,
+    /// How far it is, if it writes in place.
+    #[serde(default)]
+    pub(super) parts: Option<Parts>,
 }
 
 impl Prepared {
@@ -55,8 +60,17 @@ impl Prepared {
         // Those that the guest has changed only since then.
         disks.extend(others);
         (0..).zip(&mut disks).for_each(|(number, disk)| disk.number = number);
-        let has_grown = disks.iter().any(|disk| disk.bytes != disk.image.bytes);
-        (!has_grown).then(|| Self { disks, ahead: earlier.ahead, ..self.clone() })
+        Some(Self { disks, ahead: earlier.ahead, ..self.clone() }).filter(|after| !after.has_grown_disk())
+    }
+
+    /// The same with a part that takes nothing. Fetching that shows whether the other site would serve real ones.
+    pub(super) fn with_empty_part(self) -> Self {
+        Self { ahead: None, parts: Some(Parts::default()), ..self }
+    }
+
+    /// Whether a disk is larger than it was at the point. A late log would then reach beyond what is restored.
+    pub(super) fn has_grown_disk(&self) -> bool {
+        self.disks.iter().any(|disk| disk.bytes != disk.image.bytes)
     }
 
     /// How far into all disks `offset` of one is.
@@ -66,7 +80,7 @@ impl Prepared {
     }
 }
 
-fn images_of(disks: &[RestoredDisk]) -> Vec<Image> {
+pub(super) fn images_of(disks: &[RestoredDisk]) -> Vec<Image> {
     disks.iter().map(|disk| disk.image.clone()).collect()
 }
 
@@ -139,6 +153,9 @@ impl Failover {
         let (_, volumes) = self.take_images(vm, prepared).await?;
         // It may have been saved instead of shut down. Its memory would be resumed on the older disks.
         self.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
+        if prepared.parts.is_some() {
+            return self.prepare_part(vm, prepared.clone(), &volumes).await.map(drop);
+        }
         let log = self.restore_log(vm);
         let sent = self.senders.sender_folder(vm);
         let restored = prepared.disks.clone();
@@ -169,11 +186,24 @@ impl Failover {
     pub(super) async fn write_images(&self, vm: VmId, prepared: Prepared) -> Result<(), Refusal> {
         let (uses, volumes) = self.take_images(vm, &prepared).await?;
         let generation = uuid::Builder::from_random_bytes(prepared.token.0.to_be_bytes()).into_uuid();
+        let mark = folder_of(&self.node, vm).join(WRITING);
+        blocking(move || durable::replace(&mark, b"")).await?;
+        match prepared.parts {
+            Some(_) => Box::pin(self.write_parts(vm, prepared, uses, volumes)).await?,
+            None => self.write_whole_log(vm, prepared, uses, volumes).await?,
+        }
+        let service = self.node.vms.service()?;
+        service.close_images(vm).await?;
+        service.set_generation(vm, generation).await?;
+        let folder = folder_of(&self.node, vm);
+        blocking(move || durable::remove(&folder.join(WRITING)).and_then(|()| durable::sync_folder(&folder))).await
+    }
+
+    async fn write_whole_log(&self, vm: VmId, prepared: Prepared, uses: Uses, volumes: Volumes) -> Result<(), Refusal> {
         let this = self.clone();
         let growth = Mutex::default();
         self.change_home(vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
         blocking(move || {
-            durable::replace(&folder_of(&this.node, vm).join(WRITING), b"")?;
             prepared.disks.iter().try_for_each(|disk| {
                 let progress = |offset| {
                     growth.lock().release_written();
@@ -182,12 +212,7 @@ impl Failover {
                 disk.write(&this.restore_log(vm), &uses, &volumes, &progress)
             })
         })
-        .await?;
-        let service = self.node.vms.service()?;
-        service.close_images(vm).await?;
-        service.set_generation(vm, generation).await?;
-        let folder = folder_of(&self.node, vm);
-        blocking(move || durable::remove(&folder.join(WRITING)).and_then(|()| durable::sync_folder(&folder))).await
+        .await
     }
 
     /// Whether this node has the record of a restore of `vm` that still holds. Once the cluster has lifted the bar, as by
@@ -271,13 +296,21 @@ impl Failover {
         service.reserve_images(vm, &Reservation { images: Vec::new(), terms: Terms::default() }).await
     }
 
+    /// Whether a restore has ended before it locked `vm`. Unlocking the VM once more removes its log.
+    pub(in crate::failover) fn has_log_left(&self, state: &State, vm: VmId) -> bool {
+        let is_over = state.site.restore_of(vm).is_none() && !state.site.is_being_restored(vm);
+        is_over && state.primaries.contains(&vm) && folder_of(&self.node, vm).join(RECORD).exists()
+    }
+
     /// Lifts the bars of a restore and removes its files, before `vm` is unlocked: that starts it.
     pub(in crate::failover) async fn clear_restore(&self, vm: VmId) -> Result<(), Refusal> {
         let folder = folder_of(&self.node, vm);
-        if !folder.exists() {
+        let state = self.node.state();
+        // An agent that has just started unlocks the VM, whose differences are being logged.
+        let is_logging = state.site.restore_of(vm).is_some_and(|(.., row)| row.progress.step == RunStep::Waiting);
+        if !folder.exists() || is_logging {
             return Ok(());
         }
-        let state = self.node.state();
         // The old disks of a VM that has left are barred by other means.
         if is_half_written(&self.node, vm) && !state.replicas.contains(&vm) {
             return Err(half_written(vm));

@@ -5,22 +5,21 @@
 //! | `Preparing` | has the other site make the point, and logs the differences while the VM runs |
 //! | `Stopping` | shuts the VM down, and has its last state kept as the point that undoes the restore |
 //! | `Fetching` | fetches what the log still lacks, bars the images, and checks both against each other |
-//! | `Writing` | writes them; the other site is not needed for that |
+//! | `Writing` | writes them; the other site is needed for that only if they come in `parts` |
 //! | `Starting`, `Sending` | starts the VM, and sends its first point |
 
 mod fetching;
 mod images;
+mod parts;
 mod planning;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::feature;
-use landfall_proto::id::Root;
-use landfall_proto::id::VmId;
+use landfall_proto::id::{Root, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::rewind::Which;
-use landfall_proto::model::{Command, Label, Primary, Progress, PromotionId, SiteChange};
-use landfall_proto::model::{DiskSpec, PointName};
+use landfall_proto::model::{Command, DiskSpec, Label, PointName, Primary, Progress, PromotionId, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::service::{VmReport, VmState};
@@ -41,6 +40,8 @@ pub(in crate::failover) struct Restore {
     token: PromotionId,
     primary: Primary,
     progress: Progress,
+    /// Whether an operator has given `--in-place`.
+    in_place: bool,
 }
 
 impl Restore {
@@ -51,6 +52,7 @@ impl Restore {
             token: run.token,
             primary: state.primaries.get(&vm)?.clone(),
             progress: row.progress.clone(),
+            in_place: run.options.force,
         })
     }
 
@@ -62,6 +64,10 @@ impl Restore {
         let now = state.site.restore_of(self.vm());
         now.is_some_and(|(number, _, row)| (number, row.progress.step) == (self.number, self.progress.step))
     }
+}
+
+fn has_ended() -> Refusal {
+    Refusal::new(Class::Refused, codes::RUN_MOVED_ON, "the restore has ended meanwhile")
 }
 
 impl Failover {
@@ -121,46 +127,57 @@ impl Failover {
     /// Logs the differences between the point that was just `taken` and the `wanted` disks, while the VM runs.
     async fn fetch_ahead(&self, restore: &Restore, taken: Taken, wanted: &[(DiskSpec, Root)]) -> Result<(), Refusal> {
         let vm = restore.vm();
-        let state = self.node.state();
-        let level = state.peers.get(&restore.primary.to).map(|peer| peer.list.level.0.min(state.level));
-        let Some(to) = restore.progress.point.filter(|_| level >= Some(feature::ROUNDS)) else { return Ok(()) };
+        let Some(to) = restore.progress.point else { return Ok(()) };
         // Asking for a point keeps it for a while.
-        let hold = |point: PointName| {
-            self.while_wanted(
-                restore,
-                rewind::made(Which::Number(point.sequence), |asked| rewind::ask(&self.node, &restore.primary, asked)),
-            )
-        };
+        let hold = |point| self.while_wanted(restore, self.make_point_there(&restore.primary, Some(point)));
         if let Ok(begun) = self.prepared(restore).await {
             match hold(begun.from).await {
                 Ok(_) => {
                     drop(taken);
-                    return self.fetch(restore, &begun).await;
+                    return self.log_ahead(restore, begun).await;
                 }
                 Err(why) if why.is_retryable() => return Err(why),
                 Err(_) => {}
             }
         }
         let from = name_of(&taken.point);
-        hold(from).await?;
         let report = self.own_report(vm).await?;
-        let matching = self
-            .while_wanted(restore, self.match_disks(&restore.primary, &report, taken.content.clone(), wanted))
-            .await?;
-        drop(taken);
-        let disks = matching.restored(&self.plan_matched(&matching).await?);
-        let prepared = Prepared { token: restore.token, from, to, disks, left_alone: Vec::new(), ahead: Some(from) };
-        if prepared.after(&prepared).is_none() {
+        let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), wanted);
+        let matching = self.while_wanted(restore, matching).await?;
+        let plan = self.plan_matched(&matching).await?;
+        let disks = matching.restored(&plan);
+        let mut prepared =
+            Prepared { token: restore.token, from, to, disks, left_alone: Vec::new(), ahead: Some(from), parts: None };
+        if self.plan_parts(restore, &plan, &prepared, false).await?.is_some() {
+            prepared = prepared.with_empty_part();
+        } else if prepared.has_grown_disk() || self.node.state().level_with(&restore.primary.to) < feature::ROUNDS {
             return Ok(());
         }
+        hold(from).await?;
+        drop(taken);
         self.save_prepared(vm, prepared.clone()).await?;
-        self.fetch(restore, &prepared).await
+        self.log_ahead(restore, prepared).await
+    }
+
+    /// If the log runs out of room, a restore in place turns to parts.
+    async fn log_ahead(&self, restore: &Restore, prepared: Prepared) -> Result<(), Refusal> {
+        match self.fetch(restore.vm(), &prepared).await {
+            Err(why) if why.code == codes::NO_ROOM && restore.in_place && prepared.parts.is_none() => {
+                let in_parts = prepared.with_empty_part();
+                self.save_prepared(restore.vm(), in_parts.clone()).await?;
+                self.fetch(restore.vm(), &in_parts).await.map(drop)
+            }
+            fetched => fetched.map(drop),
+        }
     }
 
     /// Fetches what the log lacks, and checks it. If what was fetched ahead is of no use any more, all is fetched again.
     async fn complete_log(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
         let complete = async |prepared: &Prepared| {
-            self.fetch(restore, prepared).await?;
+            // A part is fetched with its check, once the images are open.
+            if prepared.parts.is_none() {
+                self.fetch(restore.vm(), prepared).await?;
+            }
             self.check_images(restore, prepared).await
         };
         let is_outdated =
@@ -181,19 +198,31 @@ impl Failover {
         restore: &Restore,
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
+        self.as_long_as(|state| restore.stands(state), work).await
+    }
+
+    async fn as_long_as<T>(
+        &self,
+        is_wanted: impl Fn(&State) -> bool,
+        work: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
         let mut states = self.node.consensus.watch_state();
-        let ended = async { _ = states.wait_for(|state| !restore.stands(state)).await };
+        let ended = async { _ = states.wait_for(|state| !is_wanted(state)).await };
         tokio::select! {
             done = work => done,
-            () = ended => Err(Refusal::new(Class::Refused, codes::RUN_MOVED_ON, "the restore has ended meanwhile")),
+            () = ended => Err(has_ended()),
         }
     }
 
     /// The point of the plan, and no other (R16).
     async fn target(&self, restore: &Restore) -> Result<Made, Refusal> {
-        let planned = restore.progress.point;
+        self.make_point_there(&restore.primary, restore.progress.point).await
+    }
+
+    /// Has the other site make exactly the `planned` point, and keep it for a while.
+    async fn make_point_there(&self, primary: &Primary, planned: Option<PointName>) -> Result<Made, Refusal> {
         let number = planned.map_or(0, |point| point.sequence);
-        let ask = |asked| rewind::ask(&self.node, &restore.primary, asked);
+        let ask = |asked| rewind::ask(&self.node, primary, asked);
         let (point, disks) = rewind::made(Which::Number(number), ask).await?;
         if Some(name_of(&point)) == planned && landfall_replica::image::tree::content_root_of(&disks) == point.root {
             return Ok((point, disks));
@@ -242,11 +271,16 @@ impl Failover {
             disks: matching.restored(&plan),
             left_alone: plan.left_alone(),
             ahead: None,
+            parts: None,
         };
-        let logged = self.prepared(restore).await.ok().filter(|earlier| earlier.ahead.is_some());
-        match logged.and_then(|earlier| prepared.after(&earlier)) {
+        let earlier = self.prepared(restore).await.ok();
+        match earlier.as_ref().filter(|earlier| earlier.ahead.is_some()).and_then(|earlier| prepared.after(earlier)) {
             Some(after) => self.update_prepared(vm, after).await,
-            None => self.save_prepared(vm, prepared).await,
+            None => {
+                let has_failed = earlier.is_some_and(|earlier| earlier.parts.is_some());
+                let parts = self.plan_parts(restore, &plan, &prepared, has_failed).await?;
+                self.save_prepared(vm, Prepared { parts, ..prepared }).await
+            }
         }
     }
 }

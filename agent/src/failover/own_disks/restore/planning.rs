@@ -16,6 +16,7 @@ use landfall_vm::service::{Image, VmReport, VmRole, VmState};
 use tokio::time::timeout;
 
 use crate::codes;
+use crate::decide::failover::log_room;
 use crate::decide::failover::own_disks::{Change, Content, Disk, Plan, Purpose};
 use crate::failover::Failover;
 use crate::failover::own_disks::survey::{Objections, Request};
@@ -161,7 +162,11 @@ impl Failover {
                 self.match_disks(primary, &report, taken.content.clone(), wanted).await?
             }
         };
-        let mut notes = self.plan_matched(&matching).await?.notes();
+        let plan = self.plan_matched(&matching).await?;
+        let place = self.place_for(plan.written().cloned().collect()).await?;
+        let short = log_room::warning(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes);
+        let mut notes = plan.notes();
+        notes.extend(short.map(|short| format!("{short}; if that is too little, it needs --in-place")));
         if report.state != VmState::Running && !state.site.debts.contains(&vm) {
             notes.push("it is off, and stays off until `landfall vm start`".to_owned());
         }

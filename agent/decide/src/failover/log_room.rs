@@ -1,0 +1,50 @@
+//! Whether the log of a restore fits. The hashes of two points tell which leaves differ, and any block of a leaf may.
+
+use std::path::Path;
+
+use landfall_proto::id::NodeName;
+use landfall_proto::{Class, Refusal};
+
+use crate::codes;
+use crate::keep::share::size;
+
+/// The blocks of one leaf.
+const LEAF_BLOCKS: u64 = 16;
+
+/// What helps if the log does not fit.
+pub const REMEDY: &str = "add --in-place, with which the VM is off while the differences travel; or give that host room \
+                          in a storage location or `work_dir`, and repeat the restore";
+
+/// What a plan says if leaves of `differing_bytes` may not fit into `folder`, the place of `host` with the most room.
+pub fn warning(host: &NodeName, differing_bytes: Option<u64>, folder: &Path, room_bytes: u64) -> Option<String> {
+    let differing = match differing_bytes {
+        Some(bytes) if bytes <= room_bytes => return None,
+        Some(bytes) => format!("up to {} differ", size(bytes)),
+        None => "its disks are too large to count the differences beforehand".to_owned(),
+    };
+    Some(format!("{differing}, and {host} has at most {} for their log, in {}", size(room_bytes), folder.display()))
+}
+
+/// Refuses if the log cannot fit even if only one block of each leaf differs.
+pub fn refuse(host: &NodeName, differing_bytes: Option<u64>, folder: &Path, room_bytes: u64) -> Result<(), Refusal> {
+    let is_certain = differing_bytes.is_some_and(|bytes| bytes / LEAF_BLOCKS > room_bytes);
+    match warning(host, differing_bytes, folder, room_bytes).filter(|_| is_certain) {
+        Some(message) => Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(REMEDY)),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_that_may_fit_gets_a_warning_and_one_that_cannot_a_refusal() {
+        let host = "p1".parse().unwrap();
+        let judged = |gibibytes: u64| {
+            let warned = warning(&host, Some(gibibytes << 30), Path::new("/srv"), 40 << 30);
+            (warned.is_some(), refuse(&host, Some(gibibytes << 30), Path::new("/srv"), 40 << 30).is_err())
+        };
+        assert_eq!([40, 41, 640, 641].map(judged), [(false, false), (true, false), (true, false), (true, true)]);
+    }
+}
