@@ -1,4 +1,4 @@
-//! A VM that was failed over to its home moves into its own images: it is shut down, and its images become a point.
+//! A VM that was failed over to its home moves into its own images: it is shut down, and gets a last point.
 //!
 //! A new failover begins from that point, which `failback` writes into them. Until that is committed the VM can start
 //! again as it was, and its former images go only after the new failover has its own.
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
-use landfall_proto::id::DiskTarget;
+use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{HistoryStep, PointName, PromotionId, Replica};
 use landfall_replica::folder::RunFolder;
 use landfall_vm::launching::is_disk_of_guest;
@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::unusable;
+use crate::decide::keep::dating::name_of;
 use crate::decide::vms::verb::command_of;
 use crate::failover::Failover;
 use crate::failover::running::runs::{Wanted, silent};
@@ -81,17 +82,32 @@ impl Failover {
         let (folder, _) = self.movable(&run.replica, run.id, run.point).await?;
         self.step(vm, Step::Returning, Some(vm));
         self.fault(vm, Task::MoveIn, None);
+        // It stays the newest point until the commit.
+        let last = if self.makes_whole_points(vm) { Some(self.send_last_writes(run).await?) } else { None };
+        let sent = last.as_ref().map(|last| name_of(&last.point));
         let epochs = assignment::own_epochs(&self.node.state(), &run.replica)?;
         let clock = Arc::clone(&self.node.outside.clock);
         let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
-        let (store, point) =
-            blocking(move || store.take_in_run(&folder, next, &epochs, clock.as_ref()).map(|point| (store, point)))
-                .await?;
+        let (store, point) = blocking(move || {
+            let point = match sent {
+                Some(point) => store.record_run_taken(&folder, next).map(|()| point)?,
+                None => store.take_in_run(&folder, next, &epochs, clock.as_ref())?,
+            };
+            Ok((store, point))
+        })
+        .await?;
         self.replicas.record(vm, run.replica.epoch, &store);
         drop(store);
         // The run would take a report of before the shutdown for its next start.
         self.node.vms.until_reported(vm, false).await;
         self.node.proposer.commit(command_of(vm, HistoryStep::MoveIn(point))).await.map(drop)
+    }
+
+    /// Whether an ordinary cycle takes the last writes of `vm`. Otherwise its disks are read whole.
+    fn makes_whole_points(&self, vm: VmId) -> bool {
+        let figures = self.senders.any_figures(vm).filter(|_| self.node.state().makes_own_points(vm));
+        figures.is_some_and(|sender| sender.fault.is_none() && sender.reading.0.left_out.is_none())
+            && self.senders.refuse_paused(vm).is_ok()
     }
 
     /// Removes the images that `run`'s point was made of, if the VM has moved in.

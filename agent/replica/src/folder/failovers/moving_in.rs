@@ -26,6 +26,14 @@ impl RunFolder {
         })
     }
 
+    fn images(&self) -> Vec<Image> {
+        self.point().entry().disks.iter().filter_map(|disk| self.image_of(disk)).collect()
+    }
+
+    fn stamps(&self) -> Vec<FileStamp> {
+        self.images().iter().filter_map(|image| FileStamp::of(&image.path).ok()?).collect()
+    }
+
     /// How much the VM has written to its disk `used`, at most. Refused if a point of this run would not have all of it.
     pub fn written_bytes(&self, used: &Image) -> Result<u64, Refusal> {
         let own = self.own_disks()?.unwrap_or_default();
@@ -56,9 +64,8 @@ impl ReplicaStore {
         clock: &dyn Clock,
     ) -> Result<PointName, Refusal> {
         let point = run.point();
-        let images: Vec<Image> = point.entry().disks.iter().filter_map(|disk| run.image_of(disk)).collect();
-        let stamps = || images.iter().filter_map(|image| FileStamp::of(&image.path).ok()?).collect::<Vec<_>>();
-        let before = stamps();
+        let images = run.images();
+        let before = run.stamps();
         let open = |disk: &DiskEntry| -> Result<Box<dyn Readable>, Refusal> {
             Ok(match images.iter().find(|image| image.target == disk.target) {
                 Some(image) => Box::new(Source::open_at_rest(image)?),
@@ -69,7 +76,7 @@ impl ReplicaStore {
         let specs = point.entry().disks.iter().map(|disk| DiskSpec { target: disk.target.clone(), bytes: disk.bytes });
         let disks: Vec<Local<'_>> = specs.zip(&sources).map(|(spec, source)| (spec, source.as_ref())).collect();
         let taken = self.take_in(epochs, &disks, (point.entry().sequence, clock.wall()), clock)?;
-        if stamps().iter().map(|now| now.mtime_nanos).ne(before.iter().map(|then| then.mtime_nanos)) {
+        if run.stamps().iter().map(|now| now.mtime_nanos).ne(before.iter().map(|then| then.mtime_nanos)) {
             return Err(Refusal::new(
                 Class::Failed,
                 codes::DISKS_CHANGED,
@@ -78,6 +85,11 @@ impl ReplicaStore {
         }
         self.record_taken(next, false, &before)?;
         Ok(PointName { sequence: taken.sequence, root: taken.root })
+    }
+
+    /// Records that the point of the failover `next` has the images of `run` as they are now.
+    pub fn record_run_taken(&mut self, run: &RunFolder, next: PromotionId) -> Result<(), Refusal> {
+        self.record_taken(next, false, &run.stamps())
     }
 
     /// The run whose images became the point of the failover `id`, if it has not ended, and how it ends.
