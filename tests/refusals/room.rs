@@ -171,7 +171,7 @@ fn the_points_of_an_outage_give_way_to_the_guest_and_resume_with_room() {
 }
 
 #[test]
-fn a_failback_or_move_that_does_not_fit_is_refused_before_it_changes_anything() {
+fn a_failback_that_does_not_fit_is_announced_by_day_and_refused_before_it_changes_anything() {
     let [p, r] = sites();
     let [p1, r1] = [p.first(), r.first()];
     let folders = [p1.vm_path(), p1.storage_path()];
@@ -185,7 +185,13 @@ fn a_failback_or_move_that_does_not_fit_is_refused_before_it_changes_anything() 
         })
     };
     storage.leave(3 * MIB / 2);
-    assert!(no_room(p1, &["failover", p.cap()]).contains(&*storage_name));
+    eventually(LONG, "the warning", || {
+        let plan = p1.cli(["site", "failover", p.cap(), "--dry-run"]);
+        let warnings = plan["warnings"].to_string();
+        if warnings.contains("cannot replicate back") && warnings.contains(&*storage_name) { Ok(()) } else { Err(plan) }
+    });
+    let doctor = p1.call(["doctor"]);
+    assert!(doctor.stdout.contains("could not come home") && doctor.stdout.contains(&*storage_name), "{doctor}");
 
     let contents = ["db", "web"].map(|vm| write(&fail_over(r1, vm), 2));
     // Each has room for one VM.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
-use landfall_proto::model::{Command, DiskSpec, RunVm, SiteRun};
+use landfall_proto::model::{Command, DiskSpec, Goal, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
@@ -30,6 +30,7 @@ pub(super) fn own_half(from: &Fqdn, theirs: &SiteRun) -> SiteRun {
     let options = landfall_proto::model::RunOptions {
         start_at: theirs.options.start_at,
         force: theirs.options.force,
+        keep: theirs.options.keep && theirs.goal == Goal::Move,
         ..Default::default()
     };
     let (peer, by, vms) = (from.clone(), format!("{by} of {from}"), Vec::new());

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use landfall_api::shapes::doctor::Finding;
 use landfall_proto::Refusal;
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::room::{RoomNeed, VmLoad};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan, SiteAnswer, SiteRequest};
+use landfall_proto::model::{Goal, Primary};
 use landfall_store::State;
 
 use super::arriving::host_for;
@@ -47,6 +49,12 @@ pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunP
         plan.warnings.push(format!("the room for {unknown} of the VMs is not checked: {why}"));
     }
     let mut shortages = fit::shortages(state.cap().unwrap_or(&peer), needs);
+    let may_stay = plan.run.goal == Goal::Move && state.level_with(&peer) >= feature::ROUNDS;
+    if let Some(warning) = fit::without_replicas(&peer, &shortages).filter(|_| may_stay) {
+        plan.warnings.push(warning);
+        plan.run.options.keep = true;
+        shortages.clear();
+    }
     match needs_at(context, state, &peer, loads).await {
         Ok(needs) => {
             plan.warnings.extend(fit::short_for_log(&peer, &needs));
@@ -58,6 +66,30 @@ pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunP
         Some(refusal) if plan.run.options.force => plan.warnings.push(refusal.message),
         refusal => plan.blockers.extend(refusal),
     }
+}
+
+/// For `doctor`: the VMs that would need a replica at this site to come home, if it has no room for them.
+pub async fn findings(context: &AgentContext) -> Vec<Finding> {
+    let state = context.node.state();
+    let ask = async |primary: &Primary| {
+        let vm = primary.vm.id;
+        let host = primary.sender.filter(|host| *host == context.node.me || state.level >= feature::ROOM_CHECKS)?;
+        let why = if state.level_with(&primary.to) >= feature::ROUNDS {
+            let asked = ask_node(context, host, MemberRequest::TakesRounds(Form, vm, Vec::new()), DEADLINE / 10);
+            asked.await.err().filter(|why| !why.is_retryable())?.message
+        } else {
+            "a host of one of the sites is older than 0.5.0".to_owned()
+        };
+        match ask_node(context, host, MemberRequest::Departure(Form, vm, primary.to.clone()), DEADLINE / 10).await {
+            Ok(MemberAnswer::Departure(_, _, needs)) => {
+                Some(fit::ByReplica { name: primary.vm.name.clone(), why, needs })
+            }
+            _ => None,
+        }
+    };
+    let at_home = state.primaries.values().filter(|primary| state.vm(primary.vm.id).is_home);
+    let vms: Vec<_> = in_turns(at_home.map(ask).collect()).await.into_iter().flatten().collect();
+    state.cap().and_then(|site| fit::no_way_home(site, &vms)).into_iter().collect()
 }
 
 async fn needs_at(

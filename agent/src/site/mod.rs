@@ -15,7 +15,7 @@ mod arriving;
 pub mod commands;
 pub mod connecting;
 mod driving;
-mod fitting;
+pub mod fitting;
 mod guest_networks;
 pub mod history;
 mod homeward;

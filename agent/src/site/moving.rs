@@ -119,11 +119,11 @@ pub(super) async fn leave(
     }
     super::rounds::propose(context, &state, &mut run).await;
     let mut plan = rehearse(context, &state, &run, &unknown).await?;
-    let run = plan.run.clone();
     // They replicate back to this site afterwards.
     plan.blockers
         .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));
     Box::pin(fitting::check(context, &state, &mut plan)).await;
+    let run = plan.run.clone();
     plan.warnings.extend(sightings::silence(&context.node).await);
     plan.warnings.extend(admission::peer::too_old(&state, &peer));
     plan.notes.extend(stopped_with_them(context, &state, &run).await);

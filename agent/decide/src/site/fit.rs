@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use landfall_proto::id::Fqdn;
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::id::{Fqdn, VmName};
 use landfall_proto::message::room::{DiskLoad, RoomNeed};
 use landfall_proto::{Class, Refusal};
 
@@ -53,6 +54,42 @@ pub fn refusal(shortages: &[String]) -> Option<Refusal> {
         "free or add room there, or move fewer VMs with --except. --overcommit begins anyway: replication then waits \
          for room, and a VM whose images cannot grow runs from its replica's files",
     ))
+}
+
+/// What the plan of a move to `site` says if the site that the VMs leave has these `shortages` for their replicas.
+pub fn without_replicas(site: &Fqdn, shortages: &[String]) -> Option<String> {
+    Some(format!(
+        "The VMs cannot replicate back: {}. They get their recovery points at {site} instead, until `landfall site \
+         failback` brings them home.",
+        shortages.chunks(NAMED_MAX).next()?.join("; ")
+    ))
+}
+
+/// A VM that comes home only through a replica there.
+pub struct ByReplica {
+    /// Its name.
+    pub name: VmName,
+    /// Why it does not come in rounds.
+    pub why: String,
+    /// The room of that replica.
+    pub needs: Vec<RoomNeed>,
+}
+
+/// What `doctor` says at `site` if it has no room for the replicas of these `vms`.
+pub fn no_way_home(site: &Fqdn, vms: &[ByReplica]) -> Option<Finding> {
+    let shortages = shortages(site, vms.iter().flat_map(|vm| vm.needs.clone()).collect());
+    let named = shortages.chunks(NAMED_MAX).next()?.join("; ");
+    let ByReplica { name, why, .. } = vms.first()?;
+    let others = if vms.len() > 1 { format!(", and so do {} more", vms.len() - 1) } else { String::new() };
+    Some(Finding {
+        level: Level::Warning,
+        code: codes::NO_WAY_HOME.to_owned(),
+        about: site.to_string(),
+        message: format!(
+            "VMs that fail over could not come home: {named}. {name} needs a replica here for that, because {why}{others}"
+        ),
+        remedy: "give this site's storage for replicas that much room: `[[storage]]` in each host's file".to_owned(),
+    })
 }
 
 /// The most by which the old image `file` grows if it gets the writes of an outage.

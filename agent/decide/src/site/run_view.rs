@@ -40,7 +40,7 @@ fn has_proven_nothing(run: &SiteRun) -> bool {
 
 /// How a run stands. A drill whose VMs are kept has its result before it ends.
 pub fn state_of(run: &SiteRun) -> RunState {
-    let is_kept = run.options.keep && run.vms.iter().all(|row| row.progress.step.is_over());
+    let is_kept = run.goal == Goal::Drill && run.options.keep && run.vms.iter().all(|row| row.progress.step.is_over());
     match run {
         SiteRun { ended_at: None, .. } if !is_kept => RunState::Running,
         SiteRun { cancelled: true, fault: None, .. } => RunState::Cancelled,

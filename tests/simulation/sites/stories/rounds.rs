@@ -2,6 +2,7 @@
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
 use crate::sites::watching::entries;
+use crate::sites::world::cap;
 use crate::sites::{History, live};
 
 impl History {
@@ -59,6 +60,33 @@ fn rounds_go_on_while_the_vm_runs_and_then_nothing_returns_to_the_old_copy() {
             assert_eq!(history.host_of_db(), host);
             history.expect(0, "site failback --yes", 0).await;
             assert_eq!(history.host_of_db(), 0);
+        })
+        .await
+    });
+}
+
+#[test]
+fn vms_that_move_from_a_site_without_room_for_replicas_keep_their_points_at_the_new_one() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            if !history.world.ground.is_mounted() {
+                return;
+            }
+            let storage = history.hypervisors().hosts[0].storage();
+            history.world.ground.limit(&storage, Some(64 << 10));
+            let line = format!("site failover {} --yes", cap(0));
+            let plan = history.world.read(0, &line.replace("--yes", "--dry-run")).await;
+            assert!(plan["warnings"].to_string().contains("cannot replicate back"), "{plan}");
+            history.expect(0, &line, 0).await;
+            history.pass(A_WHILE).await;
+            let away = history.world.state(1).unwrap();
+            assert!(
+                away.makes_own_points(history.id(DB)) && away.replicas.get(&history.id(DB)).unwrap().in_sync.len() == 2
+            );
+            history.world.ground.limit(&storage, Some(1 << 20));
+            history.expect(1, "site failback --yes", 0).await;
+            assert_eq!(history.host_of_db(), 0);
+            history.end().await;
         })
         .await
     });

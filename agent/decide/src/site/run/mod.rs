@@ -155,7 +155,8 @@ impl Situation<'_> {
         }
         let mut open = self.run.vms.iter().filter(|row| !row.progress.step.is_over()).peekable();
         if open.peek().is_none() {
-            let is_kept = self.run.options.keep && !self.has_passed(self.run.begun_at, 24 * 60);
+            let is_kept =
+                self.run.goal == Goal::Drill && self.run.options.keep && !self.has_passed(self.run.begun_at, 24 * 60);
             return if is_kept { Vec::new() } else { vec![Order::End] };
         }
         open.filter_map(|row| self.next(row)).collect()
@@ -196,7 +197,7 @@ impl Situation<'_> {
             (RunStep::Starting, _) => self.starting(row),
             // It was failed over to its home, and the run only protects it.
             (_, Some(promotion)) if is_move && promotion.order.is_none() => match promotion.state {
-                PromotionState::Running => {
+                PromotionState::Running if !self.state.keeps_earlier_points(row.vm) => {
                     advance(row, row.progress.clone(), Some(FailoverStep::Complete { id: promotion.id }))
                 }
                 _ => Some(Order::Reverse(row.vm)),
@@ -216,7 +217,8 @@ impl Situation<'_> {
     /// Whether the run ends only once the other site has a point of the VM.
     fn protects(&self, row: &RunVm) -> bool {
         let was_sent = self.state.rewound_under(row.vm).is_some() || self.state.primaries.contains(&row.vm);
-        self.run.goal.has_two_halves() || (self.run.goal == Goal::Rewind && was_sent)
+        let replicates_back = self.run.goal.has_two_halves() && !self.state.site.stays_failed_over(row.vm);
+        replicates_back || (self.run.goal == Goal::Rewind && was_sent)
     }
 
     fn has_passed(&self, since: UnixMillis, minutes: u64) -> bool {

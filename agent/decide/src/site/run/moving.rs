@@ -96,7 +96,8 @@ impl Situation<'_> {
                 return self.fail(row, ended_otherwise(row));
             }
         } else if let Some(promotion) = vm.promotion {
-            let is_open = promotion.state == PromotionState::Running && promotion.order.is_none();
+            let is_branch = promotion.state == PromotionState::Running && promotion.order.is_none();
+            let is_open = is_branch && !self.state.keeps_earlier_points(row.vm);
             if step == RunStep::Waiting || is_open {
                 let complete = is_open.then_some(FailoverStep::Complete { id: promotion.id });
                 return advance(row, self.at(row, RunStep::Protecting), complete);

@@ -49,7 +49,7 @@ fn difference(state: &State, run: &SiteRun, asked: &Asked<'_>, now: UnixMillis) 
         .or(time("start", has.start_at.filter(|start| *start > now), wanted.start_at))
         .or(flag(if run.goal.has_two_halves() { "overcommit" } else { "force" }, has.force, wanted.force))
         .or(flag("skip-verify", has.skip_verify, wanted.skip_verify))
-        .or(flag("keep", has.keep, wanted.keep))
+        .or(flag("keep", has.keep && run.goal == Goal::Drill, wanted.keep))
         .or(flag("overcommit", false, asked.overcommit && is_short));
     // The half that the VMs come to has no rows for those that stay.
     let is_away = |vm: &VmId| {
