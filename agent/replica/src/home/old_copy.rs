@@ -108,10 +108,12 @@ impl HomeDisks {
     pub fn announce_writing(&mut self, holder: &mut dyn Holder) -> Result<(), Refusal> {
         let branch = self.record.branch.ok_or_else(|| Refusal::not_found("branch", "of the old copy"))?;
         let answer = holder.ask_one(RoundRequest::Overwrite(branch.id));
-        if answer.as_ref().is_err_and(|why| why.class == Class::NotFound) {
-            self.record.branch = None;
-            self.save()?;
+        match answer {
+            Err(gone) if gone.class == Class::NotFound => {
+                self.record.branch = None;
+                self.save().and(Err(Refusal { class: Class::Failed, ..gone }))
+            }
+            answer => answer.map(drop),
         }
-        answer.map(drop)
     }
 }

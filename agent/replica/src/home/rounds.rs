@@ -129,29 +129,45 @@ impl HomeDisks {
         point.disks.iter().all(|(disk, root)| self.root(&disk.target) == Some(*root) && self.is_known(&disk.target))
     }
 
-    /// The most room that the log of the open `point` takes. To be `exact`, the holder reads all that differs.
-    pub fn measure(&self, point: &OfferedPoint, holder: &mut dyn Holder, exact: bool) -> Result<u64, Refusal> {
+    /// The most room that the log of the open `point` takes, as the hashes show.
+    pub fn estimate(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<u64, Refusal> {
         let mut bytes = 2 * HEADER_BYTES;
         for disk in self.due(point, &Scope::Whole)? {
             let index = self.index(&disk.image.target)?;
-            Comparing { target: &disk.image.target, index: &index, is_done: &|_| false }.run(
-                holder,
-                &mut |holder, leaves| {
-                    if !exact {
-                        bytes += leaves.len() as u64 * LEAF_LOGGED;
-                        return Ok(true);
-                    }
-                    for answer in
-                        holder.ask(requests(&index, leaves, |known| RoundRequest::Measure(disk.number, known))?)?
-                    {
-                        let RoundAnswer::Bytes(more) = answer else { return Err(unexpected()) };
-                        bytes = bytes.saturating_add(more);
-                    }
-                    Ok(true)
-                },
-            )?;
+            let comparing = Comparing { target: &disk.image.target, index: &index, is_done: &|_| false };
+            comparing.run(holder, &mut |_, leaves| {
+                bytes += leaves.len() as u64 * LEAF_LOGGED;
+                Ok(true)
+            })?;
         }
         Ok(bytes)
+    }
+
+    /// The same exactly, for which the holder reads what differs. `None` as soon as that is more than `most_bytes`.
+    pub fn measure(
+        &self,
+        point: &OfferedPoint,
+        holder: &mut dyn Holder,
+        most_bytes: u64,
+    ) -> Result<Option<u64>, Refusal> {
+        let mut bytes = 2 * HEADER_BYTES;
+        for disk in self.due(point, &Scope::Whole)? {
+            let index = self.index(&disk.image.target)?;
+            let comparing = Comparing { target: &disk.image.target, index: &index, is_done: &|_| false };
+            let fits = comparing.run(holder, &mut |holder, leaves| {
+                for answer in
+                    holder.ask(requests(&index, leaves, |known| RoundRequest::Measure(disk.number, known))?)?
+                {
+                    let RoundAnswer::Bytes(more) = answer else { return Err(unexpected()) };
+                    bytes = bytes.saturating_add(more);
+                }
+                Ok(bytes <= most_bytes)
+            })?;
+            if !fits {
+                return Ok(None);
+            }
+        }
+        Ok(Some(bytes))
     }
 
     /// The point of the round that is begun and not written.

@@ -154,15 +154,16 @@ impl Sites {
         };
         let targets: Vec<DiskTarget> = self.guest.specs().into_iter().map(|disk| disk.target).collect();
         targets.iter().try_for_each(|target| self.home.read(target, &StepClock::default(), &mut |_| Ok(())))?;
-        self.home.keep_old_copy(&targets, &mut self.away, &mut Packer::new(Compression::default()))?;
+        self.home.keep_old_copy(&targets, &mut self.away, &mut Packer::new(Compression::Off))?;
         for disk in self.guest.specs() {
             self.home.grow(&disk, &Ok(Vec::new()))?;
             self.home.read(&disk.target, &StepClock::default(), &mut |_| Ok(()))?;
         }
         self.away.offer = Some(Offer::new(pinned));
         let requests_left = std::mem::replace(&mut self.away.requests_left, usize::MAX);
-        let exact = self.home.measure(&point, &mut self.away, true)?;
-        assert!(exact <= self.home.measure(&point, &mut self.away, false)?);
+        let estimate = self.home.estimate(&point, &mut self.away)?;
+        let exact = self.home.measure(&point, &mut self.away, estimate)?.unwrap();
+        assert!(self.home.has(&point) || self.home.measure(&point, &mut self.away, exact - 1)?.is_none());
         self.away.requests_left = requests_left;
         if self.home.open_round() != Some(&point) {
             self.home.begin_round(point, scope.clone(), self.folder.path().join("log"))?;

@@ -82,7 +82,9 @@ impl Failover {
                 self.work(vm, |this| async move { this.bar_here(vm, volumes).await });
             }
         }
-        for vm in bars.opened.into_iter().filter(|vm| state.site.run_of(*vm).is_none()) {
+        for vm in
+            bars.opened.into_iter().filter(|vm| state.site.run_of(*vm).is_none() && !state.site.inbound.contains(vm))
+        {
             self.work(vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
         }
         let is_restored = |vm: &VmId| state.site.is_being_restored(*vm) || lost_restores.contains(vm);

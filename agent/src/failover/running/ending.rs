@@ -109,7 +109,11 @@ impl Failover {
         let Found { branches, with_runs, overwritten } = blocking(move || Ok(found_at(&locations))).await?;
         self.sweep_guards(&with_runs, &overwritten).await;
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
-        for (vm, branch) in branches.into_iter().filter(|(_, branch)| branch.expires_at.is_some_and(|at| at <= now)) {
+        // A failback under way relies on the branch of the old copy.
+        let has_expired = |(vm, branch): &(VmId, Branch)| {
+            branch.expires_at.is_some_and(|at| at <= now) && state.outbound(*vm).is_none()
+        };
+        for (vm, branch) in branches.into_iter().filter(has_expired) {
             if let Err(refusal) = self.expire(vm, branch, now).await {
                 tracing::info!(%vm, %refusal, "an expired branch cannot be removed yet");
             }

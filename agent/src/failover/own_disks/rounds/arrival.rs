@@ -14,7 +14,6 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::NetworkPlaces;
 use landfall_replica::home::WholeRound;
 use landfall_replica::image::durable;
-use landfall_replica::image::unchanged::Volumes;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, Registration, Startup, StartupImage, VmRole};
 use landfall_vm::site::Reservation;
@@ -147,7 +146,7 @@ impl Failover {
                 tip: Tip { sequence: point.round.point.sequence, root: point.round.point.root },
                 disks: point.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect(),
             });
-            disks.volumes = Volumes::default();
+            disks.volumes.release();
             let root = known.as_ref().map(|known| known.tip.root);
             if point.is_some() { sender_folder.begin_at(relationship, known).map(|()| root) } else { Ok(None) }
         });

@@ -7,10 +7,10 @@ use landfall_proto::message::rounds::OfferedPoint;
 use landfall_proto::model::{DiskSpec, HomeContent, Replica, RunStep};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::evidence::Uses;
-use landfall_replica::home::Scope;
+use landfall_replica::home::{HomeDisk, Scope};
 use landfall_replica::image::durable::{self, fault};
-use landfall_replica::image::links;
 use landfall_replica::image::unchanged::Volumes;
+use landfall_replica::image::{links, room};
 use landfall_replica::pack::Packer;
 use landfall_vm::admission::{Candidate, FetchedDefinition, Freshness};
 use landfall_vm::launching::{MACHINE_DISK, is_disk_of_guest};
@@ -20,7 +20,7 @@ use landfall_vm::site::Reservation;
 
 use super::{Fetch, Rounds};
 use crate::codes;
-use crate::decide::failover::own_disks::{DiskAction, new_image_note, unusable};
+use crate::decide::failover::own_disks::{DiskAction, Plan, new_image_note, refuse_new_image, unusable};
 use crate::failover::Failover;
 use crate::failover::own_disks::choice::excluded;
 use crate::failover::own_disks::survey::Planned;
@@ -34,8 +34,23 @@ fn is_of_guest(image: &Image) -> bool {
     is_disk_of_guest(image.target.as_str())
 }
 
+/// A disk leaves an image that is still there only for a place that can take all of it. Blocks.
+fn refuse_leaving_images(plan: &Plan, images: &[Image]) -> Result<(), Refusal> {
+    for (target, action) in &plan.actions {
+        let DiskAction::New { path, bytes, why } = action else { continue };
+        let folder = durable::folder_of(path);
+        if images.iter().any(|image| image.target == *target && image.path.exists()) {
+            refuse_new_image(folder, room::available(folder)?, *bytes).map_err(|short| {
+                Refusal { message: format!("{why}, and {}", short.message), ..short }
+                    .remedy("repair the old image, and repeat the failback")
+            })?;
+        }
+    }
+    Ok(())
+}
+
 impl Failover {
-    /// Refuses unless this host could write the `wanted` disks of `vm` in rounds.
+    /// Refuses unless this host could write the `wanted` disks of `vm` in rounds. Without any, the VM may still run here.
     pub(crate) async fn check_rounds(&self, vm: VmId, wanted: Vec<DiskSpec>) -> Result<(), Refusal> {
         if !self.node.vms.defines_vms().await? {
             return Err(Refusal::new(Class::Refused, codes::NOT_SUPPORTED, "its VM service defines no VMs"));
@@ -45,12 +60,15 @@ impl Failover {
             return Err(unusable("its host forgets its definition whenever it stops".to_owned()));
         }
         // Its images are chosen, and its volumes held.
-        if state.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old) {
+        let has_begun = state.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
+        if has_begun || wanted.is_empty() {
             return self.refuse_stand_ins(vm, &wanted);
         }
-        self.change_home(vm, |home| home.rounds = None);
         self.own_report(vm).await?;
-        self.plan_rounds(vm, Vec::new(), &wanted, Volumes::default()).await.map(drop)
+        // An earlier try may hold its volumes, and has read them.
+        let earlier = self.homecomings.lock().get(&vm).and_then(|home| home.rounds.clone());
+        let volumes = earlier.map(|rounds| rounds.volumes).unwrap_or_default();
+        self.plan_rounds(vm, Vec::new(), &wanted, volumes).await.map(drop)
     }
 
     /// What stood in for an excluded disk stays as a branch of a replica.
@@ -82,10 +100,18 @@ impl Failover {
             if self.own_images(vm, &old) != old {
                 return Err(unusable("its old copy runs from the files of a replica".to_owned()));
             }
+            // A volume may have been extended since it was chosen.
+            images.retain(|chosen| old.iter().all(|old| old.path != chosen.path));
             old.retain(|old| images.iter().all(|chosen| chosen.target != old.target));
             images.extend(old);
         }
-        self.plan_disks(self.homecoming(spec, &images, wanted, &[]).await?, volumes).await
+        // A host that is down for a while is no reason to leave a volume.
+        if let Some(silent) = self.unbarrable(self.shared(&images).await?).into_values().next() {
+            return Err(Refusal { class: Class::Unreachable, ..silent });
+        }
+        let planned = self.plan_disks(self.homecoming(spec, &images, wanted, &[]).await?, volumes).await?;
+        let plan = planned.plan.clone();
+        blocking(move || refuse_leaving_images(&plan, &images)).await.map(|()| planned)
     }
 
     /// The VM as this host has it, unless its definition is set aside.
@@ -100,7 +126,8 @@ impl Failover {
         let wanted = specs(point);
         wanted.iter().try_for_each(|disk| crate::node::zeroes::check(&self.node, disk))?;
         self.add_own_files(fetch).await?;
-        if rounds.disks.lock().branch().is_none() && self.inbound(rounds.vm)?.content == HomeContent::Old {
+        let has_begun = rounds.with(|disks| Ok(disks.branch().is_some() || disks.open_round().is_some())).await?;
+        if !has_begun && self.inbound(rounds.vm)?.content == HomeContent::Old {
             self.fetch_definition(fetch).await?;
             self.try_definition(fetch).await?;
         }
@@ -140,13 +167,13 @@ impl Failover {
             return Ok(());
         }
         let is_whole = self.inbound(rounds.vm)?.content.is_whole();
-        let volumes = std::mem::take(&mut rounds.disks.lock().volumes);
-        let Planned { plan, volumes, .. } = self.plan_rounds(rounds.vm, chosen, &open, volumes).await?;
+        let Planned { plan, .. } = self.plan_rounds(rounds.vm, chosen, &open, rounds.volumes.clone()).await?;
         let choosing = rounds.with(move |disks| {
-            disks.volumes = volumes;
             for (target, action) in plan.actions {
                 match action {
-                    DiskAction::Written { image, .. } if disks.disk(&target).is_none() => disks.add_old(image)?,
+                    DiskAction::Written { image, .. } if disks.disk(&target).is_none_or(|disk| disk.image != image) => {
+                        disks.add_old(image)?;
+                    }
                     // A torn image would no longer be barred.
                     DiskAction::New { why, .. }
                         if !is_whole && disks.disk(&target).is_some_and(|disk| disk.image.path.exists()) =>
@@ -169,12 +196,18 @@ impl Failover {
         terms.in_place = true;
         match self.old_copy(vm).await? {
             Some(_) => drop(self.stopped(vm).await?),
-            None => terms.retired = self.retired_for(rounds).await?,
+            None => {
+                terms.retired = self.retired_for(rounds).await?;
+                let is_old = |disk: &HomeDisk| disk.new_because.is_none();
+                // Only its old definition may name the old images, and without that the VM would be given back.
+                if terms.retired.is_none() && rounds.disks.lock().disks().iter().any(is_old) {
+                    return Err(unusable("its old copy has been undefined".to_owned())
+                        .remedy("define it again with `virsh define`, and repeat the failback"));
+                }
+            }
         }
         let images = rounds.images().into_iter().filter(is_of_guest).collect();
-        let volumes = std::mem::take(&mut rounds.disks.lock().volumes);
-        let (uses, volumes) = self.hold_images(vm, rounds.id, Reservation { images, terms }, volumes).await?;
-        rounds.disks.lock().volumes = volumes;
+        let (uses, _) = self.hold_images(vm, rounds.id, Reservation { images, terms }, rounds.volumes.clone()).await?;
         Ok(uses)
     }
 

@@ -17,6 +17,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
 use landfall_replica::home::{Holder, HomeDisks, Scope};
 use landfall_replica::image::durable::{self, fault};
+use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{room, tree};
 use landfall_store::State;
 use landfall_store::state::Inbound;
@@ -30,6 +31,7 @@ use super::writing::run_ended;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::left_free;
+use crate::decide::keep::copies::single_copy;
 use crate::decide::keep::share::size;
 use crate::decide::vms::verb::failback_command;
 use crate::failover::Failover;
@@ -44,9 +46,6 @@ const SHORT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(10);
 const LAST_PAUSE: Duration = Duration::from_millis(300);
 
-/// What a part takes: at least the head of a log and one leaf.
-const PART_BYTES: std::ops::RangeInclusive<u64> = (200 << 10)..=(1 << 30);
-
 /// The disks of one VM. Only the VM's one task uses them.
 #[derive(Clone)]
 pub(in crate::failover) struct Rounds {
@@ -54,6 +53,8 @@ pub(in crate::failover) struct Rounds {
     /// That of its committed row.
     id: PromotionId,
     disks: Arc<Mutex<HomeDisks>>,
+    /// Those of `disks`. They stay held through a failure, because a volume that was let go is read again.
+    volumes: Volumes,
 }
 
 impl Rounds {
@@ -104,7 +105,8 @@ impl Failover {
             let _turn = sender_folder.enter();
             HomeDisks::open(&folder.join(format!("failback-{id}.json")), sender_folder.indexes()?)
         });
-        let rounds = Rounds { vm, id, disks: Arc::new(Mutex::new(disks.await?)) };
+        let disks = disks.await?;
+        let rounds = Rounds { vm, id, volumes: disks.volumes.clone(), disks: Arc::new(Mutex::new(disks)) };
         self.change_home(vm, |home| home.rounds = Some(rounds.clone()));
         Ok(rounds)
     }
@@ -116,6 +118,8 @@ impl Failover {
         let begun = Instant::now();
         match Box::pin(self.next_round(vm, begun)).await {
             _ if !self.node.state().fetches_rounds(vm) => return Ok(()),
+            // Its point is gone, so the next round takes a newer one.
+            Err(why) if why.code == codes::RUN_MOVED_ON => return Ok(()),
             done => done.inspect_err(|_| self.change_home(vm, |home| home.signs.written_percent = None))?,
         }
         self.fault(vm, Task::FetchRound, None);
@@ -182,13 +186,17 @@ impl Failover {
     /// Finds room for the log, and fetches it. An earlier part has left `known_bytes`. Blocks.
     fn log_round(&self, disks: &mut HomeDisks, fetch: &mut Fetch, known_bytes: Option<u64>) -> Result<Logged, Refusal> {
         let vm = fetch.rounds.vm;
-        let mut bytes = known_bytes.map_or_else(|| disks.measure(&fetch.point, &mut fetch.line, false), Ok)?;
+        let mut bytes = known_bytes.map_or_else(|| disks.estimate(&fetch.point, &mut fetch.line), Ok)?;
         if disks.open_round().is_none_or(|open| open.round != fetch.point.round) {
             disks.drop_round()?;
             let images: Vec<Image> = disks.disks().iter().map(|disk| disk.image.clone()).collect();
             let place = self.roomiest(&images)?;
             if bytes > place.bytes && known_bytes.is_none() {
-                bytes = disks.measure(&fetch.point, &mut fetch.line, true)?;
+                bytes = disks.measure(&fetch.point, &mut fetch.line, place.bytes)?.unwrap_or(bytes);
+            }
+            if bytes > place.bytes && self.has_other_log(vm) {
+                let message = "it waits for the room that the log of another VM takes";
+                return Err(Refusal::new(Class::Unreachable, codes::NO_ROOM, message));
             }
             // Thin images may grow on the same file system, by as much again.
             let is_tight = bytes > place.bytes / 2 && self.refuse_tearing(fetch, bytes, None).is_ok();
@@ -196,7 +204,7 @@ impl Failover {
                 Scope::Whole
             } else {
                 self.refuse_tearing(fetch, bytes, Some(&place))?;
-                Scope::Part((place.bytes / 4).clamp(*PART_BYTES.start(), *PART_BYTES.end()))
+                Scope::Part(place.part_bytes())
             };
             disks.begin_round(fetch.point.clone(), scope, self.place_log(vm, &place)?)?;
         }
@@ -214,6 +222,14 @@ impl Failover {
             disks.drop_round()?;
         }
         Ok(Logged { is_whole: fetched?, left_bytes: bytes.saturating_sub(logged_bytes) })
+    }
+
+    /// Whether a broken line has left the log of another VM, which goes on by itself. Blocks.
+    fn has_other_log(&self, vm: VmId) -> bool {
+        let state = self.node.state();
+        let is_logging =
+            |other: &VmId| *other != vm && state.fetches_rounds(*other) && self.restore_log(*other).exists();
+        state.site.inbound.keys().any(is_logging)
     }
 
     /// Refuses to write a round of `bytes` in place, unless an operator has allowed it and the VM has all its copies.
@@ -237,15 +253,7 @@ impl Failover {
                  is done; or give that host room in a storage location or `work_dir`",
             ));
         }
-        if fetch.point.has_all_copies {
-            return Ok(());
-        }
-        Err(Refusal::new(
-            Class::Failed,
-            codes::SINGLE_COPY,
-            "it is written in place only while all its copies are in sync",
-        )
-        .remedy("`landfall vm show VM` where it runs shows its copies"))
+        if fetch.point.has_all_copies { Ok(()) } else { Err(single_copy()) }
     }
 
     /// Shows that a long step has come to `done` of `all` bytes. Refused once the rounds have ended.
