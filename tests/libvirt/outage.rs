@@ -1,16 +1,21 @@
 //! The weeks of an outage on real hosts: a failed-over VM has points, outlives its host, and comes home with all of it.
 
+use std::os::unix::fs::MetadataExt;
+
 use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair};
+use landfall_kit::volume::Volume;
+use landfall_replica::image::room::STATE_BYTES;
 use serde_json::json;
 
 use crate::debian::{self, Purpose};
-use crate::machine::{Machine, path};
+use crate::machine::{Machine, image, path};
+use crate::proportions::one_host;
 use crate::site;
 use crate::site::Site;
 use crate::stage::{
-    LANDFALL, LONG, MAIL, P_CAP, R_CAP, allow_return, cluster, clusters, goes_on, listed, node, now, reading,
-    replicated, shows,
+    LANDFALL, LONG, MAIL, P_CAP, R_CAP, allow_return, clusters, goes_on, listed, node, now, reading, replicated, shows,
 };
+use crate::volumes::block;
 use crate::whole_site::{are_sent, typed, until};
 
 /// Two hosts and a witness, so that the site keeps its majority when a host dies.
@@ -27,16 +32,26 @@ fn has_two_copies(node: &Node) -> String {
 }
 
 #[test]
-fn debians_database_outlives_the_host_that_it_failed_over_to_and_comes_home() {
+fn debians_database_outlives_the_host_that_it_failed_over_to_and_comes_home_to_its_volume() {
     let Some(site) = site("a failed-over Debian outlives its host", &["p1", "r1", "r2", "rw"]) else { return };
-    let (r, p) = (away(&site), cluster(&site, "Home", P_CAP, "p"));
     let host = |name: &str| site.hosts().iter().find(|host| host.name() == name).unwrap();
-    let (home, p1) = (host("p1"), p.first());
+    let home = host("p1");
+    let machine = Machine::at(&site, home, MAIL);
+    let disk = debian::disk(&machine, "raw");
+    let file = disk.metadata().unwrap();
+    let Some(volume) = Volume::new("a failed-over Debian outlives its host", file.len()) else { return };
+    image(&["convert", "-n", "-t", "none", "-f", "raw", "-O", "raw", path(&disk), &volume.device]);
+    // Its `data_dir` and its storage together have a quarter of the guest's data.
+    let room = file.blocks() * 512 / 8;
+    let (r, p) = (away(&site), one_host(&site, home, P_CAP, [STATE_BYTES + room, room]));
+    let p1 = p.first();
     pair(&p, &r);
     allow_return(&p);
     r.first().cli(["settings", "set", "replication_enabled=true", "rewind=24h"]);
-    let machine = Machine::at(&site, home, MAIL);
-    debian::boot(&machine, Purpose::Database);
+    let described = debian::described(&machine, Purpose::Database, &[], &block(&volume, "raw"));
+    home.virsh(&["define", path(&machine.file("domain.xml", &described))]);
+    home.virsh(&["start", MAIL]);
+    debian::run(home, MAIL, "true");
     listed(p1);
     p1.cli(["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "5"]);
     let at_home = debian::rows_after(home, MAIL, &[]);
@@ -45,7 +60,7 @@ fn debians_database_outlives_the_host_that_it_failed_over_to_and_comes_home() {
 
     p1.lose();
     home.kill_qemu(MAIL);
-    typed(r.first(), "site failover Home --yes");
+    typed(r.first(), &format!("site failover {P_CAP} --yes"));
     let first = has_two_copies(r.first());
     let second = if first == "r1" { "r2" } else { "r1" };
     let (survivor, second) = (r.node(second), host(second));
@@ -73,7 +88,7 @@ fn debians_database_outlives_the_host_that_it_failed_over_to_and_comes_home() {
     until(survivor, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
     typed(survivor, "site failback --yes");
     debian::rows_after(home, MAIL, &restored);
-    assert!(home.virsh(&["domblklist", MAIL]).contains(path(&machine.folder.join("disk.qcow2"))));
+    assert!(home.virsh(&["domblklist", MAIL]).contains(&volume.device));
     are_sent(p1, 1);
 }
 

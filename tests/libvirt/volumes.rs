@@ -18,7 +18,7 @@ use crate::whole_site::sites;
 use crate::{site, site_with};
 
 /// `volume` as the disk vda.
-fn block(volume: &Volume, format: &str) -> String {
+pub fn block(volume: &Volume, format: &str) -> String {
     device(&volume.device, format, "vda")
 }
 

@@ -29,6 +29,9 @@ const NIGHT: u64 = 32;
 /// What the cycles of an idle VM, the logs and the agents' state add to a flow, in MiB.
 const NOISE: u64 = 24;
 
+const FIRST_ROUND: &str = "failback, first round";
+const LAST_ROUND: &str = "failback, VMs off";
+
 /// What one flow has cost, in MiB.
 #[derive(Debug)]
 struct Cost {
@@ -49,7 +52,7 @@ struct Story<'a> {
 }
 
 /// A site of `host` alone, whose `data_dir` and storage have file systems of these sizes.
-fn one_host(site: &Site, host: &Host, cap: &str, sizes: [u64; 2]) -> Cluster {
+pub fn one_host(site: &Site, host: &Host, cap: &str, sizes: [u64; 2]) -> Cluster {
     let program = std::env::var("LANDFALL_MEASURED").unwrap_or_else(|_| LANDFALL.to_owned());
     let cluster = Cluster::of(program, host.name(), cap).spec(node(site, host)).create();
     for (folder, size) in [cluster.first().data_dir(), cluster.first().storage_path()].iter().zip(sizes) {
@@ -174,6 +177,33 @@ impl Story<'_> {
             }
         });
     }
+
+    /// The log of the image fits beside that. The volume's fits nowhere, and is written in place.
+    fn come_home(&mut self, data: u64) {
+        let (home, away) = (self.home.node, self.away.node);
+        self.measure(FIRST_ROUND, 2 * NIGHT, 2 * data + NIGHT, |_| {
+            away.cli(["site", "failback", "--yes", "--no-wait", "--in-place"]);
+            eventually(LONG, "a short round", || {
+                let run = away.cli(["site", "status", "last"]);
+                let is_ready = run["vms"].as_array().unwrap().iter().all(|vm| vm["step"] == "stopping");
+                if is_ready { Ok(()) } else { Err(run.to_string()) }
+            });
+        });
+        // These guests do not heed the request to shut down.
+        self.guests.iter_mut().for_each(|guest| guest.write(1));
+        self.measure(LAST_ROUND, 2, 0, |story| {
+            for vm in VMS {
+                eventually(LONG, "it to be off", || story.away.host.try_virsh(&["destroy", vm, "--graceful"]));
+            }
+            let is_sent = |vm| home.try_cli(["vm", "show", vm]).is_ok_and(|shown| shown["state"] == "replicating");
+            eventually(LONG, "its end", || {
+                let run = away.cli(["site", "status", "last"]);
+                if run["state"] == "succeeded" && VMS.into_iter().all(is_sent) { Ok(()) } else { Err(run.to_string()) }
+            });
+        });
+        self.guests.iter_mut().for_each(|guest| guest.machine.host = self.home.host);
+        self.measure("first cycle at home", 2, 0, |story| story.guests.iter_mut().for_each(|guest| guest.write(1)));
+    }
 }
 
 fn costs_of(data: u64, flows: impl FnOnce(&mut Story<'_>)) -> Option<Vec<Cost>> {
@@ -204,12 +234,22 @@ fn holds_r20(data: u64) {
     let costs = costs_of(data, |story| {
         story.at_home(data);
         story.move_away(data);
+        story.come_home(data);
     });
     for cost in costs.unwrap_or_default() {
         let Cost { flow, changed, compared, home, away, sent } = cost;
         let within =
             |what: &str, mibs: u64, most: u64| assert!(mibs <= most, "{flow}: {what} {mibs} MiB, more than {most}");
         within("a root holds", home.root.max(away.root), ROOM * 3 / 4);
+        if [FIRST_ROUND, LAST_ROUND].contains(&flow) {
+            within("home's storage holds", home.storage, ROOM / 2);
+            // Each disk once. What differs is read to check it, to count its room, to write it, and to read it back.
+            within("home reads", home.read, (8 * changed + compared) * 9 / 8 + NOISE);
+            // The log and the disk.
+            within("home writes", home.written, 2 * changed * 9 / 8 + compared / 32 + NOISE);
+            within("the other site's storage holds", away.storage, changed + NOISE);
+            continue;
+        }
         within("home's storage holds", home.storage, 0);
         within("the line carries", sent, changed + 1);
         // The disk, and the spool.

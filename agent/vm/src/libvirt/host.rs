@@ -21,6 +21,7 @@ use super::guests::agent_starts::AgentStarts;
 use super::machine::Description;
 use super::reading::scratch::Scratch;
 use super::tracking::checkpoints;
+use super::tracking::first_start::Unstarted;
 use super::tracking::last_writes::LastWrites;
 use super::tracking::marks::{MARKS, Recorded, written};
 use crate::aside::aside;
@@ -52,6 +53,8 @@ pub(super) struct Host {
     pub uses_monitor: bool,
     /// What VMs have written last before they were shut down.
     pub last_writes: LastWrites,
+    /// The VMs whose next start begins their bitmaps.
+    pub unstarted: Unstarted,
     /// The guest agents that have yet to start.
     pub agents: AgentStarts,
     /// The sizes of indirect disks.

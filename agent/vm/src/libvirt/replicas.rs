@@ -170,6 +170,11 @@ impl Replicas {
 
     /// Starts what a failover has registered.
     pub async fn start(&self, vm: VmId) -> Result<(), Refusal> {
+        self.start_with(vm, &self.domains.virsh, &[]).await
+    }
+
+    /// The same through `virsh`, with these `options` of `virsh start`.
+    pub(super) async fn start_with(&self, vm: VmId, virsh: &Virsh, options: &[&str]) -> Result<(), Refusal> {
         let found = self.domains.found(vm).await?;
         let refused = |code, why: &str, remedy: &str| {
             Err(Refusal::new(Class::Refused, code, format!("VM {vm} ({}) {why}", found.name))
@@ -189,12 +194,12 @@ impl Replicas {
         }
         let id = vm.to_string();
         let _allocating = self.huge_pages.redeem(vm).await;
-        let start = ["start", &id];
-        let mut started = self.domains.virsh.run(CHANGE, &start).await;
+        let start = [&["start", &id], options].concat();
+        let mut started = virsh.run(CHANGE, &start).await;
         if let Some(role) = found.role.as_ref().filter(|_| started.is_err()) {
             let (root, images) = (self.root.clone(), PathBuf::from(&role.folder));
             if blocking(move || run_files::give_tpm_state(&root, &images)).await? {
-                started = self.domains.virsh.run(CHANGE, &start).await;
+                started = virsh.run(CHANGE, &start).await;
             }
         }
         let Err(failure) = started else { return Ok(()) };

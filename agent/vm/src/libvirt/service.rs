@@ -29,6 +29,7 @@ use super::reading::instants::Instants;
 use super::reading::scratch::Scratch;
 use super::replicas::Replicas;
 use super::stopping::Obstacles;
+use super::tracking::first_start;
 use super::tracking::last_writes::LastWrites;
 use super::{notes, stopping, upkeep};
 use crate::admission::{Candidate, Verdict};
@@ -142,6 +143,7 @@ impl Inner {
             domains,
             uses_monitor,
             last_writes: LastWrites::default(),
+            unstarted: Default::default(),
             agents: Default::default(),
             sizes: Default::default(),
             clock: clock.clone(),
@@ -175,7 +177,7 @@ impl Inner {
         self.hold_cables(vm).await?;
         let started = match self.pacemaker.start(&self.catalog, vm).await {
             Some(started) => started,
-            None => self.replicas.start(vm).await,
+            None => first_start::start(&self.host, &self.catalog, &self.replicas, vm).await,
         };
         self.follow(vm).await;
         started
@@ -223,7 +225,10 @@ impl VmService for Libvirt {
     }
 
     async fn start(&self, vm: VmId) -> Result<(), Refusal> {
-        self.inner.start(vm).await
+        // A caller that gives up must not leave the VM paused.
+        let inner = Arc::clone(&self.inner);
+        let starting = tokio::spawn(async move { inner.start(vm).await });
+        starting.await.unwrap_or_else(|error| Err(Refusal::new(Class::Failed, codes::LIBVIRT, error.to_string())))
     }
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {

@@ -60,6 +60,8 @@ pub(in crate::libvirt) enum Armed {
     Frozen(VmId),
     /// A helper's domain.
     Helper(VmId),
+    /// The pause in which a VM was started.
+    Paused(VmId),
 }
 
 impl fmt::Display for Armed {
@@ -71,6 +73,7 @@ impl fmt::Display for Armed {
             Self::Witnesses(vm) => write!(f, "witnesses {vm} jobs"),
             Self::Frozen(vm) => write!(f, "frozen {vm} guest"),
             Self::Helper(id) => write!(f, "helper {id} domain"),
+            Self::Paused(vm) => write!(f, "paused {vm} domain"),
         }
     }
 }
@@ -79,9 +82,12 @@ impl Armed {
     /// The domain within whose QEMU it is.
     fn vm(&self) -> Option<VmId> {
         match self {
-            Self::Job(vm, _) | Self::Bitmap(vm, _) | Self::Witnesses(vm) | Self::Frozen(vm) | Self::Helper(vm) => {
-                Some(*vm)
-            }
+            Self::Job(vm, _)
+            | Self::Bitmap(vm, _)
+            | Self::Witnesses(vm)
+            | Self::Frozen(vm)
+            | Self::Helper(vm)
+            | Self::Paused(vm) => Some(*vm),
             Self::Server(..) => None,
         }
     }
@@ -103,6 +109,7 @@ impl Armed {
             ("witnesses", vm, _) => Some(Self::Witnesses(vm.parse().ok()?)),
             ("frozen", vm, _) => Some(Self::Frozen(vm.parse().ok()?)),
             ("helper", id, _) => Some(Self::Helper(id.parse().ok()?)),
+            ("paused", vm, _) => Some(Self::Paused(vm.parse().ok()?)),
             ("server", pid, socket) => Some(Self::Server(pid.parse().ok()?, socket)),
             _ => None,
         }
@@ -268,6 +275,10 @@ pub(in crate::libvirt) async fn end(virsh: &Virsh, open: &Armed) {
             Armed::Bitmap(vm, name) => remove_unmarked(virsh, *vm, name).await.is_ok(),
             Armed::Witnesses(vm) => end_witnesses(virsh, *vm).await.is_ok(),
             Armed::Helper(id) => end_helper(virsh, *id).await.is_ok(),
+            Armed::Paused(vm) => {
+                let resumed = virsh.run(CHANGE, &["resume", &vm.to_string()]).await;
+                !matches!(resumed, Err(Failure { trouble: Trouble::NoDaemon | Trouble::Silent, .. }))
+            }
             Armed::Frozen(vm) => {
                 ask_guest(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_unfrozen(&failure))
             }
@@ -380,57 +391,5 @@ fn end_server(pid: i32, socket: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn what_is_still_open_when_the_pipe_ends_is_ended() {
-        // Waits for input that never comes, under the name of a socket.
-        let spawn =
-            |socket: &str| Command::new("sh").args(["-c", "read line", socket]).stdin(Stdio::piped()).spawn().unwrap();
-        let [mut left, mut ended, mut other] = ["lf-a", "lf-b", "lf-c"].map(spawn);
-        let pid = |child: &Child| child.id() as i32;
-        let input = format!(
-            "open server {} lf-a\nopen server {} lf-b\nnonsense\nended server {1} lf-b\nopen server {} lf-x\n",
-            pid(&left),
-            pid(&ended),
-            pid(&other)
-        );
-        let (sender, lines) = mpsc::channel(8);
-        input.lines().for_each(move |line| sender.try_send(line.to_owned()).unwrap());
-        end_all(&Virsh::new("qemu:///system"), left_open(lines, async |_| ()).await).await;
-        assert!(!left.wait().unwrap().success());
-        for still in [&mut ended, &mut other] {
-            assert_eq!(still.try_wait().unwrap(), None, "it was ended before, or is another program");
-            still.kill().unwrap();
-            still.wait().unwrap();
-        }
-    }
-
-    #[tokio::test]
-    async fn without_libvirt_it_ends_when_the_qemu_has() {
-        let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0f7".parse().unwrap();
-        let words = ["-c", "read line", "qemu", "-uuid", &vm.to_string()];
-        let mut qemu = Command::new("sh").args(words).stdin(Stdio::piped()).spawn().unwrap();
-        let (virsh, job) = (Virsh::new("qemu:///system?socket=/nowhere"), Armed::Job(vm, "lf-1".to_owned()));
-        let mut ending = Box::pin(end(&virsh, &job));
-        assert!(tokio::time::timeout(2 * AGAIN, &mut ending).await.is_err());
-        qemu.kill().unwrap();
-        qemu.wait().unwrap();
-        ending.await;
-    }
-
-    #[test]
-    fn each_line_reads_back() {
-        let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
-        for open in [
-            Armed::Job(vm, "lf-1".to_owned()),
-            Armed::Server(7, "lf-2".to_owned()),
-            Armed::Bitmap(vm, "landfall-r1-3".to_owned()),
-            Armed::Helper(vm),
-        ] {
-            assert_eq!(Armed::parse(&open.to_string()), Some(open));
-        }
-        assert_eq!(Armed::parse("job x lf-1"), None);
-    }
-}
+#[path = "guard_tests.rs"]
+mod tests;

@@ -35,9 +35,9 @@ use crate::libvirt::disks::shared_storage;
 use crate::libvirt::host::{DomainState, Host};
 use crate::libvirt::replicas::is_stopped_for_lock;
 use crate::libvirt::tracking::covered::{self, Written};
+use crate::libvirt::tracking::first_start::begin_bitmaps;
 use crate::libvirt::tracking::last_writes::LAST;
 use crate::libvirt::tracking::marks::Recorded;
-use crate::libvirt::tracking::new_overlays::begin_bitmaps;
 use crate::libvirt::tracking::untouched::{Stamps, Untouched};
 use crate::retired::REPLICAS;
 use crate::service::Image;
@@ -245,7 +245,7 @@ impl Off {
         }
         self.close(host).await;
         if let Some((mark, _)) = marks.filter(|_| held)
-            && let Err(refusal) = begin_bitmaps(host, &self.seen, self.found, mark).await
+            && let Err(refusal) = begin_bitmaps(host, &self.seen, self.found, self.stamps.run, mark).await
         {
             tracing::warn!(vm = %self.vm, %refusal, "the VM's first cycle will read its disks whole");
         }

@@ -3,8 +3,8 @@
 pub(super) mod checkpoints;
 pub(super) mod covered;
 pub(super) mod endings;
+pub(super) mod first_start;
 pub(super) mod last_writes;
 pub(super) mod marks;
 pub(super) mod memory;
-pub(super) mod new_overlays;
 pub(super) mod untouched;

@@ -1,0 +1,120 @@
+//! Begins the bitmaps of a failed-over VM before its guest first writes, so that its first cycle reads only what is new.
+//!
+//! No other VM's image gets a bitmap while it is off: `qemu-img` locks it, and a start in that moment would fail. A raw disk
+//! has its bitmap in QEMU's memory, so a VM that has come home to one is started paused.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_replica::image::{links, qemu};
+use parking_lot::Mutex;
+
+use super::marks::{OURS, Recorded, layers};
+use super::memory::Memory;
+use super::untouched::Stamps;
+use crate::aside::blocking;
+use crate::instant::Mark;
+use crate::libvirt::catalog::Catalog;
+use crate::libvirt::daemon::guard::{self, Armed};
+use crate::libvirt::daemon::virsh::ASK;
+use crate::libvirt::disks::image::DiskImage;
+use crate::libvirt::host::{DomainState, Host};
+use crate::libvirt::replicas::{Replicas, is_locked};
+use crate::retired::REPLICAS;
+use crate::service::VmRole;
+
+/// The VMs that have come home to raw disks, and have not run since.
+#[derive(Debug, Default)]
+pub(in crate::libvirt) struct Unstarted(Mutex<BTreeMap<VmId, Arrived>>);
+
+#[derive(Debug)]
+struct Arrived {
+    recorded: Recorded,
+    /// Its disks when they held the content of that mark.
+    stamps: Stamps,
+}
+
+/// Gives the images among `found` a bitmap that `mark` names: its empty overlays, or all while the VM is locked.
+/// Does nothing for any other VM.
+pub(in crate::libvirt) async fn begin_bitmaps(
+    host: &Host,
+    seen: &DomainState,
+    found: Vec<DiskImage>,
+    run: u64,
+    mark: Mark,
+) -> Result<(), Refusal> {
+    let domain = &seen.domain;
+    if domain.role != VmRole::FailedOver || domain.run.is_some() || !domain.marks.is_empty() {
+        return Ok(());
+    }
+    let checkpoint = format!("{OURS}{}-{}", host.node, host.numbers.next()?);
+    let vm = domain.id;
+    let replicas = host.private.join(REPLICAS);
+    let images = found.clone();
+    let recorded = blocking(move || {
+        let is_empty = |found: &DiskImage| found.layers.len() > 1 && links::is_empty(&found.image.path);
+        let is_unwritten = |found: &&DiskImage| found.tracked && (is_locked(&replicas, vm) || is_empty(found));
+        let unwritten: Vec<&DiskImage> = images.iter().filter(is_unwritten).collect();
+        for found in &unwritten {
+            qemu::change(&["bitmap", "--add", "-f", "qcow2"], &found.image.path, &checkpoint)?;
+        }
+        // Only an image of which that still holds has had no write before its bitmap.
+        let disks = unwritten.into_iter().filter(is_unwritten).map(layers).collect();
+        Ok(Recorded { mark, checkpoint, disks, in_memory: Default::default(), shared: false, stamp: None })
+    })
+    .await?;
+    if !recorded.disks.is_empty() {
+        host.write_marks(vm, seen.persistent, false, std::slice::from_ref(&recorded)).await?;
+    }
+    if found.iter().any(|found| found.in_memory) {
+        let stamps = Stamps::of(host, vm, run, &found).await;
+        if stamps.are_telling() && is_locked(&host.private.join(REPLICAS), vm) {
+            host.unstarted.0.lock().insert(vm, Arrived { recorded, stamps });
+        }
+    }
+    Ok(())
+}
+
+/// Starts `vm`. If it has just come home to raw disks, its guest runs only once their bitmaps are begun.
+pub(in crate::libvirt) async fn start(
+    host: &Arc<Host>,
+    catalog: &Catalog,
+    replicas: &Replicas,
+    vm: VmId,
+) -> Result<(), Refusal> {
+    let is_unstarted = |arrived: &Arrived| {
+        catalog.get(vm).is_ok_and(|known| known.domain.role == VmRole::FailedOver && known.run == arrived.stamps.run)
+    };
+    let arrived = host.unstarted.0.lock().remove(&vm).filter(is_unstarted);
+    let Some(Arrived { recorded, stamps }) = arrived else { return replicas.start(vm).await };
+    let is_off =
+        host.virsh.run(ASK, &["domstate", &vm.to_string()]).await.is_ok_and(|state| state.trim() == "shut off");
+    let paused = Armed::Paused(vm);
+    if !is_off || !stamps.hold().await || host.guard.arm(&paused).is_err() {
+        return replicas.start(vm).await;
+    }
+    let started = replicas.start_with(vm, &host.guard.awaited(&host.virsh), &["--paused"]).await;
+    if started.is_ok()
+        && let Err(refusal) = begin_in_memory(host, vm, recorded).await
+    {
+        tracing::warn!(%vm, %refusal, "the VM's first cycle will read its raw disks whole");
+    }
+    guard::end(&host.virsh, &paused).await;
+    host.guard.disarm(&paused);
+    started
+}
+
+async fn begin_in_memory(host: &Arc<Host>, vm: VmId, recorded: Recorded) -> Result<(), Refusal> {
+    let seen = host.query(vm).await?;
+    let found = host.images(&seen.domain).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let mut memory = Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await;
+    memory.begin(&host.virsh, &recorded.checkpoint).await;
+    // A VM that had to be started without some device runs already.
+    if host.query(vm).await?.state != "paused (user)" {
+        return Ok(());
+    }
+    let recorded = Recorded { in_memory: memory.begun(), ..recorded };
+    Ok(host.write_marks(vm, seen.persistent, true, &[recorded]).await?)
+}
