@@ -50,6 +50,36 @@ fn fail_over_and_back(programs: &[PathBuf]) {
 }
 
 #[test]
+fn a_site_fails_back_between_versions_and_through_an_upgrade() {
+    let Some(old) = partners_of_lower_level("a failback between versions").pop() else { return };
+    for is_home_older in [true, false] {
+        let program = |is_older| if is_older { old.as_path() } else { Path::new(NEW) };
+        let r = one(program(!is_home_older), "Cluster-R", "r.example.test", "r1");
+        let p = one(program(is_home_older), "Cluster-P", "p.example.test", "p1");
+        replicate(&p, &r);
+        let (r1, p1) = (r.first(), p.first());
+        p1.cli(["settings", "set", "replication_enabled=true"]);
+        p1.cli(["authorization", "add", r.cap(), "--storage", "default"]);
+        for is_upgraded in [false, true] {
+            p1.lose();
+            eventually(LONG, "the failover", || r1.try_cli(["site", "failover", p.cap(), "--yes"]));
+            goes_on(r1);
+            p1.start();
+            p1.wait_ready();
+            eventually(LONG, "the failback to begin", || r1.try_cli(["site", "failback", "--yes", "--no-wait"]));
+            if is_upgraded {
+                change(if is_home_older { p1 } else { r1 }, NEW);
+            }
+            let state = || Some(r1.try_cli(["site", "status", "last"]).ok()?["state"].clone());
+            let ended = eventually(LONG, "its end", || state().filter(|state| state != "running").ok_or("it runs"));
+            assert_eq!(ended, "succeeded", "{}", r1.cli(["site", "status", "last"]));
+            runs(p1);
+            goes_on(r1);
+        }
+    }
+}
+
+#[test]
 fn a_frequency_of_seconds_is_refused_until_the_peer_is_upgraded() {
     let Some(old) = before_level_4("a frequency of seconds") else { return };
     let r = one(&old, "Cluster-R", "r.example.test", "r1");

@@ -78,10 +78,11 @@ impl Failover {
         HostFacts {
             role: report.map(|report| report.role),
             runs: report.is_some_and(|report| report.state == VmState::Running),
-            is_locked: self.last_lock(vm.id),
+            is_locked: self.last_lock(vm.id).filter(|is_locked| *is_locked || !self.has_log_left(state, vm.id)),
             knows_history: vm.replica.is_some() || self.replicas.known_history(state, vm.id).is_some(),
             run: run.as_ref().map(|run| self.progress_of(run)).unwrap_or_default(),
             is_verifying: run.is_some_and(|run| self.replicas.is_verifying(vm.id, run.point.sequence)),
+            is_sending_ahead: self.senders.figures_ahead(vm.id).is_some() && !self.senders.has_sent_ahead(vm.id),
             is_test_up: vm.test.is_some_and(|test| self.settled.lock().contains(&(test.id, false))),
             has_retained_point: vm.promotion.is_some_and(|one| self.kept.lock().get(&vm.id) == Some(&one.id)),
             is_home_fresh: self.is_home_fresh(vm.id),

@@ -1,6 +1,8 @@
 //! Where the senders of one VM keep its indexes and its spool.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,6 +17,8 @@ use super::record::{PointContent, Record};
 use crate::send::backlog::DiskBacklog;
 use crate::send::capture::{discard, lost_index};
 use crate::send::room::{DATA_FOR_A_BYTE, NEXT_SPOOL, Room, SPOOL};
+use landfall_replica::folder::{PointEntry, ReplicaStore};
+use landfall_replica::image::durable::fault;
 use landfall_replica::image::{HashIndex, IndexFolder, IndexForm};
 
 /// Where the senders of one VM keep its indexes and its spool.
@@ -33,6 +37,10 @@ pub struct SenderFolder {
     pub(super) is_behind: Arc<AtomicBool>,
     /// The form of new indexes.
     pub(super) form: Arc<parking_lot::Mutex<IndexForm>>,
+    /// The turn of the folder in it from which points are sent ahead.
+    turn_ahead: Arc<Mutex<()>>,
+    /// The content of the last of those points, once no more are to be sent.
+    pub(super) sent_ahead: Arc<parking_lot::Mutex<Option<Root>>>,
 }
 
 impl SenderFolder {
@@ -46,7 +54,42 @@ impl SenderFolder {
             off: Arc::default(),
             is_behind: Arc::default(),
             form: Arc::default(),
+            turn_ahead: Arc::default(),
+            sent_ahead: Arc::default(),
         }
+    }
+
+    /// The folder of the sender that sends the VM's points ahead of a reversal.
+    pub(super) fn ahead(&self) -> Self {
+        Self { turn: Arc::clone(&self.turn_ahead), ..Self::new(self.folder.join("ahead")) }
+    }
+
+    /// Removes what that sender has left. Blocks.
+    pub(super) fn remove_ahead(&self) {
+        let ahead = self.ahead();
+        let _turn = ahead.enter();
+        if let Err(refusal) = ahead.remove() {
+            tracing::warn!(%refusal, "the files of an ended transfer stay");
+        }
+    }
+
+    /// Removes the folder with all its files. Blocks.
+    pub(super) fn remove(&self) -> Result<(), Refusal> {
+        match std::fs::remove_dir_all(&self.folder) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(fault("remove", &self.folder, &error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Takes the indexes of the newest point out of `store`, and returns that point. Blocks.
+    pub(super) fn take_indexes(&self, store: &mut ReplicaStore) -> Result<Option<PointEntry>, Refusal> {
+        let reserved = Cell::new(None);
+        let check_room = |disk: &_, bytes| {
+            // The index before it is written by now.
+            reserved.set(None);
+            self.reserve_index(disk, bytes).map(|room| reserved.set(Some(room)))
+        };
+        store.lend_indexes(&self.indexes()?, &check_room)
     }
 
     /// Waits for exclusive access to the files. The disk work of an ended sender continues for a while, and two writers

@@ -82,7 +82,7 @@ impl Announcement {
     }
 }
 
-async fn announce(node: &Node, primary: &Primary, point: u64, seen: Vec<SeenDisk>) -> Result<(), Refusal> {
+pub(super) async fn announce(node: &Node, primary: &Primary, point: u64, seen: Vec<SeenDisk>) -> Result<(), Refusal> {
     let (state, vm) = (node.state(), primary.vm.id);
     if !own::is_own(&state, primary) {
         return rewind::ask(node, primary, RewindRequest::Disks(Form, point, seen)).await.map(drop);

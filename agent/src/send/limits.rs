@@ -47,12 +47,11 @@ impl Limits {
         let (whole, local) = (settings.bandwidth_limit.at(now).bytes(), settings.bandwidth_limit.zone.local(now));
         self.node.lock().rate = pacing::share(whole, pacing::sending_nodes(state));
         let mut vms = self.vms.lock();
-        vms.retain(|vm, _| state.primaries.contains(vm));
-        for primary in state.primaries.values() {
-            if let Some(line) = vms.get(&primary.vm.id) {
-                line.lock().rate = primary.limit.as_ref().and_then(|limit| limit.at(local).bytes());
-            }
-        }
+        vms.retain(|vm, line| {
+            let Some(sending) = state.sending(*vm) else { return false };
+            line.lock().rate = sending.limit.and_then(|limit| limit.at(local).bytes());
+            true
+        });
     }
 
     /// The pace of a sender that starts now for `primary`'s VM, in the cluster's time zone.

@@ -78,8 +78,13 @@ impl Sender {
     async fn place_again(&mut self, instead_of: Option<Epoch>) -> Result<Location, SessionError> {
         self.activity(Activity::Placing);
         let Primary { vm, frequency, recovery_points, .. } = &self.primary;
-        let (frequency, recovery_points, lineage) = (*frequency, *recovery_points, self.node.state().lineage(vm.id));
-        let wish = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of, lineage };
+        let wish = ReplicaRequest {
+            vm: vm.clone(),
+            frequency: *frequency,
+            recovery_points: *recovery_points,
+            instead_of,
+            lineage: self.node.state().lineage_for(vm.id, &self.primary.to),
+        };
         let placed = self.broker.place(wish, BROKER_DEADLINE).await;
         placed.map(|(at, _)| at).map_err(SessionError::Refused)
     }

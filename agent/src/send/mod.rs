@@ -18,6 +18,7 @@ pub mod tally;
 pub mod transfers;
 pub mod unfollowed;
 
+mod ahead;
 mod application;
 mod asking;
 mod backlog;

@@ -2,7 +2,6 @@
 //!
 //! Its sender is an ordinary one, and so is its record ([`State::sending`]).
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -94,13 +93,7 @@ impl Sender {
         let (mut store, sender_folder) = (self.replicas.forked(replica).await?, self.sender_folder.clone());
         let newest = blocking(move || {
             let _turn = sender_folder.enter();
-            let reserved = Cell::new(None);
-            let check_room = |disk: &_, bytes| {
-                // The index before it is written by now.
-                reserved.set(None);
-                sender_folder.reserve_index(disk, bytes).map(|room| reserved.set(Some(room)))
-            };
-            store.lend_indexes(&sender_folder.indexes()?, &check_room)
+            sender_folder.take_indexes(&mut store)
         });
         line.record.scans.clear();
         line.record.acknowledged = newest.await?.map(|point| PointContent {
@@ -157,6 +150,7 @@ impl Senders {
         let sender_folder = self.sender_folder(vm);
         let forget = move || {
             let _turn = sender_folder.enter();
+            sender_folder.remove_ahead();
             Backlog::remove(&sender_folder)?;
             if sender_folder.folder.exists() { sender_folder.give_up(&[]) } else { Ok(()) }
         };

@@ -100,12 +100,19 @@ impl Sender {
     }
 
     /// The empty backlog of an ordinary cycle, if the holder's `newest` content is the point that was acknowledged.
+    /// If it is one that was sent ahead of a reversal, the indexes only have to be aligned.
     fn of_last_point(&self, line: &SenderState, newest: Option<Tip>) -> Option<Backlog> {
-        let point = line.record.acknowledged.as_ref().filter(|point| is_same(Some(point.tip), newest))?;
+        let point = line.record.acknowledged.as_ref()?;
+        let is_aligned = is_same(Some(point.tip), newest);
+        let sent_ahead = self.sender_folder.sent_ahead.lock().filter(|_| line.record.points.is_empty());
+        if !is_aligned && newest.is_none_or(|newest| Some(newest.root) != sent_ahead) {
+            return None;
+        }
         let disk = |spec: &DiskSpec| {
             let (_, root) = point.disks.iter().find(|(target, _)| *target == spec.target)?;
             Some(DiskBacklog {
                 scan: line.record.scan(&spec.target).copied(),
+                is_aligned,
                 ..DiskBacklog::sent(spec.clone(), *root)
             })
         };
@@ -152,6 +159,17 @@ impl Sender {
         .await
     }
 
+    /// The disk `spec` with an index of zeroes.
+    pub(super) async fn without_data(&self, spec: &DiskSpec) -> Result<DiskBacklog, Refusal> {
+        let spec = spec.clone();
+        self.in_folder(move |folder| {
+            let _room = folder.reserve_empty_index(&spec)?;
+            let root = folder.indexes()?.keep_zeroes(&spec.target, spec.bytes)?;
+            Ok(DiskBacklog::sent(spec, root))
+        })
+        .await
+    }
+
     /// Gives each disk that `backlog` lacks an index of zeroes, and saves it. Their old indexes go, so none is there twice.
     async fn with_all_disks(
         &self,
@@ -165,12 +183,7 @@ impl Sender {
             if backlog.disks.iter().any(|disk| disk.spec == *spec) {
                 continue;
             }
-            let new = spec.clone();
-            let zeroes = self.in_folder(move |folder| {
-                let _room = folder.reserve_empty_index(&new)?;
-                folder.indexes()?.keep_zeroes(&new.target, new.bytes)
-            });
-            let mut disk = DiskBacklog::sent(spec.clone(), zeroes.await?);
+            let mut disk = self.without_data(spec).await?;
             if is_new_there(session, spec).await? {
                 disk.left = Blocks::all(spec.bytes);
                 disk.is_replaced = session.lists_points();
@@ -192,7 +205,7 @@ impl Sender {
 }
 
 /// Whether the holder has only zeroes of `disk`, because it does not know that disk.
-async fn is_new_there(session: &mut Session, disk: &DiskSpec) -> Result<bool, SessionError> {
+pub(super) async fn is_new_there(session: &mut Session, disk: &DiskSpec) -> Result<bool, SessionError> {
     if session.newest.is_none() && !session.comparable {
         return Ok(true);
     }

@@ -71,6 +71,9 @@ impl Sender {
             self.activity(Activity::Queued);
             line.first_copy = self.copies.enter().await;
         }
+        if line.reads_points {
+            return Box::pin(self.take_flight_of_point(line, session)).await;
+        }
         let mut backlog = self.prepare(line, session).await?;
         // If the mark is lost, reading on would be in vain.
         let is_resumed = line.marked.is_none() && backlog.unread_bytes() > 0;
@@ -113,7 +116,7 @@ impl Sender {
     }
 
     /// Reads the next part. It is in flight afterwards, unless none of its blocks differ.
-    async fn take_part(&self, line: &mut SenderState, backlog: Backlog) -> Result<Backlog, Refusal> {
+    pub(super) async fn take_part(&self, line: &mut SenderState, backlog: Backlog) -> Result<Backlog, Refusal> {
         if line.progress.is_none() {
             line.progress = Some(Progress::of_round(self, &backlog).await?);
         }

@@ -50,6 +50,8 @@ pub struct Senders {
     node: Node,
     replicas: Replicas,
     running: Arc<Mutex<BTreeMap<VmId, Running>>>,
+    /// Those that send the points of failed-over VMs to their next destination.
+    pub(super) ahead: Arc<Mutex<BTreeMap<VmId, Running>>>,
     claiming: Arc<Mutex<BTreeSet<VmId>>>,
     pub(super) passed_over: Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>,
     unfollowed: Unfollowed,
@@ -63,10 +65,19 @@ pub struct Senders {
     tallies: Tallies,
 }
 
-struct Running {
-    primary: Primary,
-    task: AbortHandle,
-    figures: watch::Receiver<SenderFigures>,
+/// What a sender reads.
+#[derive(Clone, Copy)]
+pub(super) enum Source {
+    /// The VM's disks.
+    Vm,
+    /// Its points on this host.
+    Points,
+}
+
+pub(super) struct Running {
+    pub(super) primary: Primary,
+    pub(super) task: AbortHandle,
+    pub(super) figures: watch::Receiver<SenderFigures>,
     heard: watch::Sender<Option<Location>>,
     hurry: Arc<Notify>,
     nudge: Arc<Notify>,
@@ -90,6 +101,7 @@ impl Senders {
             node,
             replicas,
             running: Arc::default(),
+            ahead: Arc::default(),
             claiming: Arc::default(),
             passed_over: Arc::default(),
             unfollowed: Unfollowed::default(),
@@ -124,6 +136,7 @@ impl Senders {
         }
         *reported_before = reporting;
         self.reconcile_roles(&state);
+        self.reconcile_ahead(&state);
         self.reconcile_senders(&state);
         self.reconcile_shapes(&state);
         self.describe_own(&state);
@@ -196,7 +209,7 @@ impl Senders {
         for (vm, primary) in wanted {
             let is_here = || own::is_own(state, primary) || matches!(self.node.vms.here(vm), Some(Some(_)));
             if !running.contains_key(&vm) && is_here() {
-                match self.start(state, primary, ended.remove(&vm)) {
+                match self.start(state, primary, ended.remove(&vm), Source::Vm) {
                     Ok(sender) => drop(running.insert(vm, sender)),
                     Err(refusal) => tracing::warn!(%vm, %refusal, "sender not started"),
                 }
@@ -204,7 +217,13 @@ impl Senders {
         }
     }
 
-    fn start(&self, state: &State, primary: &Primary, before: Option<SenderFigures>) -> Result<Running, Refusal> {
+    pub(super) fn start(
+        &self,
+        state: &State,
+        primary: &Primary,
+        before: Option<SenderFigures>,
+        source: Source,
+    ) -> Result<Running, Refusal> {
         let is_own = own::is_own(state, primary);
         let broker = match is_own {
             true => BrokerClient::new(self.node.calls.clone(), primary.to.clone(), Vec::new()),
@@ -225,7 +244,11 @@ impl Senders {
         let hurry = Arc::new(Notify::new());
         let nudge = Arc::new(Notify::new());
         let (demands, demanded) = mpsc::channel(WAITING);
-        let tally = self.tallies.of(primary);
+        let folder = self.sender_folder(primary.vm.id);
+        let (sender_folder, tally) = match source {
+            Source::Vm => (folder.clone(), self.tallies.of(primary)),
+            Source::Points => (folder.ahead(), Tally::new(primary)),
+        };
         let zone = state.resolved_settings().bandwidth_limit.zone;
         self.ask_what_was_sent(state, primary.vm.id, &tally);
         let sender = Sender {
@@ -233,7 +256,7 @@ impl Senders {
             primary: primary.clone(),
             broker,
             replicas: self.replicas.clone(),
-            sender_folder: self.sender_folder(primary.vm.id),
+            sender_folder,
             figures,
             heard: hearing,
             hurry: Arc::clone(&hurry),
@@ -250,7 +273,10 @@ impl Senders {
             tally,
         };
         tracing::info!(vm = %primary.vm.name, to = %primary.to, epoch = %primary.sender_epoch, "sending");
-        let task = tokio::spawn(sender.run()).abort_handle();
+        let task = match source {
+            Source::Vm => tokio::spawn(sender.run()).abort_handle(),
+            Source::Points => tokio::spawn(sender.run_ahead(folder)).abort_handle(),
+        };
         Ok(Running { primary: primary.clone(), task, figures: shown, heard, nudge, hurry, demands })
     }
 
@@ -323,6 +349,9 @@ impl Senders {
         }
         figures.fault = figures.fault.map(|fault| self.unfollowed.behind(vm, fault));
         figures.reading.0.left_out = self.left_out(vm);
+        if let Some(ahead) = self.figures_ahead(vm) {
+            figures.reading.0.copy = ahead.reading.0.copy;
+        }
         let traffic = self.tallies.sent(vm);
         let limited_to_kbit = self.limits.now(vm).map(|bytes| bytes / 125);
         Some(SenderFigures { statistics: self.tallies.statistics(vm), traffic, limited_to_kbit, ..figures })

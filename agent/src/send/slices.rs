@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::id::VmId;
+use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
@@ -25,6 +25,7 @@ use crate::node::Node;
 use crate::send::busy::BusyWait;
 use crate::send::capture::image_of;
 use crate::send::direct::{Direct, Pass};
+use landfall_replica::folder::PinnedPoint;
 use landfall_replica::image::{Blocks, Export, FileStamp, Image, Readable, Source, Stretch};
 use landfall_vm::instant::View;
 use landfall_vm::service::{FreezeMethod, VmReport, VmService};
@@ -64,6 +65,8 @@ pub(super) enum Origin {
     Instants(Instants),
     /// Its raw file or volume, beside the VM.
     Direct(Direct),
+    /// A point of a failed-over VM.
+    Point(Arc<PinnedPoint>, DiskTarget),
 }
 
 /// What it takes to ask for instants.
@@ -114,7 +117,7 @@ impl Origin {
     pub fn within(self, sharing: &Arc<Mutex<Sharing>>) -> Self {
         match self {
             Self::Instants(instants) => Self::Instants(Instants { sharing: Arc::clone(sharing), ..instants }),
-            other @ (Self::Image(_) | Self::Direct(_)) => other,
+            other @ (Self::Image(_) | Self::Direct(_) | Self::Point(..)) => other,
         }
     }
 
@@ -122,7 +125,7 @@ impl Origin {
     pub fn at_full_speed(self) -> Self {
         match self {
             Self::Instants(instants) => Self::Instants(Instants { shares: false, ..instants }),
-            other @ (Self::Image(_) | Self::Direct(_)) => other,
+            other @ (Self::Image(_) | Self::Direct(_) | Self::Point(..)) => other,
         }
     }
 
@@ -131,6 +134,7 @@ impl Origin {
         match self {
             Self::Image(image) => Source::open(image).map(Reading::Image),
             Self::Direct(direct) => Ok(Reading::Direct(direct.clone())),
+            Self::Point(point, target) => point.open_unverified(target).map(Reading::Point),
             Self::Instants(instants) => {
                 Ok(Reading::Slices(Box::new(Slices { instants: instants.clone(), now: Mutex::default() })))
             }
@@ -142,6 +146,7 @@ impl Origin {
 pub(super) enum Reading {
     Image(Source),
     Slices(Box<Slices>),
+    Point(Box<dyn Readable>),
     Direct(Direct),
 }
 
@@ -150,7 +155,7 @@ impl Reading {
     pub fn stamp(&self) -> Result<Option<FileStamp>, Refusal> {
         match self {
             Self::Image(source) => source.stamp(),
-            Self::Slices(_) | Self::Direct(_) => Ok(None),
+            Self::Slices(_) | Self::Direct(_) | Self::Point(_) => Ok(None),
         }
     }
 
@@ -168,6 +173,7 @@ impl Readable for Reading {
             Self::Image(source) => source.bytes(),
             Self::Slices(slices) => slices.instants.disk.bytes,
             Self::Direct(direct) => direct.bytes(),
+            Self::Point(point) => point.bytes(),
         }
     }
 
@@ -176,6 +182,7 @@ impl Readable for Reading {
             Self::Image(source) => source.run_at(offset, max),
             Self::Slices(slices) => slices.read(&mut |source| source.run_at(offset, max)),
             Self::Direct(direct) => direct.run_at(offset, max),
+            Self::Point(point) => point.run_at(offset, max),
         }
     }
 
@@ -184,6 +191,7 @@ impl Readable for Reading {
             Self::Image(source) => source.read_at(offset, buffer),
             Self::Slices(slices) => slices.read(&mut |source| source.read_at(offset, buffer)),
             Self::Direct(direct) => direct.read_at(offset, buffer),
+            Self::Point(point) => point.read_at(offset, buffer),
         }
     }
 

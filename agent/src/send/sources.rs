@@ -1,5 +1,7 @@
 //! Chooses how a disk is read beside its VM: directly if that is offered, or else in slices or from its image.
 
+use std::sync::Arc;
+
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
@@ -59,7 +61,10 @@ impl Sender {
         disk: &DiskSpec,
     ) -> Result<DiskSource, Refusal> {
         let report = self.report()?;
-        let origin = Origin::of(&self.node, &report, disk, self.busy_wait()).await?;
+        let origin = match &line.point {
+            Some(point) => Origin::Point(Arc::clone(point), disk.target.clone()),
+            None => Origin::of(&self.node, &report, disk, self.busy_wait()).await?,
+        };
         let origin = origin.within(&line.sharing).or_direct(pass, disk);
         Ok(DiskSource { origin, run: report.run, stopped: report.state == VmState::Stopped })
     }

@@ -7,6 +7,7 @@ use landfall_proto::id::{Epoch, Root, UnixMillis};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::seam::Time;
+use landfall_replica::folder::PinnedPoint;
 use landfall_replica::image::inspect;
 use landfall_vm::service::Frozen;
 use parking_lot::Mutex;
@@ -69,6 +70,10 @@ pub(super) struct SenderState {
     pub marked: Option<Frozen>,
     pub offered: Option<Offered>,
     pub sharing: Arc<Mutex<Sharing>>,
+    /// Whether it sends the VM's points, and leaves the VM itself to another sender.
+    pub reads_points: bool,
+    /// The point that its backlog leads to.
+    pub point: Option<Arc<PinnedPoint>>,
 }
 
 impl SenderState {
@@ -107,6 +112,7 @@ pub(super) fn load(
     discard(&sender_folder.next_spool())?;
     let (record, is_new) = Record::load(folder, relationship);
     if is_new {
+        sender_folder.remove_ahead();
         discard(&spool)?;
         Backlog::remove(sender_folder)?;
         record.save(folder)?;

@@ -47,7 +47,7 @@ pub struct Tally {
 }
 
 impl Tally {
-    fn new(primary: &Primary) -> Self {
+    pub(super) fn new(primary: &Primary) -> Self {
         let kept = Kept { relationship: primary.created_at, sender: primary.sender_epoch, ..Kept::default() };
         Self { kept: Arc::new(Mutex::new(kept)), loaded: Arc::default() }
     }

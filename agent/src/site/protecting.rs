@@ -99,8 +99,16 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
     let (enabled, unprotected): (Vec<_>, _) = vms.into_iter().partition(is_due);
     let no_way_home = state.permit(&to).err().map(|why| format!("after a failover the VMs could not come home: {why}"));
     let is_failed_over = enabled.iter().any(|vm| state.vm(vm.uuid).is_failed_over());
-    let is_final = is_failed_over
-        .then(|| "the failovers become final, which deletes the hourly points from before them. The VMs still belong to their home; `landfall site failback` brings them back later".to_owned());
+    let is_final = is_failed_over.then(|| {
+        let points = match state.level_with(&to) >= feature::SENDING_AHEAD {
+            true => format!("The VMs keep their recovery points here until {to} has one"),
+            false => format!("The VMs get no recovery points until their first copy has reached {to}"),
+        };
+        format!(
+            "the failovers become final. {points}. They still belong to their home; `landfall site failback` brings them \
+             back later"
+        )
+    });
     let warnings = no_way_home.into_iter().chain(is_final).collect();
     Ok(SiteProtected { protection: shown(&rule), enabled, replicated, unprotected, warnings })
 }

@@ -20,8 +20,7 @@ use crate::vms::status::census::{census, name};
 
 /// Marks the rows of the VMs that could leave this site in rounds.
 pub(super) async fn propose(context: &AgentContext, state: &State, run: &mut SiteRun) {
-    let level = state.peers.get(&run.peer).map(|peer| peer.list.level.0.min(state.level));
-    if run.goal != Goal::Failback || level < Some(feature::ROUNDS) {
+    if run.goal != Goal::Failback || state.level_with(&run.peer) < feature::ROUNDS {
         return;
     }
     let local = census(&context.node).await.local;

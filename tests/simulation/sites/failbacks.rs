@@ -8,6 +8,7 @@ use landfall_store::State;
 use tokio::time::sleep;
 
 use super::commands::date;
+use super::terminal::Answer;
 use super::world::{INTERVAL, MINUTE, SiteShape, cap};
 use super::{History, live};
 use crate::seeds::each_seed;
@@ -17,7 +18,7 @@ const AWAY: usize = 1;
 const DB: usize = 0;
 
 /// Too little for the log of a busy guest's whole round.
-const TIGHT_ROOM: u64 = 440 << 10;
+pub(super) const TIGHT_ROOM: u64 = 440 << 10;
 
 /// How far the database is when the trouble comes.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +69,7 @@ impl History {
         }
     }
 
-    fn limit_home(&self, room: Option<u64>) {
+    pub(super) fn limit_home(&self, room: Option<u64>) {
         for host in self.world.hosts_of(HOME) {
             let all = self.hypervisors();
             self.world.ground.limit(&all.hosts[host].root.join("data"), room.map(|room| STATE_BYTES + room / 2));
@@ -77,8 +78,8 @@ impl History {
         }
     }
 
-    async fn type_at_site(&mut self, site: usize, line: &str) {
-        self.type_at(self.world.agents_of(site)[0], line, false).await;
+    pub(super) async fn type_at_site(&mut self, site: usize, line: &str) -> Answer {
+        self.type_at(self.world.agents_of(site)[0], line, false).await
     }
 
     async fn lose_away_and_start_at_home(&mut self) {
@@ -123,7 +124,7 @@ impl History {
             }
             5 => {
                 self.type_at_site(AWAY, &format!("vm restore db --before {} --yes", date(self.now() - 2 * INTERVAL)))
-                    .await
+                    .await;
             }
             _ => self.disturb().await,
         }

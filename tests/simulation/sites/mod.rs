@@ -9,6 +9,7 @@
 mod accidents;
 mod advice;
 mod commands;
+mod destinations;
 mod ending;
 mod every_command;
 mod expectations;
@@ -17,6 +18,7 @@ mod ground;
 mod losses;
 mod people;
 mod proportions;
+mod restores_in_place;
 mod stories;
 mod terminal;
 mod unlike_hosts;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use hyper::Method;
 use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::run::{
     RunCancel, RunRequest, RunResult, RunSelector, RunStart, RunState, RunStatus, RunStep,
 };
@@ -102,7 +103,8 @@ pub(super) async fn first_points(limit: WaitSeconds, session: &mut Session<'_>) 
     loop {
         let vms: Vec<VmStatus> = session.fetch("/v1/vms").await?;
         let is_sent = |vm: &&VmStatus| vm.role == VmRole::Primary && vm.replica_cluster.is_some();
-        let Some(vm) = vms.iter().filter(is_sent).find(|vm| vm.last_point_at.is_none()) else { return Ok(()) };
+        let unsent = vms.iter().filter(is_sent).find(|vm| vm.last_point_at.is_none());
+        let Some(vm) = unsent.or(vms.iter().find(|vm| vm.phase == Some(Phase::Reversing))) else { return Ok(()) };
         if begun.elapsed() >= limit.duration() {
             return Err(timed_out("the rule is set", &format!("{} has no recovery point yet", vm.name), limit).into());
         }

@@ -12,10 +12,25 @@ use landfall_proto::id::{MemberId, StorageName, VmId};
 use landfall_proto::message::broker::PassedOver;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha20Rng;
 
 use super::placement::{self, Candidate, NodeState, PlacementRequest};
+use crate::codes;
+
+/// Whether all copies that `replica` should have are in sync.
+pub fn has_all_copies(state: &State, replica: &Replica) -> bool {
+    let hosts = state.members.values().filter(|member| !member.witness).count();
+    replica.in_sync.len() >= hosts.min(state.resolved_settings().copies)
+}
+
+/// Why a VM's own disks are not written in place without that.
+pub fn single_copy() -> Refusal {
+    Refusal::new(Class::Failed, codes::SINGLE_COPY, "it is written in place only while all its copies are in sync")
+        .remedy("`landfall vm show VM` at the other site shows its copies")
+}
 
 /// How long a node that has left a set, or was given up while it copied, is not asked again: it failed a moment ago,
 /// and each time that it fails anew the primary waits for it.

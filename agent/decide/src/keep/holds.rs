@@ -44,7 +44,7 @@ fn of_failovers(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms:
     let mut holds = Vec::from_iter(expiry.filter(|at| now < *at).map(|at| HoldReason::Cancelled.until(at)));
     let Some(first) = state.first_own_point(vm) else { return holds };
     let promotion = state.vm(vm).promotion;
-    let is_final = |one: &Promotion| matches!(one.state, PromotionState::Completed | PromotionState::Reversing);
+    let is_final = |one: &Promotion| one.state == PromotionState::Completed;
     let is_earlier = sequence < first && expiry.is_none() && !planted::is(Bug::EarlierPointsDisplaced);
     holds.extend((is_earlier && !promotion.is_some_and(is_final)).then_some(HoldReason::BeforeFailover.undated()));
     let starts = [promotion.map(|one| one.point), state.runs_from(vm)];

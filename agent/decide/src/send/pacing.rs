@@ -11,6 +11,8 @@ use landfall_proto::model::Primary;
 use landfall_proto::seam::Time;
 use landfall_store::State;
 
+use crate::failover::own_points::next_destination;
+
 /// What may be caught up after a pause, in time: a busy machine wakes a sender late, and in ten seconds this is 2.5 %
 /// of what the limit allows.
 pub const CATCH_UP: Duration = Duration::from_millis(250);
@@ -58,7 +60,8 @@ pub fn sending_nodes(state: &State) -> usize {
     let is_free =
         |primary: &&Primary| primary.rivals.is_empty() && primary.stopped.is_none() && primary.paused.is_none();
     let senders: BTreeSet<_> = state.primaries.values().filter(is_free).filter_map(|primary| primary.sender).collect();
-    let leaving = state.failovers().filter(|vm| state.outbound(vm.id).is_some());
+    let leaving =
+        state.failovers().filter(|vm| state.outbound(vm.id).is_some() || next_destination(state, vm.id).is_some());
     senders.len() + leaving.filter_map(|vm| Some(vm.replica?.holder)).collect::<BTreeSet<_>>().len()
 }
 

@@ -36,6 +36,8 @@ pub struct Observed {
     pub way_back: WayBack,
     /// After a failover: how much of its point is read back, as long as that goes on.
     pub verified_percent: Option<u8>,
+    /// During a reversal: how much of a point its next destination has.
+    pub sent_percent: Option<u8>,
 }
 
 /// What the site that a VM has left says to a reversal.
@@ -332,7 +334,7 @@ impl Advice<'_> {
                     waiting(format!("it does not start here yet; if that lasts, {back} returns it to where it was"));
                 Some(or(step, former.is_none().then_some(Action::Cancel)))
             }
-            _ => restarting(self.state, id).map(waiting).or_else(|| self.going_home()),
+            _ => restarting(self.state, id).map(waiting).or_else(|| self.going_home()).or_else(|| self.sending_ahead()),
         }
     }
 

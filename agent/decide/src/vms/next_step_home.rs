@@ -1,10 +1,11 @@
-//! The next step of a VM whose disks at its home a failback writes in rounds, or has written.
+//! The next step of a VM on its way from a failover: home in rounds, or to its next destination.
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::next::NextStep;
 use landfall_proto::model::Side;
 
-use super::{Advice, due, waiting};
+use super::{Advice, WayBack, due, waiting};
+use crate::failover::own_points::next_destination;
 
 const UNDER_WAY: &str = "its failback is under way; `landfall site status` shows how far it is";
 
@@ -14,8 +15,34 @@ impl Advice<'_> {
         if self.state.outbound(self.vm.id).is_some() {
             return Some(waiting(UNDER_WAY.to_owned()));
         }
+        if self.state.third_destination(self.vm.id).is_some() {
+            return None;
+        }
         let is_begun = self.state.refuse_overwritten(self.vm.id).is_err() && self.state.may_leave_in_rounds(self.vm.id);
         is_begun.then(|| self.repeat_failback(Side::Here))
+    }
+
+    /// Where the VM runs, while its points go to its next destination.
+    pub(super) fn sending_ahead(&self) -> Option<NextStep> {
+        let to = next_destination(self.state, self.vm.id).filter(|_| self.seen.verified_percent.is_none())?;
+        // What keeps its home from making a replica comes first.
+        if to == self.peer && self.seen.way_back != WayBack::Open {
+            return None;
+        }
+        if self.state.sending(self.vm.id)?.paused.is_some() {
+            let resume = format!("`landfall vm resume {}`", super::word(self.state, self.vm));
+            return Some(due(Side::Here, None, format!("it is paused, so {to} gets no point of it: {resume}")));
+        }
+        if !self.state.peers.contains(to) {
+            let sentence =
+                format!("{to} is no longer paired; `landfall site protect --to SITE` names another destination");
+            return Some(due(Side::Here, None, sentence));
+        }
+        let how_far = match (&self.seen.fault, self.seen.sent_percent) {
+            (Some(fault), _) => format!(": {}", fault.message),
+            (None, percent) => percent.map(|percent| format!(": {percent} %")).unwrap_or_default(),
+        };
+        Some(waiting(format!("it keeps its recovery points here until {to} has one{how_far}")))
     }
 
     fn repeat_failback(&self, site: Side) -> NextStep {

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use landfall_proto::Refusal;
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Level;
 use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
 use landfall_proto::model::DiskSpec;
 use landfall_replica::folder::leftover::manifest_of;
@@ -70,7 +69,7 @@ impl Failover {
             };
             let mut needs = Vec::new();
             if state.vm(vm).is_failed_over() {
-                let level = state.peers.get(&to).map_or(Level::FIRST, |peer| peer.list.level.0).min(state.level);
+                let level = state.level_with(&to);
                 let unsent = sum(&load, |disk| disk.written_bytes);
                 let passing_bytes = if level >= feature::PARTS { unsent.min(SPOOL_LEAST) } else { unsent };
                 needs.push(RoomNeed { passing_bytes, ..this.need_of_indexes(&load)? });

@@ -1,5 +1,5 @@
-//! Reversing a relationship at the node that runs the VM: the other cluster keeps a replica, then the VM is this
-//! cluster's.
+//! Reversing a relationship at the node that runs the VM: the other cluster keeps a replica and gets a point, then the
+//! VM is this cluster's.
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
@@ -9,6 +9,7 @@ use landfall_store::State;
 use tokio::time::timeout;
 
 use crate::decide::failover::next_task::is_own;
+use crate::decide::failover::own_points::next_destination;
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::Node;
@@ -38,11 +39,17 @@ pub(crate) async fn ask_to_keep(
 
 impl Failover {
     pub(in crate::failover) async fn go_the_other_way(&self, vm: VmId, promotion: Promotion) -> Result<(), Refusal> {
-        self.step(vm, Step::Reversing, Some(vm));
         let state = self.node.state();
+        let is_unsent = next_destination(&state, vm).is_some() && !self.senders.has_sent_ahead(vm);
+        if !is_unsent {
+            self.step(vm, Step::Reversing, Some(vm));
+        }
         // A destination that was named has agreed before that was committed.
-        if state.destination(vm).is_none() {
+        if state.destination(vm).is_none() && !self.senders.has_sent_ahead(vm) {
             ask_to_keep(&self.node, &state, vm, &promotion, false).await?.into_iter().next().map_or(Ok(()), Err)?;
+        }
+        if is_unsent {
+            return self.senders.send_ahead(vm).await;
         }
         self.commit(vm, FailoverStep::Reversed { id: promotion.id }).await?;
         if let Some(replica) = state.replicas.get(&vm) {

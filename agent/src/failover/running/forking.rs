@@ -12,7 +12,7 @@ use landfall_store::State;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::decide::failover::own_points::{is_arriving, is_fork_due};
+use crate::decide::failover::own_points::{is_fork_due, is_reversed_by_run};
 use crate::decide::keep::holds::fork_back_from;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::{CHECK_INTERVAL, Failover, RETRY_PAUSE};
@@ -109,7 +109,7 @@ impl Failover {
     pub(super) async fn track_from_start(&self, vm: VmId, run: &RunFolder) {
         let state = self.node.state();
         if state.knows_own_points()
-            && !is_arriving(&state, vm)
+            && !is_reversed_by_run(&state, vm)
             && let Err(refusal) = own::track_from_start(&self.node, vm, run).await
         {
             tracing::info!(%vm, %refusal, "the writes of a failed-over VM are not recorded from its start");

@@ -140,7 +140,8 @@ impl Failover {
         report.ok_or_else(|| Refusal::new(Class::Failed, codes::STILL_RUNNING, "the VM has not stopped"))
     }
 
-    async fn send_last_writes(&self, run: &Wanted) -> Result<Taken, Refusal> {
+    /// Takes a point with all that the stopped VM has written.
+    pub(in crate::failover) async fn send_last_writes(&self, run: &Wanted) -> Result<Taken, Refusal> {
         let vm = run.replica.vm.id;
         let excluded = self.node.state().site.excluded(vm).to_vec();
         for _ in 0..LAST_POINT_TRIES {

@@ -164,7 +164,9 @@ impl Failover {
             VmState::Stopped => Step::Stopped,
         };
         self.step(vm, step, Some(run_vm));
-        self.fault(vm, Task::Watch, report.fault);
+        // The fault of a VM that is off says why it is off.
+        let ahead = self.senders.figures_ahead(vm).filter(|_| step == Step::Running).and_then(|figures| figures.fault);
+        self.fault(vm, Task::Watch, report.fault.or(ahead));
     }
 
     /// Makes the images, registers the VM and starts it. Every part may be done again.

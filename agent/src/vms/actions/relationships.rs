@@ -7,7 +7,7 @@ use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalVm;
-use landfall_proto::model::{Command, Frequency, Outcome, Replica, SiteChange, VmSpec};
+use landfall_proto::model::{Command, Frequency, Label, Outcome, Replica, SiteChange, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::state::{FormerOptions, check_start};
 use tokio::time::{Instant, sleep, timeout};
@@ -270,6 +270,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     } else if let Some(detach) = super::resolving::detaching(context, &state, id).await? {
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;
     } else if state.replicas.contains(&id) {
+        refuse_target_of_restore(node, id)?;
         node.proposer.commit(Command::RemoveReplica { vm: id, primary: None }).await?;
     } else if state.site.protection.is_some() || state.guests().next().is_some() {
         node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Exempt(id)))).await?;
@@ -281,6 +282,17 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     }
     node.events.record(Happening::info("replication_disabled", format!("{named} is no longer replicated")).vm(id));
     Ok(VmDisabled { uuid: id, name: named, replica_left, ends_by_itself })
+}
+
+/// While a restore writes in place, the VM exists only in its replica.
+fn refuse_target_of_restore(node: &Node, vm: VmId) -> Result<(), Refusal> {
+    let state = node.state();
+    let target = state.site.labels_of(vm, node.outside.clock.wall()).find(|label| label.text == Label::IN_PLACE);
+    let Some(point) = target.map(|label| label.point.sequence) else { return Ok(()) };
+    let message = format!("a restore in place at its own site may still need point {point} of VM {vm}");
+    Err(Refusal::new(Class::Refused, codes::SITE_RUN, message).field("vm").remedy(format!(
+        "once `landfall site status` there shows its end, disable the VM there, or first run `landfall point remove {vm} --point {point}`"
+    )))
 }
 
 /// Hands a replica to another node of this cluster.

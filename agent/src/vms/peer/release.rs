@@ -166,7 +166,8 @@ async fn replica_runs(context: &AgentContext, state: &State, replica: &Replica) 
 pub async fn runs(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let node = &context.node;
     let state = node.state();
-    if let Some(replica) = state.replicas.get(&vm).filter(|replica| replica.primary == *from) {
+    let is_its = |replica: &&Replica| replica.primary == *from || state.destination(vm) == Some(from);
+    if let Some(replica) = state.replicas.get(&vm).filter(is_its) {
         return replica_runs(context, &state, replica).await;
     }
     let may_ask = |primary: &&Primary| primary.to == *from || state.has_idle_replica(vm, from);

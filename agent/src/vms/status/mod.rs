@@ -172,6 +172,8 @@ async fn replica_status(
         tokio::join!(asked, figures_of_copies(context, replica), reports::of(context, state, &vm));
     let all = holder.iter().chain(copies.iter().map(|(_, figures)| figures));
     let read_back_at = all.filter_map(|figures| figures.read_back_at.0).min();
+    let sent = holder.as_ref().and_then(|figures| figures.sender.as_ref()?.reading.0.copy);
+    reports.seen.sent_percent = sent.map(|copy| (copy.done_bytes / (copy.total_bytes / 100).max(1)).min(99) as u8);
     let holder = holder.and_then(|figures| figures.holder);
     let now = context.node.outside.clock.wall();
     let copies =

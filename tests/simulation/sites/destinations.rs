@@ -1,0 +1,118 @@
+//! Histories of failed-over VMs that get another destination over a slow line (R21). The seed chooses what happens meanwhile.
+
+use std::time::Duration;
+
+use landfall_proto::model::PromotionState;
+use tokio::time::sleep;
+
+use super::commands::date;
+use super::watching::points_in;
+use super::world::{INTERVAL, MINUTE, SiteShape, cap};
+use super::{History, live};
+use crate::seeds::each_seed;
+
+const HOME: usize = 0;
+const AWAY: usize = 1;
+const THIRD: usize = 2;
+const DB: usize = 0;
+
+/// On it a first copy takes several intervals.
+const SLOW_LINE: u32 = 2_000;
+
+const TROUBLES: u64 = 8;
+
+impl History {
+    /// The number of the database's newest point on each host of `site` that has one.
+    fn newest_points(&self, site: usize) -> Vec<u64> {
+        let folder = |host: usize| self.hypervisors().hosts[host].storage().join(self.id(DB).to_string());
+        let newest = |host| Some(points_in(&folder(host)).pop()?.sequence);
+        self.world.hosts_of(site).into_iter().filter_map(newest).collect()
+    }
+
+    fn is_reversing(&self) -> bool {
+        let promotion = self.world.state(AWAY).and_then(|state| state.vm(self.id(DB)).promotion.cloned());
+        promotion.is_some_and(|promotion| promotion.state == PromotionState::Reversing)
+    }
+
+    /// Waits for the reversal, and holds it against the third site's points at that very moment.
+    async fn until_reversed(&mut self) {
+        let deadline = self.now() + 60 * MINUTE;
+        while self.is_reversing() {
+            assert!(self.now() < deadline, "the third site gets no point");
+            sleep(Duration::from_millis(50)).await;
+        }
+        assert!(!self.newest_points(THIRD).is_empty(), "its points have ended before its destination has one");
+    }
+
+    async fn meanwhile(&mut self, kind: u64) {
+        let host = self.hypervisors().running(self.id(DB))[0];
+        match kind {
+            0 => self.until_reversed().await,
+            1 => {
+                self.lose_host(host).await;
+                self.pass(MINUTE).await;
+                let line = format!("site failover --lost-host {} --yes", self.world.nodes[host].name);
+                self.type_at_site(AWAY, &line).await;
+                assert_eq!(self.runs_at(DB, AWAY), 1, "the database does not start from its second copy");
+                self.until_reversed().await;
+            }
+            2 => {
+                self.world.kill_agent(host).await;
+                self.world.start_agent(host).await;
+                self.lose(THIRD).await;
+                self.pass(MINUTE).await;
+                self.repair_host(self.world.hosts_of(THIRD)[0]).await;
+                self.until_reversed().await;
+            }
+            3 => {
+                self.repair_host(self.world.hosts_of(HOME)[0]).await;
+                self.pass(INTERVAL).await;
+                self.type_at_site(AWAY, "site failback --yes --no-wait").await;
+            }
+            4 => {
+                let line = format!("vm restore db --before {} --yes --no-wait", date(self.now() - INTERVAL));
+                self.type_at_site(AWAY, &line).await;
+            }
+            5 => {
+                self.change_disks();
+                self.replace_disk().await;
+                self.until_reversed().await;
+            }
+            6 => self.disturb().await,
+            _ => self.step(History::something_in_an_outage).await,
+        }
+    }
+}
+
+async fn history(seed: u64) -> String {
+    let shapes = [1, 3, 1].map(|hosts| SiteShape { hosts, shares_storage: false });
+    live(History::new(seed, &shapes, vec![[0, 1], [1, 2], [0, 2]]).with_busy_guests(16), async |history| {
+        history.lose(HOME).await;
+        history.pass(INTERVAL).await;
+        history.type_at_site(AWAY, &format!("site failover {} --yes", cap(HOME))).await;
+        history.pass(2 * INTERVAL).await;
+        history.world.narrow_lines(SLOW_LINE);
+        history.type_at_site(AWAY, &format!("site protect --to {} --yes", cap(THIRD))).await;
+        let before = history.newest_points(AWAY).into_iter().max();
+        history.pass(2 * INTERVAL).await;
+        let newer = history.newest_points(AWAY).into_iter().filter(|newest| Some(*newest) > before);
+        assert!(history.is_reversing() && newer.count() == 2, "its points have ended before its destination has one");
+        let said = history.world.call(history.world.agents_of(AWAY)[0], "failover status db").await.stdout;
+        assert!(said.contains("keeps its recovery points here until"), "{said}");
+        history.meanwhile(seed % TROUBLES).await;
+        history.pause(&[0, 8, 40]).await;
+        history.world.net.widen_all();
+        history.end().await;
+    })
+    .await
+}
+
+#[test]
+fn points_and_copies_last_until_the_next_destination_has_a_point() {
+    each_seed("sites::destinations::points_and_copies_last_until_the_next_destination_has_a_point", 2, history);
+}
+
+#[test]
+fn they_last_so_in_further_histories() {
+    each_seed("sites::destinations::they_last_so_in_further_histories", 14, |seed| history(seed + 2));
+}
