@@ -99,16 +99,18 @@ impl Story<'_> {
 
     /// Counts from `begin` until the other site has a point of each guest's content, and has merged the older ones.
     fn measure(&mut self, flow: &'static str, changed: u64, compared: u64, begin: impl FnOnce(&mut Self)) {
+        self.count(flow, changed, compared, |story| {
+            begin(story);
+            story.arrives(flow);
+            story.outlive_points();
+        });
+    }
+
+    fn count(&mut self, flow: &'static str, changed: u64, compared: u64, work: impl FnOnce(&mut Self)) {
         let Self { home: at_home, away: at_away, .. } = *self;
         let before = self.sent();
         let mut home = Spent::default();
-        let away = at_away.spend(|| {
-            home = at_home.spend(|| {
-                begin(self);
-                self.arrives(flow);
-                self.outlive_points();
-            });
-        });
+        let away = at_away.spend(|| home = at_home.spend(|| work(self)));
         let cost = Cost { flow, changed, compared, home, away, sent: self.sent().saturating_sub(before) };
         println!("{cost:?}");
         self.costs.push(cost);
@@ -181,7 +183,7 @@ impl Story<'_> {
     /// The log of the image fits beside that. The volume's fits nowhere, and is written in place.
     fn come_home(&mut self, data: u64) {
         let (home, away) = (self.home.node, self.away.node);
-        self.measure(FIRST_ROUND, 2 * NIGHT, 2 * data + NIGHT, |_| {
+        self.count(FIRST_ROUND, 2 * NIGHT, 2 * data + NIGHT, |_| {
             away.cli(["site", "failback", "--yes", "--no-wait", "--in-place"]);
             eventually(LONG, "a short round", || {
                 let run = away.cli(["site", "status", "last"]);

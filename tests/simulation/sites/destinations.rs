@@ -17,7 +17,7 @@ const THIRD: usize = 2;
 const DB: usize = 0;
 
 /// On it a first copy takes several intervals.
-const SLOW_LINE: u32 = 2_000;
+const SLOW_LINE: u32 = 4_000;
 
 const TROUBLES: u64 = 8;
 
@@ -97,7 +97,7 @@ async fn history(seed: u64) -> String {
         history.pass(2 * INTERVAL).await;
         let newer = history.newest_points(AWAY).into_iter().filter(|newest| Some(*newest) > before);
         assert!(history.is_reversing() && newer.count() == 2, "its points have ended before its destination has one");
-        let said = history.world.call(history.world.agents_of(AWAY)[0], "failover status db").await.stdout;
+        let said = history.world.call(history.world.agents_of(AWAY)[0], "doctor").await.stdout;
         assert!(said.contains("keeps its recovery points here until"), "{said}");
         history.meanwhile(seed % TROUBLES).await;
         history.pause(&[0, 8, 40]).await;

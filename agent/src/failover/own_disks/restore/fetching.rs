@@ -15,6 +15,7 @@ use landfall_replica::image::change_set::{ChangeSetWriter, logged_bytes};
 use landfall_replica::image::durable::{self, total_bytes};
 use landfall_replica::image::extent::{self, Order};
 use landfall_replica::image::restore::late_log;
+use landfall_replica::image::room::{self, Reservation};
 use landfall_replica::pack::Unpacker;
 use landfall_store::State;
 use landfall_vm::aside::wait;
@@ -22,6 +23,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::images::Prepared;
+use super::parts::Parts;
 use super::{Failover, has_ended};
 use crate::codes;
 use crate::decide::failover::log_room;
@@ -41,23 +43,31 @@ struct OpenLog {
     path: PathBuf,
     writer: ChangeSetWriter,
     order: Order,
+    /// That of a part, whose size is known. Any other log reserves its room as it grows.
+    _room: Option<Reservation>,
 }
 
 impl OpenLog {
-    /// The log at `path`; `None` if it is complete. That of a part begins anew, where the images are `written`. Blocks.
-    fn open(path: &Path, written: Option<FetchPlace>) -> Result<Option<Self>, Refusal> {
+    /// The log at `path`; `None` if it is complete. That of a part begins anew, where the images are written. Blocks.
+    fn open(path: &Path, parts: Option<&Parts>) -> Result<Option<Self>, Refusal> {
         let mut order = Order::default();
-        written.into_iter().for_each(|place| order.passed(place.disk, place.offset));
-        let writer = match written.is_none().then(|| ChangeSetWriter::resume(path, u64::MAX)) {
-            Some(Ok((_, found))) if found.complete => return Ok(None),
-            Some(Ok((writer, found))) => {
+        if let Some(Parts { bytes, written, .. }) = parts {
+            order.passed(written.disk, written.offset);
+            let writer = ChangeSetWriter::create(path, None)?;
+            let room = room::reserve(durable::folder_of(path), "a part of a restore", *bytes)?;
+            return Ok(Some(Self { path: path.to_owned(), writer, order, _room: Some(room) }));
+        }
+        let writer = match ChangeSetWriter::resume(path, u64::MAX) {
+            Ok((_, found)) if found.complete => return Ok(None),
+            Ok((writer, found)) => {
                 order = found.order;
                 writer
             }
-            _ => ChangeSetWriter::create(path, None)?,
+            Err(_) => ChangeSetWriter::create(path, None)?,
         };
         // Guests may write to the same file system.
-        Ok(Some(Self { path: path.to_owned(), writer: writer.leaving(left_free(total_bytes(path)?)), order }))
+        let writer = writer.leaving(left_free(total_bytes(path)?));
+        Ok(Some(Self { path: path.to_owned(), writer, order, _room: None }))
     }
 }
 
@@ -69,7 +79,8 @@ impl Failover {
         let late_to = prepared.ahead.filter(|ahead| *ahead != prepared.from);
         let path = if late_to.is_some() { late_log(&self.restore_log(vm)) } else { self.restore_log(vm) };
         let written = prepared.parts.as_ref().map(|parts| parts.written);
-        let Some(log) = blocking(move || OpenLog::open(&path, written)).await? else { return Ok(None) };
+        let parts = prepared.parts.clone();
+        let Some(log) = blocking(move || OpenLog::open(&path, parts.as_ref())).await? else { return Ok(None) };
         let asked = Box::new(FetchHello {
             vm,
             from: prepared.from,
@@ -105,7 +116,7 @@ impl Failover {
     fn fill_log(
         &self,
         vm: VmId,
-        OpenLog { path, mut writer, mut order }: OpenLog,
+        OpenLog { path, mut writer, mut order, _room }: OpenLog,
         prepared: &Prepared,
         mut frames: mpsc::Receiver<DataRequest>,
     ) -> Result<Option<FetchPlace>, Refusal> {

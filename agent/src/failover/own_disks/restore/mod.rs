@@ -188,6 +188,14 @@ impl Failover {
                 self.save_prepared(restore.vm(), anew.clone()).await?;
                 complete(&anew).await
             }
+            // What the guest has written meanwhile does not fit beside the log.
+            Err(why) if why.code == codes::NO_ROOM && restore.in_place && prepared.parts.is_none() => {
+                let mut anew = Prepared { ahead: None, ..prepared.clone() };
+                self.save_prepared(restore.vm(), anew.clone()).await?;
+                anew.parts = Some(self.parts_of(&anew).await?);
+                self.update_prepared(restore.vm(), anew.clone()).await?;
+                complete(&anew).await
+            }
             done => done,
         }
     }

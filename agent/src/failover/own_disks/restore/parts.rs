@@ -72,6 +72,11 @@ impl Failover {
             return log_room::refuse(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes)
                 .map(|()| None);
         }
+        self.parts_of(prepared).await.map(Some)
+    }
+
+    /// The parts for the room that this host has now.
+    pub(super) async fn parts_of(&self, prepared: &Prepared) -> Result<Parts, Refusal> {
         // A short block amid an image has no entry of its own in the index.
         let is_odd = |disk: &&RestoredDisk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES);
         if let Some(disk) = prepared.disks.iter().find(is_odd) {
@@ -79,7 +84,8 @@ impl Failover {
             return Err(unusable(why)
                 .remedy("give its host room in a storage location or `work_dir`, and leave --in-place out"));
         }
-        Ok(Some(Parts { bytes: place.part_bytes(), ..Parts::default() }))
+        let place = self.place_for(images_of(&prepared.disks)).await?;
+        Ok(Parts { bytes: place.part_bytes(), ..Parts::default() })
     }
 
     /// Has the next part in the log, checked and recorded.
