@@ -175,6 +175,11 @@ impl HomeDisks {
         Some(&self.record.round.as_ref()?.point)
     }
 
+    /// Whether the round that is begun is more than the fetching of one new disk.
+    pub fn has_log_of_guest(&self) -> bool {
+        self.record.round.as_ref().is_some_and(|round| !matches!(round.scope, Scope::Disk(_)))
+    }
+
     /// Begins a round in place of any other. Its `log` is that file.
     pub fn begin_round(&mut self, point: OfferedPoint, scope: Scope, log: PathBuf) -> Result<(), Refusal> {
         self.drop_round()?;

@@ -78,6 +78,10 @@ impl Failover {
         self.homecomings.lock().retain(|vm, _| {
             arriving(state, *vm).is_some() || state.site.is_being_restored(*vm) || state.site.restore_of(*vm).is_some()
         });
+        // A failback from a replica holds the volumes itself.
+        for (_, home) in self.homecomings.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm)) {
+            home.rounds = None;
+        }
         // What an earlier run has found says nothing of the next.
         let is_idle = |vm: &VmId| state.site.inbound.contains(vm) && state.inbound_step(*vm) < Some(RunStep::Writing);
         for (_, home) in self.homecomings.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {

@@ -175,10 +175,14 @@ impl Failover {
     async fn complete_log(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
         let complete = async |prepared: &Prepared| {
             // A part is fetched with its check, once the images are open.
-            if prepared.parts.is_none() {
-                self.fetch(restore.vm(), prepared).await?;
+            let fetched = if prepared.parts.is_none() { self.fetch(restore.vm(), prepared).await } else { Ok(None) };
+            match fetched {
+                Err(why) if why.code == codes::NO_ROOM && restore.in_place => {
+                    self.check_images(restore, &self.turn_to_parts(restore.vm(), prepared).await?).await
+                }
+                Err(why) => Err(why),
+                Ok(_) => self.check_images(restore, prepared).await,
             }
-            self.check_images(restore, prepared).await
         };
         let is_outdated =
             |why: &Refusal| [codes::NOT_FOUND, codes::DISKS_CHANGED, codes::ROOT_MISMATCH].contains(&why.code.as_str());
@@ -186,14 +190,6 @@ impl Failover {
             Err(why) if prepared.ahead.is_some() && is_outdated(&why) => {
                 let anew = Prepared { ahead: None, ..prepared.clone() };
                 self.save_prepared(restore.vm(), anew.clone()).await?;
-                complete(&anew).await
-            }
-            // What the guest has written meanwhile does not fit beside the log.
-            Err(why) if why.code == codes::NO_ROOM && restore.in_place && prepared.parts.is_none() => {
-                let mut anew = Prepared { ahead: None, ..prepared.clone() };
-                self.save_prepared(restore.vm(), anew.clone()).await?;
-                anew.parts = Some(self.parts_of(&anew).await?);
-                self.update_prepared(restore.vm(), anew.clone()).await?;
                 complete(&anew).await
             }
             done => done,

@@ -75,8 +75,16 @@ impl Failover {
         self.parts_of(prepared).await.map(Some)
     }
 
+    /// Gives up the log of `prepared`, and records parts for the room that this frees.
+    pub(super) async fn turn_to_parts(&self, vm: VmId, prepared: &Prepared) -> Result<Prepared, Refusal> {
+        let mut anew = Prepared { ahead: None, ..prepared.clone() };
+        self.save_prepared(vm, anew.clone()).await?;
+        anew.parts = Some(self.parts_of(&anew).await?);
+        self.update_prepared(vm, anew.clone()).await.map(|()| anew)
+    }
+
     /// The parts for the room that this host has now.
-    pub(super) async fn parts_of(&self, prepared: &Prepared) -> Result<Parts, Refusal> {
+    async fn parts_of(&self, prepared: &Prepared) -> Result<Parts, Refusal> {
         // A short block amid an image has no entry of its own in the index.
         let is_odd = |disk: &&RestoredDisk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES);
         if let Some(disk) = prepared.disks.iter().find(is_odd) {

@@ -126,7 +126,7 @@ impl Failover {
         let wanted = specs(point);
         wanted.iter().try_for_each(|disk| crate::node::zeroes::check(&self.node, disk))?;
         self.add_own_files(fetch).await?;
-        let has_begun = rounds.with(|disks| Ok(disks.branch().is_some() || disks.open_round().is_some())).await?;
+        let has_begun = rounds.with(|disks| Ok(disks.branch().is_some() || disks.has_log_of_guest())).await?;
         if !has_begun && self.inbound(rounds.vm)?.content == HomeContent::Old {
             self.fetch_definition(fetch).await?;
             self.try_definition(fetch).await?;

@@ -194,7 +194,8 @@ impl Failover {
             if bytes > place.bytes && known_bytes.is_none() {
                 bytes = disks.measure(&fetch.point, &mut fetch.line, place.bytes)?.unwrap_or(bytes);
             }
-            if bytes > place.bytes && self.has_other_log(vm) {
+            // The other VMs wait for one that is torn.
+            if bytes > place.bytes && self.has_other_log(vm) && self.inbound(vm)?.content != HomeContent::Torn {
                 let message = "it waits for the room that the log of another VM takes";
                 return Err(Refusal::new(Class::Unreachable, codes::NO_ROOM, message));
             }

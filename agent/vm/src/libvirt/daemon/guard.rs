@@ -275,10 +275,7 @@ pub(in crate::libvirt) async fn end(virsh: &Virsh, open: &Armed) {
             Armed::Bitmap(vm, name) => remove_unmarked(virsh, *vm, name).await.is_ok(),
             Armed::Witnesses(vm) => end_witnesses(virsh, *vm).await.is_ok(),
             Armed::Helper(id) => end_helper(virsh, *id).await.is_ok(),
-            Armed::Paused(vm) => {
-                let resumed = virsh.run(CHANGE, &["resume", &vm.to_string()]).await;
-                !matches!(resumed, Err(Failure { trouble: Trouble::NoDaemon | Trouble::Silent, .. }))
-            }
+            Armed::Paused(vm) => end_pause(virsh, *vm).await,
             Armed::Frozen(vm) => {
                 ask_guest(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_unfrozen(&failure))
             }
@@ -297,6 +294,18 @@ fn has_qemu(vm: VmId) -> bool {
     let Ok(processes) = fs::read_dir("/proc") else { return true };
     let mut commands = processes.flatten().filter_map(|process| fs::read(process.path().join("cmdline")).ok());
     commands.any(|command| String::from_utf8_lossy(&command).contains(&argument))
+}
+
+/// Whether the pause is over. `resume` also fails for a VM that runs, and while libvirt is still starting it.
+async fn end_pause(virsh: &Virsh, vm: VmId) -> bool {
+    let id = vm.to_string();
+    if virsh.run(CHANGE, &["resume", &id]).await.is_ok() {
+        return true;
+    }
+    match virsh.run(ASK, &["domstate", &id, "--reason"]).await {
+        Ok(state) => !["paused (user)", "paused (starting up)"].contains(&state.trim()),
+        Err(failure) => failure.trouble == Trouble::NoDomain,
+    }
 }
 
 async fn end_helper(virsh: &Virsh, id: VmId) -> Result<(), Failure> {

@@ -70,7 +70,7 @@ pub(in crate::libvirt) async fn begin_bitmaps(
     }
     if found.iter().any(|found| found.in_memory) {
         let stamps = Stamps::of(host, vm, run, &found).await;
-        if stamps.are_telling() && is_locked(&host.private.join(REPLICAS), vm) {
+        if stamps.are_known() && is_locked(&host.private.join(REPLICAS), vm) {
             host.unstarted.0.lock().insert(vm, Arrived { recorded, stamps });
         }
     }

@@ -68,7 +68,12 @@ impl Stamps {
 
     /// Whether they tell of every write that matters: of each disk, or the VM is barred from starting anywhere.
     pub(super) fn are_telling(&self) -> bool {
-        self.is_leaving || self.all.iter().all(|(_, stamp)| *stamp != Stamp::Unknown)
+        self.is_leaving || self.are_known()
+    }
+
+    /// Whether each disk has one.
+    pub(super) fn are_known(&self) -> bool {
+        self.all.iter().all(|(_, stamp)| *stamp != Stamp::Unknown)
     }
 }
 
