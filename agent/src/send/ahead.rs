@@ -25,6 +25,7 @@ use super::session::{Session, SessionError};
 use super::{Sender, SenderState, identity, prepare};
 use crate::codes;
 use crate::decide::failover::own_points::next_destination;
+use crate::decide::send::resync::Indexes;
 use crate::node::blocking::blocking;
 
 /// After a point that has taken less, the VM's own sender has little to catch up on.
@@ -111,7 +112,15 @@ impl Sender {
             before = took;
         }
         drop(self.in_folder(SenderFolder::remove).await);
+        *own.traffic_ahead.lock() = Some(self.tally.traffic());
         *own.sent_ahead.lock() = line.record.acknowledged.map(|content| content.tip.root);
+    }
+
+    /// Has the first sender after a reversal show the comparison and the traffic of the points that went ahead.
+    pub(super) fn follow_ahead(&self, session: &Session) -> Result<(), Refusal> {
+        let Some(traffic) = self.sender_folder.traffic_ahead.lock().take_if(|_| !self.is_own()) else { return Ok(()) };
+        self.tally.count_traffic(traffic.sent_bytes, traffic.wire_bytes);
+        self.record_comparison(session, Indexes::Whole)
     }
 
     /// Spools the next part of the point that is being sent, or the change set that lists it.

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
+use landfall_proto::message::control::Traffic;
 use landfall_vm::aside::wait;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -41,6 +42,8 @@ pub struct SenderFolder {
     turn_ahead: Arc<Mutex<()>>,
     /// The content of the last of those points, once no more are to be sent.
     pub(super) sent_ahead: Arc<parking_lot::Mutex<Option<Root>>>,
+    /// What those points have cost, until the next sender of the VM has counted it.
+    pub(super) traffic_ahead: Arc<parking_lot::Mutex<Option<Traffic>>>,
 }
 
 impl SenderFolder {
@@ -56,6 +59,7 @@ impl SenderFolder {
             form: Arc::default(),
             turn_ahead: Arc::default(),
             sent_ahead: Arc::default(),
+            traffic_ahead: Arc::default(),
         }
     }
 

@@ -38,6 +38,7 @@ impl Sender {
     /// The backlog against what the holder of `session` has. It has an index for each disk.
     pub(super) async fn prepare(&self, line: &mut SenderState, session: &mut Session) -> Result<Backlog, SessionError> {
         self.refuse_unsendable()?;
+        self.follow_ahead(session)?;
         *self.sender_folder.form.lock() = room::index_form(self.node.state().level);
         let mut saved = self.saved_backlog().await?;
         let goes_on = saved.as_ref().is_some_and(|saved| session.is_prepared || is_same(saved.base, session.newest));
