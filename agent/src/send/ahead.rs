@@ -18,7 +18,6 @@ use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 
 use super::backlog::{Backlog, DiskBacklog};
-use super::direct::Offered;
 use super::folder::SenderFolder;
 use super::senders::{Senders, Source};
 use super::session::{Session, SessionError};
@@ -129,7 +128,6 @@ impl Sender {
         line: &mut SenderState,
         session: &mut Session,
     ) -> Result<(), SessionError> {
-        line.offered = Some(Offered::default());
         let saved = self.saved_backlog().await?.filter(|saved| saved.base == session.newest);
         let mut backlog = match saved.filter(|_| line.point.is_some()) {
             Some(saved) => saved,

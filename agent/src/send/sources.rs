@@ -40,6 +40,9 @@ impl Sender {
 
     /// The disks that can be read directly. Only an instant without a mark to start from offers all of them.
     pub(super) async fn offered(&self, line: &mut SenderState) -> Result<Offered, Refusal> {
+        if line.reads_points {
+            return Ok(Offered::default());
+        }
         let is_sent = |target: &_| self.primary.vm.disks.iter().any(|disk| disk.target == *target);
         let report = self.report()?;
         let mut guests = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
@@ -60,11 +63,13 @@ impl Sender {
         pass: &Pass,
         disk: &DiskSpec,
     ) -> Result<DiskSource, Refusal> {
+        // A point can be sent also if somebody has migrated its VM away.
+        if let Some(point) = &line.point {
+            let origin = Origin::Point(Arc::clone(point), disk.target.clone());
+            return Ok(DiskSource { origin, run: Default::default(), stopped: false });
+        }
         let report = self.report()?;
-        let origin = match &line.point {
-            Some(point) => Origin::Point(Arc::clone(point), disk.target.clone()),
-            None => Origin::of(&self.node, &report, disk, self.busy_wait()).await?,
-        };
+        let origin = Origin::of(&self.node, &report, disk, self.busy_wait()).await?;
         let origin = origin.within(&line.sharing).or_direct(pass, disk);
         Ok(DiskSource { origin, run: report.run, stopped: report.state == VmState::Stopped })
     }
