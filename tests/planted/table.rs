@@ -165,7 +165,7 @@ fn of_whole_sites() -> Vec<Found> {
         seeded("1", line(OffAssumed, "R18", Simulation, "sites::stories::hosts::a_vm_that_has_left_its_definition_behind_is_sent_from_its_new_host_and_counts_as_running", "right: Some(3)")),
         by_history("2..3", LossNotAnnounced, "R15", "but was announced as of"),
         seeded("3..4", line(PartListed, "R20", Simulation, TIGHT_HISTORY, "is torn")),
-        seeded("1..2", line(PartOverwritesPoint, "R20", Simulation, TIGHT_HISTORY, "is torn")),
+        seeded("3..4", line(PartOverwritesPoint, "R20", Simulation, TIGHT_HISTORY, "is torn")),
         seeded("3..4", line(RoundForgetsWrites, "R20", Simulation, TIGHT_HISTORY, "is torn")),
         seeded("1", line(LostImagesMadeAnew, "R15", Simulation, "sites::stories::runs::a_vm_whose_images_are_gone_starts_from_its_newest_point_and_not_from_its_first", "lost")),
         seeded("1", line(LostRunForgotten, "R18", Simulation, "sites::stories::runs::a_lost_host_that_returns_after_the_vm_was_adopted_does_not_adopt_its_old_copy", "the lost host still has the VM")),

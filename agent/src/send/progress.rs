@@ -28,7 +28,12 @@ pub(super) struct Progress {
 impl Progress {
     /// That of the round of `backlog`. No more is sent than the images hold.
     pub(super) async fn of_round(sender: &Sender, backlog: &Backlog) -> Result<Self, Refusal> {
-        let mut images = sender.report()?.images;
+        let Ok(mut images) = sender.report().map(|report| report.images) else {
+            // The points of a VM that was migrated away are sent without it.
+            let mut progress = Self::of(sender, backlog.sent_bytes + backlog.left_bytes());
+            progress.earlier_bytes = backlog.sent_bytes;
+            return Ok(progress);
+        };
         images.retain(|image| backlog.disks.iter().any(|disk| disk.spec.target == image.target));
         let held = |image: &Image| allocated(image).map_or(image.bytes, |bytes| bytes.min(image.bytes));
         let held: BTreeMap<_, _> =
