@@ -42,8 +42,9 @@ fn debians_database_outlives_the_host_that_it_failed_over_to_and_comes_home_to_i
     let Some(volume) = Volume::new("a failed-over Debian outlives its host", file.len()) else { return };
     image(&["convert", "-n", "-t", "none", "-f", "raw", "-O", "raw", path(&disk), &volume.device]);
     // Its `data_dir` and its storage together have a quarter of the guest's data.
-    let room = file.blocks() * 512 / 8;
-    let (r, p) = (away(&site), one_host(&site, home, P_CAP, [STATE_BYTES + room, room]));
+    let quarter = file.blocks() * 512 / 4;
+    let of_root = quarter / 8;
+    let (r, p) = (away(&site), one_host(&site, home, P_CAP, [STATE_BYTES + of_root, quarter - of_root]));
     let p1 = p.first();
     pair(&p, &r);
     allow_return(&p);
