@@ -74,7 +74,9 @@ impl Failover {
         if report.state == VmState::Running {
             // So that it starts again if it does not move in after all.
             folder.forget_start()?;
-            self.owe_start(vm).await?;
+            if !self.owe_start(vm).await? {
+                return Ok(());
+            }
             timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
         }
         // This puts its definition and its firmware's state beside its images.

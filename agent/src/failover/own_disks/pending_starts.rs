@@ -48,10 +48,11 @@ pub(crate) async fn settle(node: &Node, vm: VmId) -> Result<(), Refusal> {
 
 impl Failover {
     /// Commits the pending start for a `vm` that runs, and is about to be shut down.
-    pub(in crate::failover) async fn owe_start(&self, vm: VmId) -> Result<(), Refusal> {
+    /// Returns whether a move or a restore still waits for that.
+    pub(in crate::failover) async fn owe_start(&self, vm: VmId) -> Result<bool, Refusal> {
         let state = self.node.state();
         let Some(by) = state.awaits_shutdown(vm).filter(|_| state.level >= feature::PENDING_STARTS) else {
-            return Ok(());
+            return Ok(state.awaits_shutdown(vm).is_some());
         };
         let earlier = state.site.debts.get(&vm).map(|pending| pending.by);
         let running = self.node.vms.vm(vm).filter(|report| report.state == VmState::Running);
@@ -62,7 +63,7 @@ impl Failover {
             let change = SiteChange::Owe(Form, self.node.me, vm, by);
             self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Starts a VM that was stopped here, on whatever its disks hold now.

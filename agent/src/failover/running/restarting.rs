@@ -126,8 +126,8 @@ impl Failover {
         if let Some(obstacle) = overdue.or(unsent).or(self.obstacle_to_stop(&run.replica.vm).await?) {
             return Ok(Some(obstacle));
         }
-        self.owe_start(vm).await?;
-        if runs {
+        // After a cancel in the meantime, nobody would start it again.
+        if self.owe_start(vm).await? && runs {
             timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
         }
         self.stopped_run(run).await?;
