@@ -53,6 +53,7 @@ pub struct DigestWriter {
     /// For each disk: where its changes are in the file.
     disks: Vec<Range<u64>>,
     counts: Counts,
+    data_bytes: u64,
 }
 
 impl DigestWriter {
@@ -60,7 +61,7 @@ impl DigestWriter {
     pub fn create(log: &Path) -> Result<Self, Refusal> {
         let folder = folder_of(log).to_owned();
         let file = tempfile::tempfile_in(&folder).map_err(|error| fault("create a file in", &folder, &error))?;
-        Ok(Self { file: BufWriter::new(file), folder, disks: Vec::new(), counts: Counts::default() })
+        Ok(Self { file: BufWriter::new(file), folder, disks: Vec::new(), counts: Counts::default(), data_bytes: 0 })
     }
 
     /// Takes the next checked extent, with its `change`.
@@ -75,14 +76,15 @@ impl DigestWriter {
         self.disks[disk].end += parts.iter().map(|part| part.len() as u64).sum::<u64>();
         self.counts.extents += 1;
         self.counts.bytes += extent::length(extent);
+        self.data_bytes += extent::data_length(extent);
         Ok(())
     }
 
     /// Completes it.
     pub fn finish(self) -> Result<Digest, Refusal> {
-        let Self { file, folder, disks, counts } = self;
+        let Self { file, folder, disks, counts, data_bytes } = self;
         let file = file.into_inner().map_err(|error| fault("write a file in", &folder, error.error()))?;
-        Ok(Digest { file, folder, disks, counts })
+        Ok(Digest { file, folder, disks, counts, data_bytes })
     }
 }
 
@@ -94,6 +96,8 @@ pub struct Digest {
     disks: Vec<Range<u64>>,
     /// The counts of the change set.
     pub counts: Counts,
+    /// The bytes among them that are no zeroes: what people are shown, so that a trim does not look like ransomware.
+    pub(crate) data_bytes: u64,
 }
 
 impl Digest {

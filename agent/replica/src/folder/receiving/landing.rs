@@ -94,7 +94,7 @@ impl ReplicaStore {
             self.advance_index(&set, disk, &digest, before.as_ref())?;
         }
         if !set.tip.is_part() {
-            self.record_tick(&set, follows, digest.counts.bytes);
+            self.record_tick(&set, follows, digest.data_bytes);
         }
         self.forget_closed_parts()?;
         let layout = self.layout().clone();
@@ -113,7 +113,7 @@ impl ReplicaStore {
         let changed = match self.manifest.points.is_empty() && !set.tip.is_part() {
             // The first content came before its change set, which may be empty.
             true => self.base_bytes(&disks)?,
-            false => digest.counts.bytes + self.last_part().map_or(0, |part| part.bytes),
+            false => digest.data_bytes + self.last_part().map_or(0, |part| part.bytes),
         };
         let entry = PointEntry {
             sequence: set.tip.sequence,

@@ -21,7 +21,7 @@ pub struct Tick {
     pub taken_at: UnixMillis,
     /// What that instant was.
     pub consistency: Consistency,
-    /// The bytes that it changed.
+    /// The bytes of data that it changed, without zeroes.
     pub bytes: u64,
     /// The length of its log; 0 if it has none.
     pub(super) log_bytes: u64,
