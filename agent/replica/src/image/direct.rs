@@ -14,11 +14,18 @@ use serde::{Deserialize, Serialize};
 use super::durable::fault;
 use super::holes;
 use super::links::identity_of;
+use super::regions::REGION_BYTES;
 use super::source::{Readable, Stretch};
 use super::tree::BLOCK_BYTES;
 
 /// What the kernel wants the address, the offset and the length of such a read to be multiples of, at most.
 const ALIGNMENT: usize = BLOCK_BYTES as usize;
+
+/// ZFS, as statfs(2) calls it. It answers a seek for holes in a busy file only after it has written a transaction group
+/// (`zfs_dmu_offset_next_sync`), so it is asked only where the file reads as zeroes.
+const ZFS: u32 = 0x2fc1_2fc1;
+/// The usual size of its records, and so of its smallest hole.
+const ZFS_RECORD: u64 = 128 << 10;
 
 /// Memory that such a read can fill.
 #[derive(Debug, Default)]
@@ -63,6 +70,13 @@ impl DirectFile {
         super::links::identity(open) == Some(self.identity)
     }
 
+    /// A stretch that counts as data, if data begins at `offset`. Holes within it are read as the zeroes that they are.
+    fn data_at(&self, offset: u64, max: u64) -> Result<Option<Stretch>, Refusal> {
+        let mut first = vec![0; ZFS_RECORD.min(max).min(self.bytes.saturating_sub(offset)) as usize];
+        self.read_at(offset, &mut first)?;
+        Ok(first.iter().any(|byte| *byte != 0).then(|| Stretch { hole: false, length: max.min(REGION_BYTES) }))
+    }
+
     fn open(&self) -> Result<File, Refusal> {
         let opened = || {
             let file = File::options().read(true).custom_flags(OFlags::DIRECT.bits() as i32).open(&self.path)?;
@@ -97,9 +111,13 @@ impl Readable for DirectFile {
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let file = self.open()?;
-        match file.metadata().is_ok_and(|found| found.is_file()) {
-            true => holes::run_at(&file, &self.path, offset, max),
-            false => Ok(Stretch { hole: false, length: max }),
+        if !file.metadata().is_ok_and(|found| found.is_file()) {
+            return Ok(Stretch { hole: false, length: max });
+        }
+        let is_zfs = rustix::fs::fstatfs(&file).is_ok_and(|found| found.f_type as u32 == ZFS);
+        match if is_zfs { self.data_at(offset, max)? } else { None } {
+            Some(data) => Ok(data),
+            None => holes::run_at(&file, &self.path, offset, max),
         }
     }
 
@@ -123,7 +141,6 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
-    use crate::image::regions::REGION_BYTES;
     use crate::image::{Baseline, HashIndex, IndexWriter, extent, scan, search};
 
     const REGION: usize = REGION_BYTES as usize;
@@ -170,6 +187,18 @@ mod tests {
                 assert_eq!(found.iter().any(|range| range.contains(&offset)), before != now, "seed {seed}, {offset}");
             }
         }
+    }
+
+    #[test]
+    fn data_is_found_without_a_seek() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("disk");
+        std::fs::write(&path, [vec![0; 2 * REGION + 9000], vec![1; 2 * REGION]].concat()).unwrap();
+        let Some(disk) = DirectFile::at(path, 4 * REGION_BYTES + 9000) else { return };
+        let length = |offset, max| disk.data_at(offset, max).unwrap().map(|data| data.length);
+        assert_eq!(length(0, disk.bytes), None, "only a seek tells how long a hole is");
+        assert_eq!(length(2 * REGION_BYTES, 2 * REGION_BYTES), Some(REGION_BYTES));
+        assert_eq!(length(4 * REGION_BYTES, 9000), Some(9000));
     }
 
     #[test]
