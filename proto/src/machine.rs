@@ -10,6 +10,7 @@ use quinn::{AsyncUdpSocket, Runtime, TokioRuntime};
 use rand_chacha::ChaCha20Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 use ring::rand::{SecureRandom, SystemRandom};
+use rustix::net::sockopt;
 use rustix::time::{ClockId, clock_gettime};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
@@ -80,6 +81,16 @@ impl Random for SeededRandom {
 #[derive(Clone, Copy, Debug)]
 pub struct MachineNet;
 
+/// Distributions cap them at 208 KiB (`net.core.rmem_max`), which only `CAP_NET_ADMIN` passes. Smaller ones are slower, not wrong.
+fn enlarge_buffers(socket: &Socket) {
+    if sockopt::set_socket_recv_buffer_size_force(socket, SOCKET_BUFFER).is_err() {
+        _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
+    }
+    if sockopt::set_socket_send_buffer_size_force(socket, SOCKET_BUFFER).is_err() {
+        _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+    }
+}
+
 impl Net for MachineNet {
     fn bind(&self, address: SocketAddr) -> std::io::Result<Arc<dyn AsyncUdpSocket>> {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
@@ -87,9 +98,7 @@ impl Net for MachineNet {
             // One socket for both families; where the system forbids it, IPv6 alone still works.
             let _ = socket.set_only_v6(false);
         }
-        // The kernel grants what its administrator allows (net.core.rmem_max): smaller buffers are slower, not wrong.
-        let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
-        let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+        enlarge_buffers(&socket);
         socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;
         TokioRuntime.wrap_udp_socket(socket.into())
@@ -160,6 +169,16 @@ fn addresses_v6(table: &str) -> Vec<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn root_gets_its_buffers_whatever_the_cap() {
+        let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP)).unwrap();
+        let before = socket.recv_buffer_size().unwrap();
+        let may_force = sockopt::set_socket_recv_buffer_size_force(&socket, before / 2).is_ok();
+        enlarge_buffers(&socket);
+        let least = if may_force { SOCKET_BUFFER } else { before };
+        assert!(socket.recv_buffer_size().unwrap() >= least && socket.send_buffer_size().unwrap() >= least);
+    }
 
     #[test]
     fn the_same_seed_gives_the_same_bytes() {
