@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Instant;
 
 /// How many steps the story has; the first is number 0.
-const STEPS: usize = 19;
+const STEPS: usize = 21;
 
 /// Processes that were started out of `folder`, by their command lines.
 fn started_in(folder: &str) -> Vec<String> {

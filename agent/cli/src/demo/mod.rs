@@ -47,7 +47,7 @@ async fn run_steps(asked: &Demo) -> Result<(), Refusal> {
     let scale = Scale::of(asked);
     let (scenario, lab) = match asked.libvirt {
         true => libvirt::prepare(scale).await.map(|(scenario, lab)| (scenario, Some(lab)))?,
-        false => (Scenario::new(Output::open(), Nodes::create(&scale)?, scale)?, None),
+        false => (Scenario::new(Output::open().into(), Nodes::create(&scale)?, scale)?, None),
     };
     let story = async {
         match &lab {

@@ -1,6 +1,7 @@
 //! What every step needs: the nodes, the output, and frequent requests.
 
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::Duration;
 
 use landfall_proto::Refusal;
@@ -28,7 +29,7 @@ pub const R_CAP: &str = "r-broker-cap.contoso.com";
 #[derive(Debug)]
 pub struct Scenario {
     /// The output.
-    pub output: Output,
+    pub output: Rc<Output>,
     /// The hosts.
     pub nodes: Nodes,
     /// Sizes and intervals.
@@ -38,10 +39,9 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// Makes the VMs' folders. Nothing runs yet.
-    pub fn new(output: Output, nodes: Nodes, scale: Scale) -> Result<Self, Refusal> {
+    /// Makes the main VM's folder. Nothing runs yet.
+    pub fn new(output: Rc<Output>, nodes: Nodes, scale: Scale) -> Result<Self, Refusal> {
         let workload = vms::workload(&nodes.at("p1")?.vms(), &scale)?;
-        vms::others(&nodes.at("p3")?.vms())?;
         Ok(Self { output, nodes, scale, workload })
     }
 

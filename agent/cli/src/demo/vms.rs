@@ -104,12 +104,6 @@ pub fn scripted(vms: &Path, name: &str, script: &str) -> Result<PathBuf, Refusal
     describe(&folder, name, &command, &[("vda", "vda.raw".to_owned())], 1).map(|_| folder)
 }
 
-/// Deletes a VM that does not run.
-pub fn remove(vms: &Path, name: &str) -> Result<(), Refusal> {
-    let folder = vms.join(name);
-    fs::remove_dir_all(&folder).map_err(|error| io(&folder, &error))
-}
-
 fn new_folder(vms: &Path, name: &str) -> Result<PathBuf, Refusal> {
     let folder = vms.join(name);
     fs::create_dir(&folder).map_err(|error| io(&folder, &error))?;

@@ -47,7 +47,7 @@ pub async fn prepare(scale: Scale) -> Result<(Scenario, Lab), Refusal> {
         let host = Some((format!("10.77.0.{number}"), hosts.entrance(name)));
         nodes.add(name, &Part { interval_ms: Some(2000), host, ..Part::default() }, (7443, 7444))?;
     }
-    Ok((Scenario { output, nodes, scale, workload }, Lab { hosts, guest, count: Cell::new(0) }))
+    Ok((Scenario { output: output.into(), nodes, scale, workload }, Lab { hosts, guest, count: Cell::new(0) }))
 }
 
 impl Lab {

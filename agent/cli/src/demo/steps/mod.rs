@@ -18,8 +18,9 @@ mod vm_service_down;
 
 use landfall_proto::Refusal;
 
+use super::nodes::Nodes;
 use super::scenario::Scenario;
-use super::vms::WORKLOAD;
+use super::vms::{self, WORKLOAD};
 
 /// Runs all steps.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
@@ -31,6 +32,25 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let image = &scenario.workload.image;
     output.explain(&format!("{WORKLOAD}: vda is {image}; the VM writes to vdb and vdc all the time."));
     output.step("Two sites are created and paired", clusters::run(scenario)).await?;
+    output.step("One command protects every VM", site::protected(scenario)).await?;
+    output.step("A table is dropped, and one command gets it back", rewind::run(scenario)).await?;
+    output.step("The whole site fails, and one command starts all its VMs", site::lost(scenario)).await?;
+    output.step("One of their new hosts fails, and its VMs start on the other", site::host_lost(scenario)).await?;
+    output.step("One more command brings them home, to their own images", site::home(scenario)).await?;
+    scenario.nodes.remove()?;
+    let fresh = Scenario::new(output.clone(), Nodes::create(&scenario.scale)?, scenario.scale.clone())?;
+    let outcome = of_broker(&fresh).await;
+    if outcome.is_err() {
+        fresh.nodes.print_logs(output);
+    }
+    outcome.and(fresh.nodes.remove())
+}
+
+/// What happens below those commands, on sites that have nothing yet.
+async fn of_broker(scenario: &Scenario) -> Result<(), Refusal> {
+    let output = &scenario.output;
+    vms::others(&scenario.nodes.at("p3")?.vms())?;
+    output.step("Two new sites show what the broker does for one VM", clusters::run(scenario)).await?;
     output.step("The replica's site authorizes the primary's site", authorization::run(scenario)).await?;
     let placed = async {
         placement::run(scenario).await?;
@@ -52,9 +72,5 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     output.step("The newest recovery point equals the VM's disks byte for byte", comparison::run(scenario)).await?;
     output.step("A test failover runs while replication continues", failover::test(scenario)).await?;
     output.step("The VM's host fails, and the VM starts at the other site", failover::lost(scenario)).await?;
-    output.step("The VM returns, and only the differences are sent", failover::home(scenario)).await?;
-    output.step("The whole site fails, and one command starts all its VMs", site::lost(scenario)).await?;
-    output.step("One of their new hosts fails, and its VMs start on the other", site::host_lost(scenario)).await?;
-    output.step("One more command brings them home, to their own images", site::home(scenario)).await?;
-    output.step("A table is dropped, and one command gets it back", rewind::run(scenario)).await
+    output.step("The VM returns, and only the differences are sent", failover::home(scenario)).await
 }

@@ -102,7 +102,7 @@ async fn last_event(scenario: &Scenario, node: &str) -> Result<u64, Refusal> {
 async fn how_it_learned(scenario: &Scenario, from: &str, to: &str, last_seen: u64) -> Result<String, Refusal> {
     let events: Vec<Event> = scenario.nodes.at("p1")?.events().await?;
     let since = || events.iter().filter(|event| event.id > last_seen && event.vm == Some(scenario.workload.id));
-    let find = |kind: &str| since().filter(|event| event.kind == kind).last().map(|event| event.message.clone());
+    let find = |kind: &str| since().rfind(|event| event.kind == kind).map(|event| event.message.clone());
     let kinds: Vec<&str> = since().map(|event| event.kind.as_str()).collect();
     if from == NOT_NOTIFYING {
         check(!kinds.contains(&"replica_moved"), || {

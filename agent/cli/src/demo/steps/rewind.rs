@@ -23,7 +23,7 @@ const LONG: Duration = Duration::from_secs(60);
 /// A guest with one table on its disk. It fills or drops that when it finds a file of that name.
 const GUEST: &str = "while sleep 0.1; do
   if [ -e fill ]; then seq -f 'order %09g' 1024 1<>vda.raw; rm fill; fi
-  if [ -e drop ]; then head -c 16384 /dev/zero 1<>vda.raw; rm drop; fi
+  if [ -e drop ]; then seq -f 'empty %09g' 1024 1<>vda.raw; rm drop; fi
 done";
 
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {

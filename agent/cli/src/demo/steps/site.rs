@@ -8,23 +8,28 @@ use landfall_api::shapes::site::{SiteProtected, SiteStatus};
 use landfall_proto::Refusal;
 use serde_json::Value;
 
+use super::clusters;
 use crate::demo::scenario::{Scenario, short};
 use crate::demo::until::{check, until};
-use crate::demo::vms::{self, SMALL, small};
+use crate::demo::vms;
 
-const NODES: [&str; 4] = ["p1", "p2", "p3", "p4"];
-/// The VMs that this step adds, with their boot orders.
+const NODES: [&str; 3] = ["p1", "p2", "p3"];
+/// The VMs that the first step adds, with their boot orders.
 const FIRST: [(&str, &str); 2] = [("dns", "1"), ("db", "2")];
 /// How long first copies, or a site's return, may take.
 const LONG: Duration = Duration::from_secs(120);
 
-/// Every VM gets a replica. Then all hosts of their site lose power, and the VMs start at the other one.
-pub async fn lost(scenario: &Scenario) -> Result<(), Refusal> {
-    let (p2, p3) = (scenario.nodes.at("p2")?, scenario.nodes.at("p3")?);
-    (1..=SMALL).try_for_each(|number| vms::remove(&p3.vms(), &small(number)))?;
+/// Every VM gets a replica.
+pub async fn protected(scenario: &Scenario) -> Result<(), Refusal> {
+    let p2 = scenario.nodes.at("p2")?;
     FIRST.iter().try_for_each(|(name, _)| vms::service(&p2.vms(), name, 64))?;
-    scenario.output.explain("The small VMs are deleted, and two new ones start: dns and db.");
-    protect(scenario, FIRST.len(), &FIRST).await?;
+    scenario.output.explain("Two more VMs start: dns and db. Each site may keep replicas of the other.");
+    clusters::authorize_both(scenario).await?;
+    protect(scenario, 1 + FIRST.len(), &FIRST).await
+}
+
+/// All hosts of the VMs' site lose power, and the VMs start at the other one.
+pub async fn lost(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("All hosts of Cluster-P lose power, and their VMs with them.");
     NODES.iter().try_for_each(|name| scenario.nodes.at(name)?.cut_power())?;
     bring_up(scenario).await
