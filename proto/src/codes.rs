@@ -65,6 +65,7 @@ declare_codes! {
     HANDSHAKE_FAILED = "handshake_failed", Stays, "A TLS handshake has failed.";
     IMAGE_HALF_WRITTEN = "image_half_written", Stays, "A failback or a restore has begun to write an image, and has not finished.";
     IMAGE_LOCKED = "image_locked", Stays, "Another program holds the image's lock.";
+    INTERNAL_SNAPSHOTS = "internal_snapshots", Stays, "QEMU refuses to revert to an internal snapshot while the image has bitmaps.";
     INVALID_VALUE = "invalid_value", Stays, "A value is not allowed. `field` names it.";
     IO_ERROR = "io_error", Stays, "A disk fails.";
     MISSING_FILE = "missing_file", Stays, "A file is missing.";

@@ -6,6 +6,7 @@ landfall_proto::declare_codes! {
     AGENT_UNREACHABLE = "agent_unreachable", Stays, "A VM service has lost its agent.";
     BIOS_LEFT_OUT = "bios_left_out", Stays, "The VM's own BIOS file stays behind.";
     CANNOT_LISTEN = "cannot_listen", Stays, "The address for metrics or for the page is not available.";
+    CHAIN_TOO_LONG = "chain_too_long", Stays, "A disk has so many files that libvirt could not restart during a backup job.";
     CHANGE_LEFT_OUT = "change_left_out", Stays, "Something that was added to the VM at the other site does not come home.";
     CHANGE_NOT_IN_PACEMAKER = "change_not_in_pacemaker", Stays, "The VM's definition was changed at the other site, and Pacemaker's file lacks that.";
     CLOCK_ZONE = "clock_zone", Stays, "The VM's clock has local time, and this host has another time zone than its home.";
@@ -39,7 +40,6 @@ landfall_proto::declare_codes! {
     IMAGE_RESERVED = "image_reserved", Stays, "The VM cannot start, because its images are half written.";
     IMAGE_TOO_OLD = "image_too_old", Stays, "The image is qcow2 of version 2, which keeps no bitmaps.";
     INTERNAL = "internal", Stays, "The agent has failed unexpectedly. The request may have been carried out.";
-    INTERNAL_SNAPSHOTS = "internal_snapshots", Stays, "QEMU refuses to revert to an internal snapshot while the VM is replicated.";
     INVALID_BODY = "invalid_body", Stays, "The request's JSON is wrong. `field` says where.";
     INVALID_FILE = "invalid_file", Stays, "A file has faults. Each is named with its line.";
     IO = "io", Stays, "A file cannot be created.";
@@ -88,6 +88,7 @@ landfall_proto::declare_codes! {
     PLACEMENT = "placement", Stays, "The VM was pinned to processors or memory that this host lacks. It may use all.";
     PROGRAM_MISSING = "program_missing", Stays, "The VM's program does not exist on this host, or cannot be run.";
     QEMU_ARGUMENTS = "qemu_arguments", Stays, "The VM has arguments for QEMU, which may name things of its own host.";
+    READ_FOR_SNAPSHOTS = "read_for_snapshots", Stays, "A disk has internal snapshots, so it is read whole after each start.";
     SCRATCH_FULL = "scratch_full", Stays, "The scratch folder lacks room to read a running VM.";
     SCRATCH_UNREACHABLE = "scratch_unreachable", Stays, "QEMU's user cannot enter the scratch folder.";
     SECRET_MISSING = "secret_missing", Stays, "This host lacks a secret of libvirt that the VM needs.";

@@ -152,6 +152,15 @@ pub struct DiskWaits {
     pub nanos: u64,
 }
 
+/// What a guest has written since its VM has started. A block that it has written twice counts twice.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskWrites {
+    /// For how long the VM has run.
+    pub seconds: u64,
+    /// The bytes, by disk.
+    pub bytes: std::collections::BTreeMap<DiskTarget, u64>,
+}
+
 impl View {
     /// A disk whose changes are not known.
     pub fn new(target: DiskTarget, socket: PathBuf, export: String) -> Self {

@@ -88,6 +88,13 @@ impl Processes {
 }
 
 impl Process {
+    /// For how long it has run.
+    pub(crate) fn age(&self) -> Option<std::time::Duration> {
+        let since_boot = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+        // The kernel reports a hundred ticks a second to programs, whatever its own rate.
+        std::time::Duration::try_from(since_boot).ok()?.checked_sub(std::time::Duration::from_millis(self.start * 10))
+    }
+
     /// The process with this number; `None` where there is none (any more).
     pub(crate) fn read(pid: i32) -> Option<Self> {
         let stat = Stat::parse(&read_start(format!("/proc/{pid}/stat").as_ref()).ok()?)?;

@@ -176,6 +176,11 @@ pub trait VmService: Send + Sync + 'static {
         Err(not_supported("say how long a guest waits", "VmService::disk_waits"))
     }
 
+    /// For estimates. `None` if the VM does not run here, or if this service does not count.
+    async fn disk_writes(&self, _vm: VmId) -> Result<Option<crate::instant::DiskWrites>, Refusal> {
+        Ok(None)
+    }
+
     /// What people should know of the VMs here, for `vm show` and `doctor`.
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
         Ok(Vec::new())

@@ -6,6 +6,7 @@ use std::time::Duration;
 use landfall_proto::id::VmId;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::codes;
@@ -27,13 +28,44 @@ const SLICE: Duration = Duration::from_secs(10);
 /// How long the VM service may take to freeze or thaw: a guest's agent that hangs is waited for twice, 20 s each.
 const FREEZE_DEADLINE: Duration = Duration::from_secs(60);
 
+/// The instants of this process, from their request until their end is answered: the address of the service, and the VM.
+static OPEN: Mutex<Vec<(usize, VmId)>> = Mutex::new(Vec::new());
+
+/// An entry of [`OPEN`], until it is dropped.
+struct Open((usize, VmId));
+
+impl Open {
+    fn key(service: &Arc<dyn VmService>, vm: VmId) -> (usize, VmId) {
+        (Arc::as_ptr(service).cast::<()>().addr(), vm)
+    }
+
+    fn enter(service: &Arc<dyn VmService>, vm: VmId) -> Self {
+        OPEN.lock().push(Self::key(service, vm));
+        Self(Self::key(service, vm))
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        let mut open = OPEN.lock();
+        if let Some(place) = open.iter().position(|key| *key == self.0) {
+            open.swap_remove(place);
+        }
+    }
+}
+
 /// A freeze that is thawed when it is dropped, so that no VM stands still for a sender that is gone.
 pub struct Standstill {
     service: Arc<dyn VmService>,
-    freeze: Option<FreezeId>,
+    freeze: Option<(FreezeId, Open)>,
 }
 
 impl Standstill {
+    /// Whether an instant of `vm` is open, or is being begun or ended. That includes one whose reader is gone.
+    pub fn is_open(service: &Arc<dyn VmService>, vm: VmId) -> bool {
+        OPEN.lock().contains(&Open::key(service, vm))
+    }
+
     /// Takes an instant of a VM with `disks`, for as long as reading them may take.
     pub async fn begin(
         service: &Arc<dyn VmService>,
@@ -56,10 +88,11 @@ impl Standstill {
         hold: Duration,
         asked: Asked,
     ) -> Result<(Self, Instant), Refusal> {
+        let open = Open::enter(service, vm);
         let service = Arc::clone(service);
         let begin = async move {
             let instant = service.instant(vm, hold, &asked).await?;
-            Ok((Self { service, freeze: Some(instant.id()) }, instant))
+            Ok((Self { service, freeze: Some((instant.id(), open)) }, instant))
         };
         to_its_end("freeze", begin).await
     }
@@ -84,9 +117,10 @@ impl Standstill {
     }
 
     async fn thaw(mut self, marks: Option<(Mark, Option<Mark>)>) -> Result<Thawed, Refusal> {
-        let Some(freeze) = self.freeze.take() else { return Err(silent_service("thaw")) };
+        let Some((freeze, open)) = self.freeze.take() else { return Err(silent_service("thaw")) };
         let service = Arc::clone(&self.service);
         let thaw = async move {
+            let _open = open;
             match marks {
                 Some((mark, keep)) => service.thaw_as(freeze, mark, keep).await,
                 None => service.thaw(freeze).await,
@@ -98,9 +132,12 @@ impl Standstill {
 
 impl Drop for Standstill {
     fn drop(&mut self) {
-        if let Some(freeze) = self.freeze.take() {
+        if let Some((freeze, open)) = self.freeze.take() {
             let service = Arc::clone(&self.service);
-            tokio::spawn(async move { service.thaw(freeze).await });
+            tokio::spawn(async move {
+                let _open = open;
+                service.thaw(freeze).await
+            });
         }
     }
 }

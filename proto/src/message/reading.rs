@@ -107,6 +107,7 @@ impl Note {
             codes::NOT_TRIED,
             codes::GUEST_AGENT_LOST,
             codes::NO_GENERATION_ID,
+            codes::INTERNAL_SNAPSHOTS,
         ];
         self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
     }

@@ -14,7 +14,7 @@ use super::wire;
 use crate::admission::{self, Candidate, Verdict};
 use crate::codes;
 use crate::config::{VmServiceConfig, VmServiceKind};
-use crate::instant::{Abilities, Asked, DiskWaits, Instant, Mark, Note};
+use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note};
 use crate::service::{
     FreezeId, Frozen, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms, Thawed, VmReport,
     VmService,
@@ -207,6 +207,13 @@ impl VmService for Remote {
 
     async fn disk_waits(&self, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
         self.socket.call(Method::GET, &vm_route(wire::DISK_WAITS, vm), NOTHING, LOOK_WAIT).await
+    }
+
+    async fn disk_writes(&self, vm: VmId) -> Result<Option<DiskWrites>, Refusal> {
+        match self.socket.call(Method::GET, &vm_route(wire::DISK_WRITES, vm), NOTHING, LOOK_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Ok(None),
+            answer => answer,
+        }
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {

@@ -30,7 +30,7 @@ use super::wire::{
 };
 use crate::admission::Verdict;
 use crate::codes;
-use crate::instant::{Abilities, DiskWaits, Instant};
+use crate::instant::{Abilities, DiskWaits, DiskWrites, Instant};
 use crate::service::{FreezeId, KnownImage, VmService};
 use crate::steps::Steps;
 
@@ -112,6 +112,7 @@ fn router() -> Router<Arc<dyn VmService>> {
         .route(wire::NOTES, get(notes))
         .route(wire::OBSTACLES, get(obstacles))
         .route(wire::DISK_WAITS, get(disk_waits))
+        .route(wire::DISK_WRITES, get(disk_writes))
         .route(wire::RESOURCES, get(async |State(service): Service| Answer(service.resources().await)))
         .route(wire::GUEST, post(guest))
         .route(wire::NETWORK, get(guest_network).post(give_addresses))
@@ -271,6 +272,10 @@ async fn freeze(State(service): Service, Segment(vm): Segment<String>, bytes: By
 
 async fn disk_waits(State(service): Service, Segment(vm): Segment<String>) -> Answer<Option<DiskWaits>> {
     Answer(async { service.disk_waits(vm.parse()?).await }.await)
+}
+
+async fn disk_writes(State(service): Service, Segment(vm): Segment<String>) -> Answer<Option<DiskWrites>> {
+    Answer(async { service.disk_writes(vm.parse()?).await }.await)
 }
 
 async fn obstacles(State(service): Service, Segment(vm): Segment<String>) -> Answer<NoteList> {

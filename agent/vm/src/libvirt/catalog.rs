@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::daemon::guard::Armed;
 use super::daemon::shells::kill_group;
-use super::daemon::virsh::ASK;
+use super::daemon::virsh::{ASK, Trouble};
 use super::disks::disk_server::end_abandoned;
 use super::disks::image::{self, DiskImage};
 use super::domain::Domain;
@@ -193,6 +193,10 @@ impl Catalog {
             }
             self.wake.notify_one();
         }
+        // An internal snapshot has no event of its own, but pauses its VM for a moment.
+        if kind == "lifecycle" && says(&["': Resumed"]) {
+            self.wake.notify_one();
+        }
         let stopped = kind == "io-error" || (kind == "lifecycle" && says(&["': Suspended I/O Error"]));
         known.filter(|_| stopped).map(|known| known.domain.id)
     }
@@ -264,9 +268,15 @@ async fn read(host: &Host, vms: &[VmId]) -> Result<BTreeMap<VmId, Domain>, Refus
         let ids: Vec<String> = some.iter().map(ToString::to_string).collect();
         let commands: Vec<[&str; 2]> = ids.iter().map(|id| ["dumpxml", id.as_str()]).collect();
         let commands: Vec<&[&str]> = commands.iter().map(<[&str; 2]>::as_slice).collect();
-        let (answers, _) = host.virsh.each(ASK, &commands).await?;
-        for xml in answers.iter().filter(|xml| !xml.trim().is_empty()) {
-            match host.domain(xml).await {
+        let (answers, _) = host.virsh.each_undiagnosed(ASK, &commands).await?;
+        for (command, mut xml) in commands.into_iter().zip(answers) {
+            if xml.trim().is_empty() {
+                xml = match host.virsh.run(ASK, command).await {
+                    Err(failure) if failure.trouble == Trouble::NoDomain => continue,
+                    again => again?,
+                };
+            }
+            match host.domain(&xml).await {
                 Ok(domain) => _ = domains.insert(domain.id, domain),
                 Err(refusal) => tracing::error!(%refusal, "a VM of libvirt's is left out"),
             }

@@ -25,7 +25,7 @@ const QEMU_LEAST: (u32, u32) = (6, 2);
 
 /// Everything that this host lacks for a `libvirt` service, found without changing anything.
 pub async fn missing(config: &LibvirtConfig) -> Vec<Refusal> {
-    let found = [check_libvirt(&Virsh::new(&config.uri)).await, check_qemu_nbd().await, check_hooks()];
+    let found = [check_libvirt(&Virsh::new(&config.uri)).await.map(drop), check_qemu_nbd().await, check_hooks()];
     found.into_iter().filter_map(Result::err).collect()
 }
 
@@ -52,16 +52,20 @@ pub(super) fn reload_daemon() {
     }
 }
 
-async fn check_libvirt(virsh: &Virsh) -> Result<(), Refusal> {
+/// Gives the version of the daemon.
+async fn check_libvirt(virsh: &Virsh) -> Result<(u32, u32), Refusal> {
     let versions = virsh.run(FIRST, &["version", "--daemon"]).await?;
     let versions = versions.as_str();
-    let qemu = field(versions, "Running hypervisor: QEMU");
-    for (what, found, least) in
-        [("libvirt", field(versions, "Running against daemon:"), LIBVIRT_LEAST), ("QEMU", qemu, QEMU_LEAST)]
-    {
-        too_old(what, found.unwrap_or_default(), least)?;
-    }
-    Ok(())
+    let libvirt = field(versions, "Running against daemon:").unwrap_or_default();
+    too_old("libvirt", libvirt, LIBVIRT_LEAST)?;
+    too_old("QEMU", field(versions, "Running hypervisor: QEMU").unwrap_or_default(), QEMU_LEAST)?;
+    Ok(version(libvirt))
+}
+
+/// The first two numbers of a version. One that cannot be read is newer than this program.
+pub(super) fn version(text: &str) -> (u32, u32) {
+    let mut numbers = text.split('.').map(|number| number.trim().parse::<u32>().ok());
+    numbers.next().flatten().zip(numbers.next().flatten()).unwrap_or((u32::MAX, u32::MAX))
 }
 
 async fn check_qemu_nbd() -> Result<(), Refusal> {
@@ -71,18 +75,17 @@ async fn check_qemu_nbd() -> Result<(), Refusal> {
 
 /// Refused with what keeps VMs from being read.
 pub(super) async fn check(host: &Host) -> Result<(), Refusal> {
-    check_libvirt(&host.virsh).await?;
+    let version = check_libvirt(&host.virsh).await?;
+    *host.version.lock() = Some(version);
     check_qemu_nbd().await?;
     // libvirt gives this folder to the user as which it runs QEMU.
     let owner = fs::metadata(&host.domains).map(|folder| (folder.uid(), folder.gid()));
     owner.map_or(Ok(()), |owner| host.scratch.check_reachable(owner))
 }
 
-/// Refuses a version below `least`. One that cannot be read is taken: it is newer than this program.
+/// Refuses a version below `least`.
 fn too_old(what: &str, found: &str, least: (u32, u32)) -> Result<(), Refusal> {
-    let mut numbers = found.split('.').map(|number| number.trim().parse::<u32>().ok());
-    let (Some(Some(major)), Some(Some(minor))) = (numbers.next(), numbers.next()) else { return Ok(()) };
-    if (major, minor) >= least {
+    if version(found) >= least {
         return Ok(());
     }
     let message =

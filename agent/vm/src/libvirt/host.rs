@@ -10,10 +10,12 @@ use std::time::Duration;
 use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::daemon::guard::Guard;
 use super::daemon::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
+use super::disks::disk_server::HelperNames;
 use super::disks::image::{self, DiskImage};
 use super::disks::sizes::Sizes;
 use super::domain::{Disk, Domain, Source};
@@ -59,6 +61,10 @@ pub(super) struct Host {
     pub agents: AgentStarts,
     /// The sizes of indirect disks.
     pub sizes: Sizes,
+    /// The names that helpers have.
+    pub helper_names: HelperNames,
+    /// The version of libvirt's daemon, once it has answered.
+    pub version: Mutex<Option<(u32, u32)>>,
     /// Time.
     pub clock: Arc<dyn Clock>,
 }
@@ -162,8 +168,31 @@ impl Host {
         self.look(domain, None).await
     }
 
-    /// The same. A poll gives what is `held` as long as that takes, also if nobody waits any more, and asks no QEMU twice.
+    /// The disks that can be read. Another one may be a disk that is not replicated, so only the lack of all is refused.
+    pub(super) async fn readable(self: &Arc<Self>, domain: &Domain) -> Result<Vec<DiskImage>, Refusal> {
+        let looked = self.images(domain).await;
+        match looked.iter().any(Result::is_ok) {
+            true => Ok(looked.into_iter().flatten().collect()),
+            false => looked.into_iter().collect(),
+        }
+    }
+
+    /// As [`Host::images`]. A poll gives what is `held` as long as that takes, also if nobody waits any more, and asks no QEMU twice.
     pub(super) async fn look(
+        self: &Arc<Self>,
+        domain: &Domain,
+        held: Option<Arc<()>>,
+    ) -> Vec<Result<DiskImage, Refusal>> {
+        let version = *self.version.lock();
+        let checked = |disk: DiskImage| match domain.run {
+            Some(_) => image::refuse_long_chain(&disk, version).map(|()| disk),
+            None => Ok(disk),
+        };
+        self.inspect(domain, held).await.into_iter().map(|disk| disk.and_then(checked)).collect()
+    }
+
+    /// As [`Host::look`], with the disks that must get no job.
+    pub(super) async fn inspect(
         self: &Arc<Self>,
         domain: &Domain,
         held: Option<Arc<()>>,
@@ -172,11 +201,11 @@ impl Host {
         for disk in &domain.disks {
             disks.push((disk.clone(), self.size(domain, disk, held.is_none()).await));
         }
-        let uses_monitor = self.uses_monitor;
+        let (uses_monitor, marks) = (self.uses_monitor, domain.marks.clone());
         let inspect = move || -> Vec<Result<DiskImage, Refusal>> {
             let look = |(disk, size): (Disk, Option<Result<u64, Refusal>>)| match size {
                 Some(bytes) => image::indirect(&disk, bytes?),
-                None => Ok(image::inspect(&disk, &image::path(&disk)?)?.with_monitor(uses_monitor)),
+                None => Ok(image::inspect(&disk, &image::path(&disk)?)?.with_monitor(uses_monitor, &marks)),
             };
             let found = disks.into_iter().map(look).collect();
             drop(held);

@@ -12,8 +12,10 @@ use crate::service::VmRole;
 /// The notes of one VM.
 pub(super) fn of(known: &Entry) -> Vec<Note> {
     let domain = &known.domain;
-    if domain.role != VmRole::Primary {
-        return Vec::new();
+    match domain.role {
+        VmRole::Primary => {}
+        VmRole::FailedOver => return of_snapshots(known).collect(),
+        VmRole::Replica | VmRole::Test => return Vec::new(),
     }
     let note =
         |code: &str, message: String, remedy: String| Note { vm: domain.id, code: code.to_owned(), message, remedy };
@@ -28,15 +30,6 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
         Some(note(codes::DEVICE_LEFT_OUT, message, remedy))
     });
     let found = || known.images.iter().flatten();
-    // They matter to nobody before the VM is replicated.
-    let snapshots = found().filter(|found| found.snapshots > 0 && !domain.marks.is_empty()).map(|found| {
-        let (target, count) = (quoted(found.image.target.as_str()), found.snapshots);
-        let message = format!(
-            "disk {target} has {count} internal snapshots: QEMU refuses to revert to them while the VM is replicated, and \
-             libvirt then leaves the VM off"
-        );
-        note(codes::INTERNAL_SNAPSHOTS, message, format!("before you revert to one, run `landfall vm disable {}`", domain.id))
-    });
     let whole = found().filter(|found| found.is_untracked()).map(|found| {
         let refusal = untracked(domain, &found.image);
         note(codes::UNTRACKED_DISK, refusal.message, refusal.remedy.unwrap_or_default())
@@ -59,5 +52,32 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
                        controller then damages its directory";
         note(codes::NO_GENERATION_ID, message.to_owned(), format!("add <genid/> with `virsh edit {}`, and start it anew", domain.id))
     });
-    bound.chain(absent).chain(generation).chain(snapshots).chain(whole).chain(resting).collect()
+    bound.chain(absent).chain(generation).chain(of_snapshots(known)).chain(whole).chain(resting).collect()
+}
+
+/// What internal snapshots cost, or what keeps the VM from being reverted to them.
+fn of_snapshots(known: &Entry) -> impl Iterator<Item = Note> {
+    let domain = &known.domain;
+    let vm = domain.id;
+    known.images.iter().flatten().filter(|found| found.snapshots > 0).filter_map(move |found| {
+        let has = format!("disk {} has internal snapshots", quoted(found.image.target.as_str()));
+        let is_marked = domain.marks.iter().any(|mark| mark.disks.contains_key(found.image.target.as_str()));
+        let is_stored = is_marked || !found.stored().is_empty();
+        // A crash leaves bitmaps that only a running QEMU removes unasked.
+        let is_left = domain.run.is_none() && found.stored().iter().any(|(_, is_complete)| !is_complete);
+        if !(is_stored && (found.tracked || is_left)) {
+            let message = format!(
+                "{has}, so Landfall stores no bitmap in it: it is read whole after each start, migration and revert"
+            );
+            let remedy = "deleting its last snapshot ends that".to_owned();
+            let cost = Note { vm, code: codes::READ_FOR_SNAPSHOTS.to_owned(), message, remedy };
+            return (found.in_memory && !domain.marks.is_empty()).then_some(cost);
+        }
+        let message =
+            format!("{has}: QEMU refuses to revert to them while it has Landfall's bitmaps, and leaves the VM off");
+        let is_out_of_reach = domain.run.is_none() && found.modified.is_none();
+        let first = if is_out_of_reach { "start the VM, and " } else { "" };
+        let remedy = format!("before you revert, {first}run `landfall vm pause {vm} --drop-bitmaps --for 1h`");
+        Some(Note { vm, code: codes::INTERNAL_SNAPSHOTS.to_owned(), message, remedy })
+    })
 }

@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::catalog::{Catalog, POLL_EVERY};
 use super::daemon::guard::Guard;
 use super::daemon::virsh::Virsh;
+use super::disks::counters;
 use super::disks::disk_server::Opened;
 use super::disks::uses::LastUses;
 use super::guests::addressing::{self, Addressing};
@@ -24,7 +25,6 @@ use super::guests::{freezing, signs};
 use super::host::Host;
 use super::options::Options;
 use super::pacemaker::Pacemaker;
-use super::reading::direct;
 use super::reading::instants::Instants;
 use super::reading::scratch::Scratch;
 use super::replicas::Replicas;
@@ -35,7 +35,7 @@ use super::{notes, stopping, upkeep};
 use crate::admission::{Candidate, Verdict};
 use crate::aside::{aside, blocking};
 use crate::codes;
-use crate::instant::{Abilities, Asked, DiskWaits, Instant, Mark, Note, View};
+use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note, View};
 use crate::retired;
 use crate::service::{
     FreezeId, Frozen, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
@@ -146,6 +146,8 @@ impl Inner {
             unstarted: Default::default(),
             agents: Default::default(),
             sizes: Default::default(),
+            helper_names: Default::default(),
+            version: Mutex::default(),
             clock: clock.clone(),
         });
         let catalog = Arc::new(Catalog::default());
@@ -275,13 +277,17 @@ impl VmService for Libvirt {
     }
 
     async fn disk_waits(&self, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
-        direct::waits(&self.inner.host.virsh, vm).await
+        counters::waits(&self.inner.host.virsh, vm).await
+    }
+
+    async fn disk_writes(&self, vm: VmId) -> Result<Option<DiskWrites>, Refusal> {
+        counters::writes(&self.inner.host.virsh, vm).await
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
         let obstacles = self.inner.pacemaker.notes(self.inner.obstacles.last());
         let of_vms = self.inner.catalog.all();
-        let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents());
+        let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents.notes());
         let own = own.chain(of_vms.iter().filter_map(|known| self.inner.host.boot_note(known.domain.id)));
         let own = own.chain(freezing::notes(&self.inner.host)).chain(self.inner.unlocked.lock().clone());
         Ok(own

@@ -1,5 +1,6 @@
 //! The tasks that keep the service's answers true.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,15 +8,16 @@ use futures_util::future::join_all;
 use landfall_proto::Refusal;
 use tokio::net::UnixListener;
 use tokio::task::AbortHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::catalog::POLL_EVERY;
+use super::catalog::{Entry, POLL_EVERY};
 use super::daemon::guard::end_leftover;
 use super::daemon::virsh::Failure;
 use super::guests::freezing;
 use super::health;
 use super::pacemaker::stops_storage;
 use super::service::Inner;
+use super::tracking::change_over;
 use crate::instant::Note;
 use crate::vm_path::location;
 
@@ -23,6 +25,10 @@ use crate::vm_path::location;
 const HEALTH_EVERY: Duration = Duration::from_secs(60);
 /// How often Pacemaker is asked while one of its VMs is read. LVM tries for 5 s to deactivate a volume that is open.
 const GIVE_WAY_EVERY: Duration = Duration::from_millis(500);
+/// How long it is until bitmaps that have not followed a snapshot are tried again.
+const CHANGE_OVER_AGAIN: Duration = Duration::from_secs(30);
+/// How long the image of a VM that is off is left alone after a snapshot: a script's `virsh start` would meet our lock.
+const SETTLES_IN: Duration = Duration::from_secs(4);
 
 /// Starts them. Without the socket for `cables`, only drills fail.
 pub(super) fn start(inner: &Arc<Inner>, cables: Option<UnixListener>) -> Vec<AbortHandle> {
@@ -31,6 +37,7 @@ pub(super) fn start(inner: &Arc<Inner>, cables: Option<UnixListener>) -> Vec<Abo
         tokio::spawn(poll_forever(inner.clone())),
         tokio::spawn(check_forever(inner.clone())),
         tokio::spawn(probe_forever(inner.clone())),
+        tokio::spawn(follow_snapshots(inner.clone())),
         tokio::spawn(follow_pacemaker(inner.clone())),
         tokio::spawn(give_way_to_pacemaker(inner.clone())),
         tokio::spawn(inner.addressing.clone().follow(inner.host.virsh.clone(), inner.catalog.clone())),
@@ -128,6 +135,50 @@ async fn events(inner: Arc<Inner>) {
         tokio::spawn(async move { instants.unblock(vm).await });
     };
     tokio::join!(inner.catalog.listen(&inner.host, unblock), inner.obstacles.follow(&inner.host, &inner.catalog));
+}
+
+/// Has the bitmaps follow internal snapshots between cycles too: somebody may revert at any moment.
+async fn follow_snapshots(inner: Arc<Inner>) {
+    let mut polls = inner.catalog.polls();
+    let mut waits = BTreeMap::new();
+    while polls.changed().await.is_ok() {
+        let mut before = std::mem::take(&mut waits);
+        for known in inner.catalog.all() {
+            let vm = known.domain.id;
+            if !known.images.iter().flatten().any(|found| change_over::is_due(&inner.host, &known.domain, found)) {
+                continue;
+            }
+            let wait = |time| Wait::of(&known, time);
+            let next = match before.remove(&vm).filter(|last: &Wait| last.is_about(&known)) {
+                Some(last) if Instant::now() < last.until => last,
+                None if known.domain.run.is_none() => wait(SETTLES_IN),
+                _ if inner.instants.change_over(vm).await => wait(CHANGE_OVER_AGAIN),
+                _ => wait(Duration::ZERO),
+            };
+            waits.insert(vm, next);
+        }
+    }
+}
+
+/// The time until a VM's bitmaps are changed over. It ends if the VM starts or stops, or its snapshots change.
+struct Wait {
+    until: Instant,
+    run: u64,
+    snapshots: Vec<u64>,
+}
+
+impl Wait {
+    fn of(known: &Entry, time: Duration) -> Self {
+        Self { until: Instant::now() + time, run: known.run, snapshots: Self::snapshots(known) }
+    }
+
+    fn snapshots(known: &Entry) -> Vec<u64> {
+        known.images.iter().flatten().map(|found| found.snapshots).collect()
+    }
+
+    fn is_about(&self, known: &Entry) -> bool {
+        self.run == known.run && self.snapshots == Self::snapshots(known)
+    }
 }
 
 async fn follow_pacemaker(inner: Arc<Inner>) {

@@ -7,11 +7,13 @@ pub(in crate::libvirt) enum Phrase {
     ConnectionLost,
     NotAuthenticated,
     PermissionDenied,
+    NotExecutable,
     UnknownMachineType,
     JobHalfBegun,
     GuestCommandDisabled,
     OutOfMemory,
     ChainTooLong,
+    NoDriver,
 }
 
 impl Phrase {
@@ -22,11 +24,15 @@ impl Phrase {
             Self::ConnectionLost => &["error: disconnected from", "error: reconnected to", "error: failed to connect"],
             Self::NotAuthenticated => &["authentication", "polkit"],
             Self::PermissionDenied => &["permission denied"],
+            // The exit code is the same in each language.
+            Self::NotExecutable => &["permission denied", " 126:", " 126 "],
             Self::UnknownMachineType => &["does not support machine type"],
             Self::JobHalfBegun => &["backup job data missing"],
             Self::GuestCommandDisabled => &["has been disabled"],
             Self::OutOfMemory => &["cannot allocate memory"],
             Self::ChainTooLong => &["nesting too deep"],
+            // The name of the function that no driver has.
+            Self::NoDriver => &["virconnect"],
         }
     }
 

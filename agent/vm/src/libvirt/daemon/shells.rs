@@ -26,6 +26,9 @@ const IDLE_MAX: usize = 8;
 const IDLE_FOR: Duration = Duration::from_secs(60);
 /// The longest line: a `virsh` without readline would cut it at 1024 bytes, and run both parts.
 const LINE_MAX: usize = 1000;
+/// How the commands begin that libvirt's modular daemons pass on to another daemon. If that one restarts, they fail for as
+/// long as the connection lasts. So each gets a connection of its own.
+const OF_OTHER_DAEMONS: [&str; 5] = ["net-", "nwfilter-", "pool-", "secret-", "vol-"];
 /// A child gets only three files. So one socket is input and output, and the file to be held arrives as the output.
 const START: &str = r#"exec stdbuf -oL "$@" 3>&1 1>&0"#;
 
@@ -75,7 +78,10 @@ impl Shells {
     ) -> Option<Output> {
         // readline takes other bytes for keys that edit the line.
         let is_plain = commands.concat().concat().bytes().all(|byte| matches!(byte, b' '..=b'~'));
-        if !is_plain || script(0, commands).len() > LINE_MAX {
+        let is_for_other_daemon = |command: &&[&str]| {
+            command.first().is_some_and(|verb| OF_OTHER_DAEMONS.iter().any(|kind| verb.starts_with(kind)))
+        };
+        if !is_plain || commands.iter().any(is_for_other_daemon) || script(0, commands).len() > LINE_MAX {
             return None;
         }
         let holds = held.map(rustix::fs::fstat).transpose().ok()?.map(|file| file.st_ino);
@@ -270,6 +276,7 @@ mod tests {
         for unfit in ["a\tb", "a\nb", "grün", &"a".repeat(LINE_MAX)] {
             assert!(call(&shells, None, &[&["echo", unfit]]).await.is_none(), "{unfit}");
         }
+        assert!(call(&shells, None, &[&["domid", "test"], &["net-list"]]).await.is_none(), "it needs a new connection");
         assert!(Arc::<Shells>::default().call(("/nowhere".as_ref(), "test:///default"), None, &[]).await.is_none());
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -115,6 +116,15 @@ pub struct Failure {
     pub said: String,
 }
 
+impl Failure {
+    /// Whether this host has no driver for the command: its daemon has loaded none, or that driver's daemon has no socket.
+    pub(in crate::libvirt) fn lacks_driver(&self) -> bool {
+        let mut words = self.said.split(|letter: char| !letter.is_ascii_alphanumeric() && !"/-_.".contains(letter));
+        let is_missing = |word: &str| word.starts_with('/') && word.ends_with("-sock") && !Path::new(word).exists();
+        self.trouble == Trouble::Other && (Phrase::NoDriver.is_in(&self.said) || words.any(is_missing))
+    }
+}
+
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.said)
@@ -186,6 +196,14 @@ impl Virsh {
     pub async fn run(&self, deadline: Duration, arguments: &[&str]) -> Result<String, Failure> {
         let Output { answers, errors, succeeded } = self.call(deadline, &[arguments]).await?;
         if succeeded { Ok(answers.concat()) } else { Err(diagnosis::of(self, &[arguments], failure(&errors)).await) }
+    }
+
+    /// Runs a command that lists what one of libvirt's drivers has. A host without that driver has nothing.
+    pub(in crate::libvirt) async fn list(&self, arguments: &[&str]) -> Result<String, Failure> {
+        match self.run(ASK, arguments).await {
+            Err(failure) if failure.lacks_driver() => Ok(String::new()),
+            listed => listed,
+        }
     }
 
     /// Runs several commands in one call. All of them run, whatever fails; anything on standard error is a failure.
@@ -354,6 +372,19 @@ mod tests {
             assert_eq!(failure(said).trouble, trouble, "{said}");
         }
         assert_eq!(failure("error: one\n\nerror: two\n").said, "one: two");
+    }
+
+    #[test]
+    fn a_failed_list_is_empty_only_without_its_driver() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("virtnetworkd-sock");
+        let lacks_driver = |said: &str| failure(said).lacks_driver();
+        let unreachable = format!("error: Verbindung zum Socket «{}» fehlgeschlagen", socket.display());
+        assert!(lacks_driver("error: Diese Funktion wird nicht unterstützt: virConnectNumOfNetworks"));
+        assert!(lacks_driver(&unreachable), "no such daemon is installed");
+        std::fs::write(&socket, "").unwrap();
+        assert!(!lacks_driver(&unreachable), "its daemon is down");
+        assert!(!lacks_driver("error: Failed to list networks\nerror: internal error: client socket is closed"));
     }
 
     #[test]

@@ -49,6 +49,32 @@ impl Access {
     }
 }
 
+/// The numbers in the names of the helpers that run. They are used again, because libvirt keeps a log file for each name.
+#[derive(Clone, Debug, Default)]
+pub(in crate::libvirt) struct HelperNames(Arc<Mutex<BTreeSet<usize>>>);
+
+/// One of them, until it is dropped.
+#[derive(Debug)]
+struct HelperName {
+    all: HelperNames,
+    number: usize,
+}
+
+impl HelperNames {
+    fn take(&self) -> HelperName {
+        let mut taken = self.0.lock();
+        let number = (1..=taken.len()).find(|number| !taken.contains(number)).unwrap_or(taken.len() + 1);
+        taken.insert(number);
+        HelperName { all: self.clone(), number }
+    }
+}
+
+impl Drop for HelperName {
+    fn drop(&mut self) {
+        self.all.0.lock().remove(&self.number);
+    }
+}
+
 /// A helper. Dropping it ends it soon.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Helper {
@@ -73,7 +99,9 @@ impl Helper {
         let path = image::path(disk)?;
         let id = helper_id(number);
         let access = Access { writes, is_remote: network_name(&path).is_some(), is_qcow2: disk.format == "qcow2" };
-        let mut helper = described(&Element::domain(definition)?, target, number, access).ok_or_else(missing)?;
+        let name = host.helper_names.take();
+        let mut helper =
+            described(&Element::domain(definition)?, target, id, name.number, access).ok_or_else(missing)?;
         // SELinux denies a VM of root its own folder. The helper runs no guest, so it needs no more walls than `qemu-nbd`.
         if host.virsh.run(ASK, &["capabilities"]).await?.contains("<model>selinux</model>") {
             helper.children.push(Element::new("seclabel").with("type", "none").with("model", "selinux"));
@@ -86,7 +114,7 @@ impl Helper {
             serve(host, number, target, access).await
         };
         let begun = begun.await;
-        let life = tokio::spawn(live(host.clone(), id, stopped));
+        let life = tokio::spawn(live(host.clone(), id, name, stopped));
         match begun {
             Ok((view, bytes)) => {
                 host.sizes.record(&path, bytes);
@@ -113,7 +141,7 @@ impl Helper {
 }
 
 /// Waits until the helper `id` is not wanted, and ends it.
-async fn live(host: Arc<Host>, id: VmId, stopped: oneshot::Receiver<()>) {
+async fn live(host: Arc<Host>, id: VmId, _name: HelperName, stopped: oneshot::Receiver<()>) {
     _ = stopped.await;
     end(host, id).await;
 }
@@ -173,8 +201,8 @@ async fn open_unlocked(host: &Host, id: VmId, node: &str) -> Result<(), Refusal>
     Ok(monitor::run(&host.virsh, id, "blockdev-add", options).await.map(drop)?)
 }
 
-/// The helper `number` for the disk `target` of `vm`.
-fn described(vm: &Element, target: &str, number: u64, access: Access) -> Option<Element> {
+/// The helper `id` for the disk `target` of `vm`. Its name has the `number`.
+fn described(vm: &Element, target: &str, id: VmId, number: usize, access: Access) -> Option<Element> {
     let own = vm.all("devices/disk").into_iter().find(|disk| disk.of_child("target", "dev") == Some(target))?;
     let format = own.of_child("driver", "type").unwrap_or("raw");
     let mut driver = Element::new("driver").with("name", "qemu").with("type", format);
@@ -186,6 +214,7 @@ fn described(vm: &Element, target: &str, number: u64, access: Access) -> Option<
     let mut disk = Element::new("disk").with("type", own.get("type")?).with("device", "disk").with_child(driver);
     let is_place = |part: &&Element| ["source", "backingStore", "auth", "encryption"].contains(&part.name.as_str());
     disk.children.extend(own.children.iter().filter(is_place).cloned());
+    remove_labels(&mut disk);
     disk.children.push(Element::new("target").with("dev", "vda").with("bus", "virtio"));
     disk.children.extend((!access.writes).then(|| Element::new("readonly")));
     let devices = Element::new("devices")
@@ -205,7 +234,7 @@ fn described(vm: &Element, target: &str, number: u64, access: Access) -> Option<
     let mut helper = Element::new("domain").with("type", vm.get("type")?);
     helper.children = vec![
         Element::new("name").with_text(&format!("landfall-helper-{number}")),
-        Element::new("uuid").with_text(&helper_id(number).to_string()),
+        Element::new("uuid").with_text(&id.to_string()),
         Element::new("memory").with("unit", "MiB").with_text("16"),
         Element::new("os").with_child(vm.child("os")?.child("type")?.clone()),
         devices,
@@ -213,6 +242,12 @@ fn described(vm: &Element, target: &str, number: u64, access: Access) -> Option<
         words,
     ];
     Some(helper)
+}
+
+/// libvirt refuses a disk's own label in a domain that labels nothing.
+fn remove_labels(element: &mut Element) {
+    element.remove(&["seclabel"]);
+    element.children.iter_mut().for_each(remove_labels);
 }
 
 /// The helpers that the agent has asked for.
@@ -267,5 +302,29 @@ impl Opened {
     /// The VMs that have any.
     pub(in crate::libvirt) fn vms(&self) -> Vec<VmId> {
         self.0.lock().keys().map(|(vm, ..)| *vm).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_helper_has_the_first_free_name_and_no_label_of_its_disk() {
+        let names = HelperNames::default();
+        let [first, second] = [names.take(), names.take()];
+        drop(first);
+        assert_eq!([second.number, names.take().number], [2, 1]);
+
+        let label = "<seclabel model='dac' relabel='no'/>";
+        let vm = format!(
+            "<domain type='kvm'><os><type>hvm</type></os><devices><disk type='file'><source file='/a'>{label}</source>\
+             <backingStore type='file'><source file='/b'>{label}</source></backingStore><target dev='vdb'/></disk>\
+             </devices></domain>"
+        );
+        let access = Access { writes: false, is_remote: false, is_qcow2: false };
+        let helper = described(&Element::domain(&vm).unwrap(), "vdb", helper_id(77), 1, access).unwrap();
+        let devices = helper.child("devices").unwrap().to_string();
+        assert!(devices.contains("/b") && !devices.contains("seclabel"), "{devices}");
     }
 }

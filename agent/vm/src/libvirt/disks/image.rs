@@ -3,6 +3,7 @@
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -15,11 +16,19 @@ use super::layers::{self, Layer};
 use crate::codes;
 use crate::faults::ENCRYPTION;
 use crate::libvirt::domain::{Disk, Domain, Source};
+use crate::libvirt::tracking::marks::Recorded;
 use crate::service::{Image, ImageFormat};
 
 /// How much of disks that cannot be tracked is read anew for each recovery point. Other jobs of the VM, migrations
 /// included, wait for that: half a minute at 300 MiB/s.
 pub(super) const UNTRACKED_MAX: u64 = 8 << 30;
+
+/// The most data in an image whose bitmaps give way to its internal snapshots. It is then read after each start.
+pub(in crate::libvirt) const REVERTIBLE_MAX: u64 = 256 << 30;
+
+/// The most files of a disk that libvirt reads back from QEMU, since it parses with json-c.
+const CHAIN_AT_LIMIT: usize = 25;
+const FIRST_WITH_LIMIT: (u32, u32) = (10, 8);
 
 /// The unit in which a guest addresses a disk.
 const SECTOR: u64 = 512;
@@ -33,7 +42,7 @@ pub(in crate::libvirt) struct DiskImage {
     pub image: Image,
     /// Whether its VM only reads it: then it is read as a file, for nobody writes it.
     pub read_only: bool,
-    /// Whether QEMU can record in it what is written.
+    /// Whether QEMU is to record in it what is written.
     pub tracked: bool,
     /// Whether QEMU is to record that in its memory instead.
     pub in_memory: bool,
@@ -48,9 +57,31 @@ pub(in crate::libvirt) struct DiskImage {
 }
 
 impl DiskImage {
-    /// The same on a host whose VMs' monitors may be used, or not.
-    pub(in crate::libvirt) fn with_monitor(self, is_allowed: bool) -> Self {
-        Self { in_memory: is_allowed && !self.tracked && !self.read_only, ..self }
+    /// The same on a host whose VMs' monitors may be used, or not. `marks` are those of its VM. Blocks.
+    pub(in crate::libvirt) fn with_monitor(self, is_allowed: bool, marks: &[Recorded]) -> Self {
+        // Somebody who has taken a snapshot counts on the revert, however the image grows afterwards.
+        let has_given_way = marks.iter().any(|mark| mark.in_memory.contains(self.image.target.as_str()));
+        let is_small = || self.file_bytes().is_some_and(|bytes| bytes <= REVERTIBLE_MAX);
+        // QEMU refuses to revert an image that stores a bitmap, and libvirt then leaves the VM off.
+        let gives_way = is_allowed && self.snapshots > 0 && (has_given_way || is_small());
+        let tracked = self.tracked && !gives_way;
+        Self { tracked, in_memory: is_allowed && !tracked && !self.read_only, ..self }
+    }
+
+    /// The most data that its files hold; `None` if one is a volume. Blocks.
+    fn file_bytes(&self) -> Option<u64> {
+        let allocated = |layer: &Layer| Some(layer.path.metadata().ok().filter(Metadata::is_file)?.blocks() * SECTOR);
+        Some(self.layers.iter().map(allocated).sum::<Option<u64>>()?.min(self.image.bytes))
+    }
+
+    /// Whether its image can store bitmaps.
+    pub(in crate::libvirt) fn can_store(&self) -> bool {
+        self.image.format == ImageFormat::Qcow2 && !self.read_only
+    }
+
+    /// Landfall's bitmaps that its image lists, and whether each is complete.
+    pub(in crate::libvirt) fn stored(&self) -> &[(String, bool)] {
+        self.layers.first().map_or(&[], |top| &top.bitmaps)
     }
 
     /// Whether it is read whole for each point.
@@ -199,6 +230,21 @@ pub(in crate::libvirt) fn path(disk: &Disk) -> Result<PathBuf, Refusal> {
     }
 }
 
+/// Refuses a disk of a running VM if a backup job would take it past what the daemon `version` can read back. That
+/// daemon would kill the VM if it restarted during the job. One that has started a longer chain has no such limit.
+pub(in crate::libvirt) fn refuse_long_chain(found: &DiskImage, version: Option<(u32, u32)>) -> Result<(), Refusal> {
+    if found.layers.len() != CHAIN_AT_LIMIT || version.is_some_and(|version| version < FIRST_WITH_LIMIT) {
+        return Ok(());
+    }
+    let target = &found.image.target;
+    let message = format!(
+        "disk '{target}' has {CHAIN_AT_LIMIT} files: libvirt would kill the VM if it restarted while Landfall reads it"
+    );
+    Err(Refusal::new(Class::Refused, codes::CHAIN_TOO_LONG, message).field(&format!("disk.{target}")).remedy(format!(
+        "join some of its files, for example by deleting a snapshot, or with `virsh blockpull VM {target} --wait`"
+    )))
+}
+
 /// What keeps `domain` from being replicated, given what was found of its disks.
 pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refusal>]) -> Option<Refusal> {
     let mut faults: Vec<Refusal> = found.iter().filter_map(|found| found.as_ref().err().cloned()).collect();
@@ -339,6 +385,28 @@ mod tests {
             assert_eq!((refusal.code.as_str(), refusal.field.as_deref()), (code, Some("disk.vda")), "{refusal}");
             assert!(refusal.message.contains("'vda'") && refusal.remedy.unwrap().contains(remedy), "{code}");
         }
+    }
+
+    #[test]
+    fn only_a_small_image_file_gives_its_bitmaps_up_for_its_snapshots() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("disk.qcow2");
+        std::fs::write(&path, header(3, 0)).unwrap();
+        let found = inspect(&disk(|_| {}), &path).unwrap();
+        let on_volume = DiskImage { layers: layers::chain(Path::new("/dev/null"), false), ..found.clone() };
+        let without_snapshots = DiskImage { snapshots: 0, ..found.clone() };
+        assert!(found.clone().with_monitor(true, &[]).in_memory && found.with_monitor(false, &[]).tracked);
+        assert!(on_volume.with_monitor(true, &[]).tracked && without_snapshots.with_monitor(true, &[]).tracked);
+    }
+
+    #[test]
+    fn a_chain_at_the_limit_of_its_daemon_gets_no_job() {
+        let is_refused = |files, version| {
+            let found = DiskImage { layers: vec![Layer::default(); files], ..indirect(&disk(|_| {}), 1).unwrap() };
+            refuse_long_chain(&found, version).is_err()
+        };
+        assert!(is_refused(25, Some((11, 3))) && is_refused(25, None));
+        assert!(!is_refused(24, Some((11, 3))) && !is_refused(26, Some((11, 3))) && !is_refused(25, Some((9, 0))));
     }
 
     #[test]

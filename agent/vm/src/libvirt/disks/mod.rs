@@ -1,5 +1,6 @@
 //! What a VM's disks are made of, who else uses them, and reaching those that are no plain files.
 
+pub(super) mod counters;
 pub(super) mod disk_server;
 pub(super) mod image;
 pub mod layers;

@@ -10,17 +10,21 @@ use landfall_replica::image::qemu::is_device;
 use crate::processes::{Process, Processes};
 use crate::qemu_locks::{USED, WRITES, is_locked};
 
-/// The open files of the QEMU of `vm`, as links in `/proc`.
-pub(in crate::libvirt) fn descriptors(vm: VmId) -> Vec<PathBuf> {
+/// The processes that are the QEMU of `vm`.
+pub(super) fn qemu_processes(vm: VmId) -> Vec<Process> {
     let argument = format!("\0-uuid\0{vm}\0");
-    let is_of_vm = |pid: &i32| {
-        let command = || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let name = Process::name(*pid);
+    let is_of_vm = |process: &Process| {
+        let command = || fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
+        let name = Process::name(process.pid);
         (name.contains("qemu") || name.contains("kvm")) && String::from_utf8_lossy(&command()).contains(&argument)
     };
-    let pids: Vec<i32> =
-        Processes::read().unwrap_or_default().iter().map(|process| process.pid).filter(is_of_vm).collect();
-    let open = pids.into_iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
+    Processes::read().unwrap_or_default().iter().copied().filter(is_of_vm).collect()
+}
+
+/// The open files of the QEMU of `vm`, as links in `/proc`.
+pub(in crate::libvirt) fn descriptors(vm: VmId) -> Vec<PathBuf> {
+    let pids = qemu_processes(vm).into_iter().map(|process| process.pid);
+    let open = pids.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
     open.map(|descriptor| descriptor.path()).collect()
 }
 

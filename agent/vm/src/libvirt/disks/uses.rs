@@ -64,7 +64,7 @@ pub(in crate::libvirt) async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
     }
     let mut named = Vec::new();
     for (by, xml) in descriptions {
-        named.push((by, files(virsh, &Element::domain(&xml)?).await));
+        named.push((by, files(virsh, &Element::domain(&xml)?).await?));
     }
     blocking(move || {
         let mut uses = Vec::new();
@@ -79,7 +79,7 @@ pub(in crate::libvirt) async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
 }
 
 /// Every path in a definition, and whether it is that of a qcow2 image.
-async fn files(virsh: &Virsh, domain: &Element) -> Vec<(PathBuf, bool)> {
+async fn files(virsh: &Virsh, domain: &Element) -> Result<Vec<(PathBuf, bool)>, Refusal> {
     let (mut found, mut open) = (Vec::new(), vec![(domain, false)]);
     while let Some((element, is_qcow2)) = open.pop() {
         let values = element.attributes.iter().map(|(_, value)| value.as_str()).chain([element.text.trim()]);
@@ -87,22 +87,26 @@ async fn files(virsh: &Virsh, domain: &Element) -> Vec<(PathBuf, bool)> {
         let network = element.get("protocol").zip(element.get("name"));
         found.extend(network.map(|(protocol, name)| (of_network(protocol, name), false)));
         if let Some((pool, volume)) = element.get("pool").zip(element.get("volume")) {
-            // A volume that libvirt does not find is not there.
-            let path = virsh.run(ASK, &["vol-path", "--pool", pool, "--vol", volume]).await;
-            found.extend(path.ok().map(|path| (PathBuf::from(path.trim()), is_qcow2)));
+            match virsh.run(ASK, &["vol-path", "--pool", pool, "--vol", volume]).await {
+                Ok(path) => found.push((PathBuf::from(path.trim()), is_qcow2)),
+                // The volume is not there, if libvirt answers about its pools at all.
+                Err(_) => _ = pools(virsh).await?,
+            }
         }
         let has_qcow2 = ["driver", "format"].iter().any(|part| element.of_child(part, "type") == Some("qcow2"));
         open.extend(element.children.iter().map(|child| (child, has_qcow2)));
     }
-    found
+    Ok(found)
+}
+
+async fn pools(virsh: &Virsh) -> Result<String, Refusal> {
+    Ok(virsh.list(&["pool-list", "--all", "--name"]).await?)
 }
 
 /// The folder of the pool `default`. Without that pool it is the one in which libvirt's tools would make it.
 pub(in crate::libvirt) async fn default_pool(virsh: &Virsh) -> Result<Option<PathBuf>, Refusal> {
-    let pool = match virsh.run(ASK, &["pool-dumpxml", "default"]).await {
-        Err(failure) if failure.trouble == Trouble::Silent => return Err(failure.into()),
-        pool => pool.unwrap_or_default(),
-    };
+    let is_defined = pools(virsh).await?.lines().any(|name| name.trim() == "default");
+    let pool = if is_defined { virsh.run(ASK, &["pool-dumpxml", "default"]).await? } else { String::new() };
     let Ok(pool) = roxmltree::Document::parse(&pool) else { return Ok(Some("/var/lib/libvirt/images".into())) };
     let pool = pool.root_element();
     let folder = child(pool, "target").and_then(|target| child(target, "path")?.text());

@@ -11,18 +11,20 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant as Moment, sleep};
 
+use super::incidents::Incidents;
 use super::job::{Begun, Job, Running};
 use super::off::{Off, is_off, may_be_outdated};
 use super::scratch::CHECK_EVERY;
 use super::turns::{Turn, Turns, shuts_down};
 use crate::codes;
-use crate::instant::{Asked, Instant, Mark, Note};
+use crate::instant::{Asked, Instant, Mark};
 use crate::libvirt::catalog::Catalog;
 use crate::libvirt::daemon::guard::RENEW_EVERY;
-use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure};
+use crate::libvirt::daemon::virsh::{ASK, CHANGE};
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::guests::freezing::FrozenGuest;
 use crate::libvirt::host::{DomainState, Host};
+use crate::libvirt::tracking::change_over;
 use crate::libvirt::tracking::last_writes::Shutdown;
 use crate::libvirt::tracking::untouched::Untouched;
 use crate::service::HOLD_MAX;
@@ -32,10 +34,6 @@ use crate::service::{FreezeId, FreezeMethod, Frozen, Thawed, VmRole};
 const INSTANTS_MAX: usize = 256;
 /// How long an instant waits for the VM's previous one: longer than a slice is held.
 const TURN_PATIENCE: Duration = Duration::from_secs(15);
-/// The most VMs for which a lack of scratch space is recorded.
-const INCIDENTS_MAX: usize = 256;
-/// For how long that is reported: over a weekend.
-const INCIDENT_LIFETIME: Duration = Duration::from_secs(3 * 24 * 3600);
 
 /// The open instants of a host.
 #[derive(Debug)]
@@ -45,7 +43,7 @@ pub(in crate::libvirt) struct Instants {
     /// Its VMs.
     pub catalog: Arc<Catalog>,
     open: Mutex<BTreeMap<FreezeId, Entry>>,
-    incidents: Mutex<BTreeMap<VmId, (Moment, Note)>>,
+    pub(in crate::libvirt) incidents: Incidents,
     pub(in crate::libvirt) untouched: Untouched,
     turns: Turns,
     /// The VMs whose shutdown is awaited. A long reading may have kept that from getting the VM's turn.
@@ -76,7 +74,7 @@ impl Instants {
             host,
             catalog,
             open: Mutex::default(),
-            incidents: Mutex::default(),
+            incidents: Incidents::default(),
             untouched: Untouched::default(),
             turns: Turns::default(),
             stopping: Mutex::default(),
@@ -205,19 +203,18 @@ impl Instants {
             .remedy("read its recovery points: `landfall point list`"));
         }
         let watched = self.catalog.watch(vm, id.0);
-        let seen = host.query(vm).await?;
+        let mut seen = host.query(vm).await?;
         if (known.domain.run, &known.domain.disks) != (seen.domain.run, &seen.domain.disks) {
             self.catalog.invalidate(vm);
             self.catalog.poll(host).await?;
             known = self.catalog.get(vm)?;
         }
         host.agents.before_job(host, &seen, self.catalog.since_boot(vm)).await?;
-        let looked = host.images(&seen.domain).await;
-        // A disk that cannot be read may be one that is not replicated.
-        let (found, faults): (Vec<_>, Vec<_>) = looked.into_iter().partition(Result::is_ok);
-        let found: Vec<DiskImage> = found.into_iter().flatten().collect();
-        if let (true, Some(Err(fault))) = (found.is_empty(), faults.into_iter().next()) {
-            return Err(fault);
+        let mut found = host.readable(&seen.domain).await?;
+        // First, or the job would not find the bitmaps.
+        if seen.domain.run.is_some() && self.change_over_in_turn(&seen, &found).await {
+            seen = host.query(vm).await?;
+            found = host.readable(&seen.domain).await?;
         }
         let frozen = |images, method, consistency| Frozen { freeze: id, method, consistency, images, run: known.run };
         // Before the instant: a guest that changes it meanwhile is rare, and has the newer one with the next point.
@@ -295,11 +292,33 @@ impl Instants {
         Ok((running, instant))
     }
 
+    /// Changes the bitmaps of `vm` over, unless it is busy. Whether that was tried, in vain or not.
+    pub(in crate::libvirt) async fn change_over(&self, vm: VmId) -> bool {
+        let Ok(_turn) = self.turns.take(vm, Duration::ZERO).await else { return false };
+        let Ok(seen) = self.host.query(vm).await else { return false };
+        let Ok(found) = self.host.readable(&seen.domain).await else { return false };
+        self.change_over_in_turn(&seen, &found).await;
+        // The catalog's marks may have been outdated.
+        self.catalog.invalidate(vm);
+        true
+    }
+
+    /// Whether anything may have changed.
+    async fn change_over_in_turn(&self, seen: &DomainState, found: &[DiskImage]) -> bool {
+        let has_changed = change_over::run(&self.host, seen, found).await.unwrap_or_else(|refusal| {
+            tracing::warn!(vm = %seen.domain.name, %refusal, "the bitmaps have not followed the VM's internal snapshots");
+            true
+        });
+        if has_changed {
+            self.catalog.invalidate(seen.domain.id);
+        }
+        has_changed
+    }
+
     /// Forgets the marks of a VM. Refused while the VM is read; an instant waits for it.
     pub(in crate::libvirt) async fn forget_marks(self: &Arc<Self>, vm: VmId) -> Result<(), Refusal> {
         let known = self.catalog.get(vm)?;
-        let mut tops = known.images.iter().flatten().filter_map(|found| found.layers.first());
-        if known.domain.marks.is_empty() && tops.all(|top| top.bitmaps.is_empty()) {
+        if known.domain.marks.is_empty() && known.images.iter().flatten().all(|found| found.stored().is_empty()) {
             return Ok(());
         }
         let (id, this) = (FreezeId(self.host.numbers.next()?), self.clone());
@@ -418,33 +437,6 @@ impl Instants {
             Ok(state) if state.trim() == "paused (I/O error)" => self.host.virsh.run(CHANGE, &["resume", &name]).await,
             _ => return,
         };
-        self.record_incident(vm, resumed.err());
-    }
-
-    fn record_incident(&self, vm: VmId, failure: Option<Failure>) {
-        let (code, remedy) =
-            (codes::PAUSED_FOR_ROOM, "free space on the file system of vm_service.path, or enlarge it");
-        let (message, remedy) = match failure {
-            None => (
-                "the VM was paused for a moment: there was no room for the data that it overwrote while it was read"
-                    .to_owned(),
-                remedy.to_owned(),
-            ),
-            Some(failure) => {
-                (format!("the VM is paused and cannot be resumed: {failure}"), format!("run `virsh resume {vm}`"))
-            }
-        };
-        tracing::error!(%vm, "{message}");
-        let mut incidents = self.incidents.lock();
-        if incidents.len() < INCIDENTS_MAX || incidents.contains_key(&vm) {
-            incidents.insert(vm, (Moment::now(), Note { vm, code: code.to_owned(), message, remedy }));
-        }
-    }
-
-    /// The VMs that were paused while they were read.
-    pub(in crate::libvirt) fn incidents(&self) -> Vec<Note> {
-        let mut incidents = self.incidents.lock();
-        incidents.retain(|_, (at, _)| at.elapsed() < INCIDENT_LIFETIME);
-        incidents.values().map(|(_, note)| note.clone()).collect()
+        self.incidents.record(vm, resumed.err());
     }
 }

@@ -99,7 +99,7 @@ impl Job {
         let since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == asked.since).map(|since| {
             let begun = since.checkpoint.strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());
             let watched = begun.zip(watched).is_some_and(|(begun, watched)| begun >= watched);
-            let known = found.iter().filter(|found| since.layers(found, watched).is_some());
+            let known = found.iter().filter(|found| found.tracked && since.layers(found, watched).is_some());
             Recorded { disks: known.map(layers).collect(), ..since.clone() }
         });
         let files = read(&found).map(|found| host.scratch.file(number, found.image.target.as_str())).collect();
@@ -193,12 +193,12 @@ impl Job {
             view
         };
         let mut views: Vec<View> = read(&self.found).map(view).collect();
-        if let Some(since) = stored.filter(|since| since.shared) {
-            let now = covered::written(&views, &self.found).await;
-            covered::verify(host, self.vm, since, &now, &mut views).await;
-        }
         if let Some(since) = &since {
             self.show_memory(host, since, &mut views).await;
+        }
+        if let Some(since) = since.as_ref().filter(|since| since.shared) {
+            let now = covered::written(&views, &self.found).await;
+            covered::verify(host, self.vm, since, &now, &mut views).await;
         }
         self.offer_files(&mut views).await;
         Ok((views, None))

@@ -2,6 +2,7 @@
 
 pub(super) mod direct;
 pub(super) mod idle;
+pub(super) mod incidents;
 pub(super) mod instants;
 pub(super) mod job;
 pub(super) mod off;

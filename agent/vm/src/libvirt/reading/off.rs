@@ -126,7 +126,8 @@ impl Off {
         };
         let mut views = Vec::new();
         for found in found.iter().filter(|_| asked.is_some()) {
-            let view = match is_unread && is_indirect(&found.image.path) {
+            // Nothing is opened without need: on DRBD, an open volume keeps other hosts from starting the VM.
+            let view = match is_unread && !found.can_store() {
                 true => Ok(Idle::view(found)),
                 false => off.show(host, found, fronts.get(found.image.target.as_str())).await,
             };
@@ -279,7 +280,7 @@ impl Off {
 }
 
 /// Whether the VM that was `seen` is read from its images.
-pub(super) async fn is_off(seen: &DomainState, found: &[DiskImage]) -> bool {
+pub(in crate::libvirt) async fn is_off(seen: &DomainState, found: &[DiskImage]) -> bool {
     seen.domain.run.is_none()
         || (seen.state.starts_with("paused") && is_let_go(seen.domain.id, written_to(found)).await)
 }

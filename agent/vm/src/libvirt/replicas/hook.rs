@@ -163,7 +163,7 @@ impl Hook {
         };
         match started {
             Err(failure) if failure.said.contains(SAID) => Ok(()),
-            Err(failure) if failure.said.contains(HOOK) && Phrase::PermissionDenied.is_in(&failure.said) => {
+            Err(failure) if failure.said.contains(HOOK) && Phrase::NotExecutable.is_in(&failure.said) => {
                 let file = self.file.clone();
                 blocking(move || remove(&file).and_then(|()| sync_folder(folder_of(&file)))).await?;
                 Err(forbidden())

@@ -13,6 +13,7 @@ use super::networks::Network;
 use super::offers::{Offers, time_zone};
 use crate::codes;
 use crate::libvirt::daemon::virsh::{ASK, Virsh};
+use crate::libvirt::health;
 use crate::libvirt::host::field;
 
 /// Where the kernel lists the network interfaces.
@@ -116,32 +117,15 @@ impl Host {
         renamed: &BTreeMap<String, String>,
         domain: &Element,
     ) -> Result<Self, Refusal> {
-        let questions: [&[&str]; 5] = [
-            &["capabilities"],
-            &["version", "--daemon"],
-            &["net-list", "--name"],
-            &["secret-list"],
-            &["nwfilter-list"],
-        ];
-        let (answers, failure) = virsh.each(ASK, &questions).await?;
-        // The lists may fail: a host without the driver has nothing of it to offer.
-        let mut host = Self::parse(answers[0].trim()).map_err(|unread| failure.map_or(unread, Refusal::from))?;
-        let mut numbers = field(&answers[1], "Running against daemon:").unwrap_or_default().split('.');
-        // One that cannot be read is newer than this program.
-        let mut number = || numbers.next().and_then(|number| number.parse().ok()).unwrap_or(u32::MAX);
-        host.version = (number(), number());
-        let rows = |answer: usize| answers[answer].lines().map(str::trim).filter(|row| !row.is_empty());
-        host.networks = rows(2).map(str::to_owned).collect();
-        host.secrets = rows(3).filter_map(|row| row.split(' ').next()).map(str::to_owned).collect();
-        host.filters = rows(4).filter_map(|row| row.split_once(' ')).map(|(_, name)| name.trim().to_owned()).collect();
+        let mut host = Self::parse(virsh.run(ASK, &["capabilities"]).await?.trim())?;
+        host.software = virsh.run(ASK, &["version", "--daemon"]).await?;
+        host.version = health::version(field(&host.software, "Running against daemon:").unwrap_or_default());
         let answer = virsh.run(ASK, &host.question(domain)).await?;
         host.take_domain_capabilities(answer.trim())?;
         host.offers.read_files(root);
         host.find_firmware(root);
         host.renamed.clone_from(renamed);
-        host.software = answers[1].clone();
         host.time_zone = time_zone(root);
-        host.described = Network::read_all(virsh, &host, domain).await;
         for entry in fs::read_dir(root.join(INTERFACES)).into_iter().flatten().flatten() {
             let Ok(name) = entry.file_name().into_string() else { continue };
             let filters =
@@ -150,7 +134,35 @@ impl Host {
             let kind = if entry.path().join("bridge").is_dir() { &mut host.bridges } else { &mut host.interfaces };
             kind.insert(name);
         }
+        host.read_lists(virsh, domain).await?;
+        host.described = Network::read_all(virsh, &host, domain).await?;
         Ok(host)
+    }
+
+    /// Reads the networks, secrets and filters. A list that fails is no empty one, if `domain` may need it.
+    async fn read_lists(&mut self, virsh: &Virsh, domain: &Element) -> Result<(), Refusal> {
+        let has_bridge = |adapter: &&Element| {
+            self.renamed.is_empty()
+                && adapter.of_child("source", "bridge").is_some_and(|name| self.bridges.contains(name))
+        };
+        let xml = domain.to_string();
+        let are_needed = [
+            !domain.all("devices/interface").iter().all(has_bridge),
+            xml.contains("secret"),
+            xml.contains("<filterref"),
+        ];
+        let lists: [&[&str]; 3] = [&["net-list", "--name"], &["secret-list"], &["nwfilter-list"]];
+        let (mut answers, failure) = virsh.each_undiagnosed(ASK, &lists).await?;
+        for ((answer, list), is_needed) in answers.iter_mut().zip(lists).zip(are_needed) {
+            if is_needed && failure.is_some() && answer.trim().is_empty() {
+                *answer = virsh.list(list).await?;
+            }
+        }
+        let rows = |answer: usize| answers[answer].lines().map(str::trim).filter(|row| !row.is_empty());
+        self.networks = rows(0).map(str::to_owned).collect();
+        self.secrets = rows(1).filter_map(|row| row.split(' ').next()).map(str::to_owned).collect();
+        self.filters = rows(2).filter_map(|row| row.split_once(' ')).map(|(_, name)| name.trim().to_owned()).collect();
+        Ok(())
     }
 
     /// What a VM can have depends on its machine: RHEL has UEFI for q35 alone. Only words of this host are in the question.

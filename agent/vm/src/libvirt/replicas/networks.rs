@@ -6,7 +6,7 @@ use roxmltree::Document;
 
 use super::definition::tree::Element;
 use super::host::Host;
-use crate::libvirt::daemon::virsh::{ASK, Virsh};
+use crate::libvirt::daemon::virsh::{ASK, Failure, Virsh};
 use crate::xml::child;
 
 /// The most networks that are asked about for one VM: another site decides how many adapters it has.
@@ -27,16 +27,20 @@ pub struct Network {
 
 impl Network {
     /// The active networks of `host` that the adapters of `domain` may come to join.
-    pub(super) async fn read_all(virsh: &Virsh, host: &Host, domain: &Element) -> BTreeMap<String, Self> {
+    pub(super) async fn read_all(
+        virsh: &Virsh,
+        host: &Host,
+        domain: &Element,
+    ) -> Result<BTreeMap<String, Self>, Failure> {
         let sources = domain.all("devices/interface/source");
         let named = sources.iter().flat_map(|source| &source.attributes).map(|(_, name)| name);
         let names = BTreeSet::from_iter(named.chain(host.renamed.values()).filter_map(|name| host.networks.get(name)));
         let mut found = BTreeMap::new();
         for name in names.into_iter().take(NETWORKS_MAX) {
-            let xml = virsh.run(ASK, &["net-dumpxml", "--network", name]).await.unwrap_or_default();
+            let xml = virsh.run(ASK, &["net-dumpxml", "--network", name]).await?;
             found.extend(Self::parse(&xml).map(|network| (name.clone(), network)));
         }
-        found
+        Ok(found)
     }
 
     fn parse(xml: &str) -> Option<Self> {

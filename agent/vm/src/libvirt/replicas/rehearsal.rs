@@ -19,7 +19,7 @@ use super::host::Host;
 use super::machine_disk::{self, Machine, is_disk_of_guest};
 use super::role::Role;
 use super::trial::{self, Outcome, Trial};
-use super::{Replicas, boot_disk, launching, run_files};
+use super::{Replicas, boot_disk, launching, run_files, snapshots};
 use crate::admission::{self, Candidate, Freshness, Verdict};
 use crate::aside::blocking;
 use crate::codes;
@@ -90,7 +90,14 @@ impl Replicas {
         {
             candidate.terms.retired = Some(old.xml);
         }
-        self.rehearse(vm, &candidate).await
+        let mut verdict = self.rehearse(vm, &candidate).await?;
+        // A plan says what the VM leaves behind if it starts from its replica.
+        if candidate.fetched.is_none() && candidate.freshness == Freshness::Now {
+            let folder = self.folder.clone();
+            let notes = blocking(move || Ok(snapshots::notes(&folder))).await?.into_iter();
+            verdict.notes.extend(notes.filter(|note| note.vm == vm && note.code == codes::SNAPSHOTS_SET_ASIDE));
+        }
+        Ok(verdict)
     }
 
     async fn folder_of_replica(&self, vm: VmId) -> Result<Option<PathBuf>, Refusal> {

@@ -52,17 +52,20 @@ pub(in crate::libvirt) async fn redefinition(host: &Host, name: &str, disks: &[S
 /// The bitmaps of a VM that no mark among `kept` names: those of its `earlier` marks, and those that its images have
 /// from marks that were lost, as a transient VM's are whenever it stops.
 pub(in crate::libvirt) fn stale(found: &[DiskImage], earlier: &[Recorded], kept: &[Recorded]) -> BTreeSet<Bitmap> {
-    let is_stale = |name: &&String| kept.iter().all(|kept| kept.checkpoint != **name);
-    let mut stale = BTreeSet::new();
-    for found in found.iter().filter(|found| found.tracked) {
-        let target = found.image.target.to_string();
-        let marked = earlier.iter().filter(|mark| mark.disks.contains_key(&target)).map(|mark| &mark.checkpoint);
-        // Not those of backing files, which may be other VMs' too.
-        let stored = found.layers.iter().take(1).flat_map(|top| &top.bitmaps).map(|(name, _)| name);
-        let names = marked.chain(stored).filter(is_stale).take(SWEEP_MAX);
-        stale.extend(names.map(|name| (name.clone(), target.clone())));
-    }
-    stale
+    found.iter().flat_map(|found| unkept(found, earlier, kept).take(SWEEP_MAX)).collect()
+}
+
+fn unkept<'a>(
+    found: &'a DiskImage,
+    earlier: &'a [Recorded],
+    kept: &'a [Recorded],
+) -> impl Iterator<Item = Bitmap> + 'a {
+    let target = found.image.target.as_str();
+    let marked = earlier.iter().filter(move |mark| mark.disks.contains_key(target)).map(|mark| &mark.checkpoint);
+    // Not those of backing files, which may be other VMs' too.
+    let stored = found.stored().iter().map(|(name, _)| name);
+    let is_stale = move |name: &&String| found.can_store() && kept.iter().all(|kept| kept.checkpoint != **name);
+    marked.chain(stored).filter(is_stale).map(move |name| (name.clone(), target.to_owned()))
 }
 
 /// Commands for one `virsh`, and the files that they read.
@@ -141,29 +144,37 @@ pub(in crate::libvirt) fn remove_stored(image: &Image) -> Result<(), Refusal> {
     top.bitmaps.iter().try_for_each(|(name, _)| qemu::change(&["bitmap", "--remove", "-f", "qcow2"], &image.path, name))
 }
 
+/// Removes Landfall's bitmaps from the `images` of a VM that is off.
+pub(super) async fn remove_from_idle(host: &Host, images: Vec<Image>) -> Result<(), Refusal> {
+    let uses = uses::read(&host.virsh, &host.private.join(REPLICAS)).await;
+    blocking(move || {
+        // A template keeps its bitmaps: nobody writes the base of another image.
+        let uses = Ok(with_neighbours(uses, &images)?.into_iter().filter(|one| one.is_base).collect());
+        images.iter().filter(|image| refuse_used(&image.path, &uses, |_| true).is_ok()).try_for_each(remove_stored)
+    })
+    .await
+}
+
 /// Deletes all marks and bitmaps of a VM.
 pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Result<(), Refusal> {
     let seen = host.query(vm).await?;
-    let found: Vec<DiskImage> = host.images(&seen.domain).await.into_iter().flatten().collect();
+    let found: Vec<DiskImage> = host.inspect(&seen.domain, None).await.into_iter().flatten().collect();
     let runs = seen.domain.run.is_some();
     host.last_writes.forget(vm);
     if runs {
         Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await.sweep(&host.virsh, &[]).await;
         let mut script = Script::default();
-        script.delete(host, vm, stale(&found, &seen.domain.marks, &[])).await;
-        if let Err(failure) = script.run(&host.virsh).await {
-            tracing::info!(%vm, %failure, "a bitmap was not deleted");
+        script.delete(host, vm, found.iter().flat_map(|found| unkept(found, &seen.domain.marks, &[])).collect()).await;
+        match script.run(&host.virsh).await {
+            // The marks must stay: an image lists a new bitmap only once its QEMU has ended.
+            Err(failure) if failure.trouble != Trouble::Other => return Err(failure.into()),
+            Err(failure) => tracing::info!(%vm, %failure, "a bitmap was not deleted"),
+            Ok(()) => {}
         }
     } else {
         // libvirt removes bitmaps only while the VM runs.
-        let images: Vec<Image> = found.into_iter().filter(|found| found.tracked).map(|found| found.image).collect();
-        let uses = uses::read(&host.virsh, &host.private.join(REPLICAS)).await;
-        blocking(move || {
-            // A template keeps its bitmaps: nobody writes the base of another image.
-            let uses = Ok(with_neighbours(uses, &images)?.into_iter().filter(|one| one.is_base).collect());
-            images.iter().filter(|image| refuse_used(&image.path, &uses, |_| true).is_ok()).try_for_each(remove_stored)
-        })
-        .await?;
+        let images = found.into_iter().filter(DiskImage::can_store).map(|found| found.image);
+        remove_from_idle(host, images.collect()).await?;
     }
     if runs || !seen.domain.marks.is_empty() {
         host.write_marks(vm, seen.persistent, runs, &[]).await?;

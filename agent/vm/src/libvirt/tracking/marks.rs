@@ -42,7 +42,7 @@ impl Recorded {
     /// `watched`: the VM has run under this service's eyes since, and nothing was pulled. Only then is a commit trusted,
     /// because it merges a continuation whose beginning is lost as if that were whole.
     pub(in crate::libvirt) fn layers(&self, found: &DiskImage, watched: bool) -> Option<usize> {
-        let then = self.disks.get(found.image.target.as_str()).filter(|_| found.tracked)?;
+        let then = self.disks.get(found.image.target.as_str()).filter(|_| found.can_store())?;
         let lowest = found.layers.iter().rposition(|layer| layer.bitmap(&self.checkpoint).is_some()).unwrap_or(0);
         let (top, below) = found.layers.get(..=lowest)?.split_first()?;
         // QEMU cannot merge bitmaps of different sizes.

@@ -1,4 +1,4 @@
-//! Bitmaps in QEMU's memory, for disks whose images cannot store one.
+//! Bitmaps in QEMU's memory, for disks whose images cannot store one, or must not.
 //!
 //! A bitmap is begun before its instant and never disabled, so it covers more than all writes since. It hangs on the node
 //! of QEMU that the guest writes to, and ends with that: a stop, a migration or a copy leaves none, and the disk is compared.
@@ -26,21 +26,21 @@ pub(super) const WITNESS: &str = "lf-last-";
 
 /// A node of QEMU's graph of disks.
 #[derive(Clone, Debug, Deserialize)]
-struct Node {
+pub(super) struct Node {
     #[serde(rename = "node-name")]
-    name: String,
+    pub name: String,
     #[serde(rename = "dirty-bitmaps", default)]
-    bitmaps: Vec<Bitmap>,
+    pub bitmaps: Vec<Bitmap>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Bitmap {
+pub(super) struct Bitmap {
     #[serde(default)]
-    name: String,
+    pub name: String,
     /// The bytes that it marks.
     count: u64,
-    recording: bool,
-    persistent: bool,
+    pub recording: bool,
+    pub persistent: bool,
 }
 
 /// What QEMU had in its memory when an instant began.
@@ -75,10 +75,7 @@ impl Memory {
             drop(end_witnesses(virsh, domain.id).await);
         }
         let disk = |found: &DiskImage| {
-            // libvirt leaves the node of the format out where that is raw, since 10.0.
-            let names = ["format", "storage"].map(|part| format!("libvirt-{}-{part}", found.index.unwrap_or_default()));
-            let top = names.into_iter().find(|name| nodes.iter().any(|node| node.name == *name))?;
-            Some((found.image.target.to_string(), (top, found.image.bytes)))
+            Some((found.image.target.to_string(), (top_node(&nodes, found)?.name.clone(), found.image.bytes)))
         };
         let disks = found.iter().filter(|found| found.in_memory).filter_map(disk).collect();
         Self { vm: domain.id, nodes, disks, own: None }
@@ -88,7 +85,8 @@ impl Memory {
     pub(in crate::libvirt) fn written(&self, disk: &str, since: &Recorded) -> Option<u64> {
         let (top, _) = self.disks.get(disk).filter(|_| since.in_memory.contains(disk))?;
         let bitmaps = self.nodes.iter().filter(|node| node.name == *top).flat_map(|node| &node.bitmaps);
-        bitmaps.filter(|found| found.name == since.checkpoint && found.recording).map(|found| found.count).next()
+        let covers = |found: &&Bitmap| found.name == since.checkpoint && found.recording && !found.persistent;
+        bitmaps.filter(covers).map(|found| found.count).next()
     }
 
     /// Begins the bitmaps `name`. Without them the instant is good all the same, and the next one compares.
@@ -221,16 +219,23 @@ pub(in crate::libvirt) async fn end_witnesses(virsh: &Virsh, vm: VmId) -> Result
     }
 }
 
-fn merge(node: &str, bitmap: &str, into_node: &str, into: &str) -> (&'static str, Value) {
+/// The node that the guest writes to.
+pub(super) fn top_node<'a>(nodes: &'a [Node], found: &DiskImage) -> Option<&'a Node> {
+    // libvirt leaves the node of the format out where that is raw, since 10.0.
+    let names = ["format", "storage"].map(|part| format!("libvirt-{}-{part}", found.index.unwrap_or_default()));
+    names.iter().find_map(|name| nodes.iter().find(|node| node.name == *name))
+}
+
+pub(super) fn merge(node: &str, bitmap: &str, into_node: &str, into: &str) -> (&'static str, Value) {
     let from = json!({ "node": node, "name": bitmap });
     ("block-dirty-bitmap-merge", json!({ "node": into_node, "target": into, "bitmaps": [from] }))
 }
 
-fn grain(bytes: u64) -> u64 {
+pub(super) fn grain(bytes: u64) -> u64 {
     bytes.div_ceil(BITS_MAX).next_power_of_two().max(GRAIN)
 }
 
-async fn named_nodes(virsh: &Virsh, vm: VmId) -> Result<Vec<Node>, Failure> {
+pub(super) async fn named_nodes(virsh: &Virsh, vm: VmId) -> Result<Vec<Node>, Failure> {
     let nodes = monitor::run(virsh, vm, "query-named-block-nodes", json!({ "flat": true })).await?;
     serde_json::from_value(nodes).map_err(|error| Failure { trouble: Trouble::Other, said: error.to_string() })
 }

@@ -1,5 +1,6 @@
 //! Knowing what a VM has written since an earlier instant.
 
+pub(super) mod change_over;
 pub(super) mod checkpoints;
 pub(super) mod covered;
 pub(super) mod endings;

@@ -1,0 +1,48 @@
+//! What QEMU has counted of a guest's requests to its disks, since that QEMU has started.
+
+use std::collections::BTreeMap;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{DiskTarget, VmId};
+
+use super::open_files::qemu_processes;
+use crate::aside::blocking;
+use crate::instant::{DiskWaits, DiskWrites};
+use crate::libvirt::daemon::virsh::{ASK, Failure, Trouble, Virsh};
+
+/// How long the guest of `vm` has waited for all its disks; `None` if it does not run here.
+pub(in crate::libvirt) async fn waits(virsh: &Virsh, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
+    match virsh.run(ASK, &["domblkstat", &vm.to_string()]).await {
+        Ok(figures) => Ok(Some(parse(&figures))),
+        Err(Failure { trouble: Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(None),
+        Err(failure) => Err(failure.into()),
+    }
+}
+
+fn parse(figures: &str) -> DiskWaits {
+    let sum = |names: [&str; 3]| {
+        let rows = figures.lines().filter_map(|line| line.trim().split_once(' '));
+        rows.filter(|(name, _)| names.contains(name)).filter_map(|(_, number)| number.parse::<u64>().ok()).sum()
+    };
+    DiskWaits {
+        requests: sum(["rd_req", "wr_req", "flush_operations"]),
+        nanos: sum(["rd_total_times", "wr_total_times", "flush_total_times"]),
+    }
+}
+
+/// What the guest of `vm` has written; `None` if it does not run here.
+pub(in crate::libvirt) async fn writes(virsh: &Virsh, vm: VmId) -> Result<Option<DiskWrites>, Refusal> {
+    let age = blocking(move || Ok(qemu_processes(vm).iter().filter_map(|process| process.age()).max())).await?;
+    let Some(age) = age else { return Ok(None) };
+    let figures = virsh.run(ASK, &["domstats", "--block", &vm.to_string()]).await?;
+    Ok(Some(DiskWrites { seconds: age.as_secs(), bytes: written_bytes(&figures) }))
+}
+
+fn written_bytes(figures: &str) -> BTreeMap<DiskTarget, u64> {
+    let rows: BTreeMap<&str, &str> = figures.lines().filter_map(|line| line.trim().split_once('=')).collect();
+    let disk = |(key, name): (&&str, &&str)| {
+        let bytes = rows.get(format!("{}.wr.bytes", key.strip_suffix(".name")?).as_str())?;
+        name.parse().ok().zip(bytes.parse().ok())
+    };
+    rows.iter().filter_map(disk).collect()
+}

@@ -1,0 +1,50 @@
+//! The VMs that QEMU has paused because their instants have used up the scratch space.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::codes;
+use crate::instant::Note;
+use crate::libvirt::daemon::virsh::Failure;
+
+/// The most VMs for which a lack of scratch space is recorded.
+const INCIDENTS_MAX: usize = 256;
+/// For how long that is reported: over a weekend.
+const INCIDENT_LIFETIME: Duration = Duration::from_secs(3 * 24 * 3600);
+
+#[derive(Debug, Default)]
+pub(in crate::libvirt) struct Incidents(Mutex<BTreeMap<VmId, (Instant, Note)>>);
+
+impl Incidents {
+    /// `vm` was paused. `failure` says why it could not be resumed.
+    pub(super) fn record(&self, vm: VmId, failure: Option<Failure>) {
+        let (code, remedy) =
+            (codes::PAUSED_FOR_ROOM, "free space on the file system of vm_service.path, or enlarge it");
+        let (message, remedy) = match failure {
+            None => (
+                "the VM was paused for a moment: there was no room for the data that it overwrote while it was read"
+                    .to_owned(),
+                remedy.to_owned(),
+            ),
+            Some(failure) => {
+                (format!("the VM is paused and cannot be resumed: {failure}"), format!("run `virsh resume {vm}`"))
+            }
+        };
+        tracing::error!(%vm, "{message}");
+        let mut incidents = self.0.lock();
+        if incidents.len() < INCIDENTS_MAX || incidents.contains_key(&vm) {
+            incidents.insert(vm, (Instant::now(), Note { vm, code: code.to_owned(), message, remedy }));
+        }
+    }
+
+    /// The VMs that were paused while they were read.
+    pub(in crate::libvirt) fn notes(&self) -> Vec<Note> {
+        let mut incidents = self.0.lock();
+        incidents.retain(|_, (at, _)| at.elapsed() < INCIDENT_LIFETIME);
+        incidents.values().map(|(_, note)| note.clone()).collect()
+    }
+}
