@@ -1,11 +1,11 @@
 //! Keeping the VM service's registrations in step with the committed state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::Refusal;
-use landfall_proto::id::VmId;
+use landfall_proto::id::{VmId, VmName};
 use landfall_proto::model::Replica;
 use landfall_store::State;
 use tokio::time::timeout;
@@ -38,22 +38,24 @@ impl Replicas {
 
     async fn keep_registered(self) {
         let mut changes = Changes::at(&self.node, CHECK_INTERVAL);
+        let mut names = BTreeMap::new();
         while let Some(changed) = changes.next().await {
             let state = self.node.state();
             match changed {
-                Changed::Anything => self.reconcile(&state, |_| true).await,
+                Changed::Anything => self.reconcile(&state, &mut names, |_| true).await,
                 Changed::Committed(before) => {
                     let due = changed_since(&state, &before);
                     if !due.is_empty() {
-                        self.reconcile(&state, |vm| due.contains(vm)).await;
+                        self.reconcile(&state, &mut names, |vm| due.contains(vm)).await;
                     }
                 }
             }
         }
     }
 
-    /// Brings the VM service's registrations, of the VMs that are `due`, in step with `state`.
-    async fn reconcile(&self, state: &State, due: impl Fn(&VmId) -> bool) {
+    /// Brings the VM service's registrations, of the VMs that are `due`, in step with `state`. `names` has the name
+    /// under which each replica was registered: that of a renamed VM must become free for its successor.
+    async fn reconcile(&self, state: &State, names: &mut BTreeMap<VmId, VmName>, due: impl Fn(&VmId) -> bool) {
         let Ok(service) = self.node.vms.service() else { return };
         let Some(listed) = self.node.vms.vms() else { return };
         let replicas = listed.iter().filter(|report| report.role == VmRole::Replica).map(|report| report.vm.id);
@@ -75,12 +77,14 @@ impl Replicas {
                 self.listed.lock().insert(vm);
             }
             self.check_room(replica).await;
-            if self.stays_shut(replica).await || (registered && !lost) {
+            let is_renamed = names.get(&vm).is_some_and(|name| *name != replica.vm.name);
+            if self.stays_shut(replica).await || (registered && !lost && !is_renamed) {
                 continue;
             }
             match timeout(REGISTER_DEADLINE, self.register(service.as_ref(), replica)).await {
                 Ok(Ok(())) => {
                     self.let_go.lock().remove(&vm);
+                    names.insert(vm, replica.vm.name.clone());
                     let epoch = replica.epoch;
                     self.node.registered.send_modify(|registered| {
                         Arc::make_mut(registered).insert(vm, epoch);
@@ -90,6 +94,7 @@ impl Replicas {
                 Err(_) => tracing::warn!(%vm, "the VM service is slow to register a replica"),
             }
         }
+        names.retain(|vm, _| state.replicas.contains(vm));
         self.close_others(state, &due).await;
         let registered = Arc::clone(&self.node.registered.borrow());
         self.let_go.lock().retain(|vm| listed.iter().any(|report| report.vm.id == *vm));
