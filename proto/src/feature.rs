@@ -88,3 +88,7 @@ pub const ENDED_RUNS: Level = Level(7);
 pub const ROUNDS: Level = Level(7);
 /// A failed-over VM keeps its points until its next destination has one, and moves in by them.
 pub const SENDING_AHEAD: Level = Level(7);
+/// A pause can end by itself, and be waited for.
+pub const TIMED_PAUSES: Level = Level(7);
+/// Hosts say what their VMs hold and write, and sites how much room they have.
+pub const ESTIMATES: Level = Level(7);

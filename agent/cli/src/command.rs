@@ -14,8 +14,7 @@ use crate::noun;
 
 /// Landfall replicates virtual machines to a second site, and starts them there if their own site fails.
 ///
-/// A site has one or more hosts, which the commands call a site and its hosts. Any host accepts any command for its
-/// site. `landfall status` shows what to do now.
+/// A site has one or more hosts, and any of them accepts any command for its site. `landfall status` shows what to do now.
 #[derive(Debug, Parser)]
 #[command(
     name = "landfall",

@@ -59,6 +59,7 @@ landfall_proto::declare_codes! {
     NO_OWNER = "no_owner", Stays, "No host owns the CAP.";
     NO_POOL = "no_pool", Stays, "libvirt's pool `default` cannot take a new image.";
     NO_QUORUM_LEFT = "no_quorum_left", Stays, "Ending the CA's rotation now would leave no majority.";
+    NO_ROOM_FOR_OUTAGE = "no_room_for_outage", Stays, "A host of the other site would probably fill up in an outage of a week.";
     NO_SENDER = "no_sender", Stays, "No host sends the VM now.";
     NO_WAY_HOME = "no_way_home", Stays, "VMs that fail over could not come home.";
     NODE_BEHIND = "node_behind", Stays, "The host does not have the site's newest state yet.";
@@ -112,6 +113,7 @@ landfall_proto::declare_codes! {
     RUNS_TWICE = "runs_twice", Stays, "The VM runs at both sites.";
     SENDER_SILENT = "sender_silent", Stays, "The host that sends the VM does not report.";
     SETTINGS_BEHIND = "settings_behind", Stays, "A host's VM service has not applied the newest settings.";
+    SHORT_HISTORY = "short_history", Stays, "Neither `keep_days` nor `rewind` is set, so no point outlasts a weekend.";
     SINGLE_COPY = "single_copy", Stays, "A failed-over VM is on one host alone, although a second could have it.";
     SITE_TOO_SMALL = "site_too_small", Stays, "This site lacks the memory to start all VMs.";
     SLOW_LINE = "slow_line", Stays, "A round trip between two hosts takes long.";

@@ -24,7 +24,7 @@ use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::programs;
 use crate::node::Node;
 use crate::node::sight;
-use crate::site::{fitting, overview, room, steps};
+use crate::site::{estimating, fitting, overview, room, steps};
 use crate::vms::context::AgentContext;
 use crate::vms::status;
 use crate::vms::status::notes;
@@ -46,7 +46,8 @@ pub async fn examine(context: &AgentContext, wait: Option<WaitSeconds>) -> Resul
     // Before the VMs are listed, so that a site that returns meanwhile still explains what is found.
     let watched = super::watching::findings(context);
     let dialled = cap_address::dial(node, &state, end);
-    let (of_steps, short, unfit, site, noted, others, listed, dialled, left) = tokio::join!(
+    let (estimated, of_steps, short, unfit, site, noted, others, listed, dialled, left) = tokio::join!(
+        timeout_at(end, Box::pin(estimating::advice(context))),
         timeout_at(end, Box::pin(steps::findings(context))),
         timeout_at(end, Box::pin(room::findings(context))),
         timeout_at(end, Box::pin(fitting::findings(context))),
@@ -61,7 +62,7 @@ pub async fn examine(context: &AgentContext, wait: Option<WaitSeconds>) -> Resul
         [noted.unwrap_or_default(), watched, short.unwrap_or_default(), of_steps.unwrap_or_default()].concat();
     facts.noted.extend(unfit.unwrap_or_default());
     facts.noted.extend(forgotten::findings(&state, facts.now, node.config.testing.day_ms()));
-    let advice = of_site(node, &state, site.ok().as_ref(), &mut facts);
+    let advice = [of_site(node, &state, site.ok().as_ref(), &mut facts), estimated.unwrap_or_default()].concat();
     match left {
         Ok(Ok(left)) => facts.left = left,
         Ok(Err(_)) | Err(_) => facts.unfinished.push("storage list".to_owned()),

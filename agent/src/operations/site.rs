@@ -8,6 +8,8 @@ use futures_util::future::join_all;
 use landfall_api::shapes::adoption::{SiteAdopt, SiteAdopted};
 use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
 use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus};
+use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
+use landfall_api::shapes::pause::VmPause;
 use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
 use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::restart::{LostHost, Restart, RestartedVm};
@@ -20,7 +22,7 @@ use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
     SiteProtected, SiteStatus, VmBoot,
 };
-use landfall_api::shapes::vm::VmSelector;
+use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::{Caller, WaitSeconds};
 use landfall_proto::message::site::{FilesRequest, GuestSigns, MemberAnswer, MemberRequest};
 use landfall_proto::model::{SiteChange, SiteRun};
@@ -97,6 +99,14 @@ impl SiteOperations for Agent {
 
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {
         protecting::protect(&self.context()?, request).await
+    }
+
+    async fn site_estimate(&self, request: EstimateRequest) -> Result<SiteEstimate, Refusal> {
+        site::estimating::of_site(&self.context()?, request).await
+    }
+
+    async fn vm_pause_with(&self, vm: VmSelector, request: VmPause) -> Result<VmDetail, Refusal> {
+        site::pauses::pause(&self.context()?, &vm, request).await
     }
 
     async fn site_unprotect(&self) -> Result<SiteStatus, Refusal> {

@@ -79,12 +79,8 @@ impl Sender {
     /// one that lasts.
     fn waits_for_shutdown(&self, error: &SessionError) -> bool {
         let is = |code: &str| matches!(error, SessionError::Here(refusal) if refusal.code == code);
-        let (state, vm) = (self.node.state(), self.primary.vm.id);
-        let is_leaving = state.vm(vm).departure.is_some()
-            || state.planned_restart(vm).is_some()
-            || state.stops_for_failback(vm).is_some();
-        let waits =
-            is(codes::VM_SHUTS_DOWN) || (is(codes::VM_FROZEN) && (is_leaving || state.site.restore_of(vm).is_some()));
+        let is_leaving = || self.node.state().awaits_last_point(self.primary.vm.id);
+        let waits = is(codes::VM_SHUTS_DOWN) || (is(codes::VM_FROZEN) && is_leaving());
         self.figures.send_if_modified(|figures| waits && figures.fault.take().is_some());
         waits
     }

@@ -129,10 +129,7 @@ impl Sender {
         let state = self.node.state();
         let vm = self.primary.vm.id;
         // The VM is off then, or is about to be.
-        let is_urgent = state.vm(vm).departure.is_some()
-            || state.planned_restart(vm).is_some()
-            || state.stops_for_failback(vm).is_some()
-            || state.site.restore_of(vm).is_some();
+        let is_urgent = state.awaits_last_point(vm);
         self.in_folder(move |folder| {
             let mut found = Indexes::Whole;
             let mut known = std::mem::take(&mut backlog.disks);

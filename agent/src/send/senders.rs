@@ -249,7 +249,6 @@ impl Senders {
             Source::Vm => (folder.clone(), self.tallies.of(primary)),
             Source::Points => (folder.ahead(), Tally::new(primary)),
         };
-        let zone = state.resolved_settings().bandwidth_limit.zone;
         self.ask_what_was_sent(state, primary.vm.id, &tally);
         let sender = Sender {
             node: self.node.clone(),
@@ -267,7 +266,7 @@ impl Senders {
             reading_order: self.reading_order.clone(),
             pace: match is_own {
                 true => Pace::unlimited(),
-                false => self.limits.pace(primary, zone, self.node.outside.clock.as_ref()),
+                false => self.pace(primary),
             },
             nudge: Arc::clone(&nudge),
             tally,
@@ -310,6 +309,11 @@ impl Senders {
                 self.node.events.record(event);
             }
         }
+    }
+
+    /// Whether no sender of this node is at work on `vm`.
+    pub(crate) fn is_at_rest(&self, vm: VmId) -> bool {
+        self.running.lock().get(&vm).is_none_or(|sender| sender.figures.borrow().activity == Activity::Paused.word())
     }
 
     /// Lets the next change set of a VM be taken immediately.

@@ -266,7 +266,7 @@ impl Slices {
         let asked = Mutex::new(clock.now());
         let (standstill, instant) = self.wait(busy.until_free(|| async {
             // This thread outlives its sender, and an operator pauses a VM to free it for another program.
-            if states.borrow().primaries.get(vm).is_some_and(|primary| primary.paused.is_some()) {
+            if states.borrow().paused_since(*vm).is_some() {
                 return Err(Refusal::new(Class::Refused, codes::PAUSED, "the replication is paused")
                     .remedy(format!("run `landfall vm resume {vm}` first")));
             }

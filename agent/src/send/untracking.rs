@@ -1,5 +1,5 @@
 //! Has the VM service stop tracking the writes of VMs that are not replicated, also if their replication ended while this
-//! node was away. Tracking keeps operators from reverting a VM to an internal snapshot.
+//! node was away.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -11,7 +11,9 @@ use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::site::FilesQuestion;
 
-use super::{arriving, commit, connecting, fitting, history, moving, removing, screens, signs, steps};
+use super::{
+    arriving, commit, connecting, estimating, fitting, history, moving, pauses, removing, screens, signs, steps,
+};
 use crate::codes;
 use crate::failover::admission;
 use crate::node::blocking::blocking;
@@ -21,6 +23,11 @@ use crate::vms::context::AgentContext;
 
 fn unknown_request() -> Refusal {
     Refusal::new(Class::Refused, codes::OLDER_VERSION, "this host does not know the request").remedy("upgrade it")
+}
+
+/// For a request whose asker expects an answer.
+fn done() -> MemberAnswer {
+    MemberAnswer::Notes(Form, Vec::new())
 }
 
 /// `None` means done.
@@ -49,12 +56,8 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
         MemberRequest::ExportBranch(_, vm, id, folder) => {
             MemberAnswer::Notes(Form, context.replicas.export_branch(vm, id, folder.into()).await?)
         }
-        MemberRequest::BeginFrom(_, vm, id, run) => {
-            context.replicas.begin_from(vm, id, run).await.map(|()| MemberAnswer::Notes(Form, Vec::new()))?
-        }
-        MemberRequest::GiveUpRun(_, vm, to) => {
-            Box::pin(context.failover.give_up_run(vm, to)).await.map(|()| MemberAnswer::Notes(Form, Vec::new()))?
-        }
+        MemberRequest::BeginFrom(_, vm, id, run) => context.replicas.begin_from(vm, id, run).await.map(|()| done())?,
+        MemberRequest::GiveUpRun(_, vm, to) => Box::pin(context.failover.give_up_run(vm, to)).await.map(|()| done())?,
         MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, context.replicas.branches_of(vm).await?),
         MemberRequest::RemovePoints(_, vm, points) => {
             MemberAnswer::Freed(Form, removing::here(context, vm, points).await?)
@@ -83,8 +86,11 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
             MemberAnswer::Arrival(Form, context.failover.needs_of_arrival(load, from).await?)
         }
         MemberRequest::TakesRounds(_, vm, disks) => {
-            Box::pin(context.failover.check_rounds(vm, disks)).await.map(|()| MemberAnswer::Notes(Form, Vec::new()))?
+            Box::pin(context.failover.check_rounds(vm, disks)).await.map(|()| done())?
         }
+        MemberRequest::IsFree(_, vm) => pauses::check_free(context, vm).map(|()| done())?,
+        MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| done())?,
+        MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimating::usage_here(context, vm)).await?),
         _ => return Err(unknown_request()),
     }))
 }
@@ -132,6 +138,7 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
         SiteRequest::Needs(_, loads) => {
             return Ok(Some(SiteAnswer::Needs(Form, fitting::needs_here(context, from, loads).await?)));
         }
+        SiteRequest::Room(_) => return Ok(Some(SiteAnswer::Room(Form, estimating::room_for(node, from)?))),
         SiteRequest::Admit { vm, overcommit, .. } => {
             return admission::peer::answer(&context.failover, from, vm, overcommit).await.map(Some);
         }

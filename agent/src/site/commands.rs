@@ -289,8 +289,9 @@ pub(super) fn planned(
         let by_replica = run.taking_part().filter(|row| !run.plans_rounds(row)).count();
         let which =
             if by_replica == run.taking_part().count() { "" } else { " of the VMs that need a replica at home" };
+        let when = if state.level_with(&run.peer) >= feature::SENDING_AHEAD { "once home has a point" } else { "now" };
         warnings.extend((by_replica > 0).then(|| {
-            format!("The failovers{which} become final now, which deletes the hourly points from before them.")
+            format!("The failovers{which} become final {when}, which deletes the hourly points from before them.")
         }));
         warnings.push("What the old copies wrote stays as a branch.".to_owned());
         warnings.push("The images of old copies that wrote nothing stay as a branch for a week.".to_owned());

@@ -6,7 +6,8 @@
 //! - `homeward`, `rerouting`, `adopting`: which VMs a failback takes, giving a VM another destination, or another home;
 //! - `large`: what keeps a run of thousands of VMs within frames and deadlines;
 //! - `driving` and `steps`: the owner's part; `signs` and `screens`: each node's part; `connecting`: the way into a drill;
-//! - `room`, `removing`: whether the storage has room for the night, and making some;
+//! - `estimating`, `room`, `removing`: whether protection fits, whether the storage has room for the night, and making some;
+//! - `pauses`: a pause that ends by itself, or that somebody waits for;
 //! - `answers`: what other nodes and the other site ask.
 
 pub mod adopting;
@@ -15,6 +16,7 @@ mod arriving;
 pub mod commands;
 pub mod connecting;
 mod driving;
+pub mod estimating;
 pub mod fitting;
 mod guest_networks;
 pub mod history;
@@ -24,6 +26,7 @@ mod large;
 pub mod lost_host;
 mod moving;
 pub mod overview;
+pub mod pauses;
 pub mod plans;
 pub mod protecting;
 pub mod removing;
@@ -61,6 +64,7 @@ pub async fn start_workers(context: AgentContext) {
     node.start_loop("room-of-guests", replicas, |replicas| async move { replicas.watch_room_of_guests().await });
     commands::start_schedule(&context);
     plans::start(&context);
+    pauses::start(&context);
     guest_networks::start(node);
     sharing::start(&context);
     protecting::start(&context);

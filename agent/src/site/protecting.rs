@@ -65,6 +65,11 @@ fn among(census: &Census, state: &State) -> Vec<UnprotectedVm> {
     vms
 }
 
+/// How many points the rule that there is keeps, or the usual one.
+pub(super) fn usual_points(state: &State) -> u8 {
+    state.site.protection.as_ref().map_or(POINTS, |rule| rule.recovery_points)
+}
+
 /// The rule that there is, or the usual one, for the site `to`.
 pub(super) fn usual_rule(state: &State, to: &Fqdn) -> Protection {
     let usual = Protection { to: to.clone(), frequency: Frequency::FiveMinutes, recovery_points: POINTS };

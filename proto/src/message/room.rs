@@ -1,4 +1,4 @@
-//! What two sites tell each other before a move or a failback, to find out whether it fits.
+//! What hosts and sites tell each other to find out whether protection, a move or a failback fits.
 
 use serde::{Deserialize, Serialize};
 
@@ -44,4 +44,46 @@ pub struct RoomNeed {
     pub passing_bytes: u64,
     /// The log of the largest round. `--in-place` does without it.
     pub log_bytes: u64,
+}
+
+/// What a VM holds and writes on its host, for an estimate. Excluded disks do not count.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmUsage {
+    /// The size of its disks.
+    pub disk_bytes: u64,
+    /// The most data that they have.
+    pub data_bytes: u64,
+    /// What it has written; `None` if nothing has counted that.
+    pub writes: Option<Writes>,
+    /// The room for the indexes that its host lacks.
+    pub indexes: RoomNeed,
+}
+
+/// What a VM has written in some time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Writes {
+    /// The bytes.
+    pub bytes: u64,
+    /// The time.
+    pub seconds: u64,
+    /// Whether its cycles have sent them. Otherwise its hypervisor has counted each write, also to the same block.
+    pub are_sent: bool,
+}
+
+/// The room that a site has for the replicas of one primary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteRoom {
+    /// On how many hosts it keeps each replica.
+    pub copies: u32,
+    /// The hosts that take replicas.
+    pub hosts: Vec<HostRoom>,
+}
+
+/// One of those hosts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostRoom {
+    /// The host.
+    pub node: NodeName,
+    /// What is free for replicas.
+    pub free_bytes: u64,
 }

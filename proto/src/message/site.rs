@@ -7,7 +7,7 @@ use crate::id::{Fqdn, MemberId, StorageName, UnixMillis, VmId, VmName};
 use crate::level::Form;
 use crate::message::point::Point;
 use crate::message::rewind::{RewindAnswer, RewindRequest};
-use crate::message::room::{RoomNeed, VmLoad};
+use crate::message::room::{RoomNeed, SiteRoom, VmLoad, VmUsage};
 use crate::model::{Boot, DiskSpec, GuestNetwork, PointName, PromotionId, Proven, SiteRun, StepFile, VmPlan};
 use crate::refusal::Refusal;
 
@@ -70,6 +70,8 @@ pub enum SiteRequest {
         /// Whether it is to start although memory is short.
         overcommit: bool,
     },
+    /// How much room do you have for our replicas?
+    Room(Form<7>),
 }
 
 /// A run as it would begin, with what a person should know before.
@@ -99,6 +101,8 @@ pub enum SiteAnswer {
     Needs(Form<7>, Vec<RoomNeed>),
     /// To Admit.
     Admission(Form<7>, Admission),
+    /// To Room.
+    Room(Form<7>, SiteRoom),
 }
 
 /// A request of a member, for a run or for the page.
@@ -162,6 +166,12 @@ pub enum MemberRequest {
     Verdict(Form<7>, VmId, Freshness),
     /// Could you write these disks of this VM in rounds, without a replica?
     TakesRounds(Form<7>, VmId, Vec<DiskSpec>),
+    /// Have you stopped reading this VM, which is paused?
+    IsFree(Form<7>, VmId),
+    /// The same; and if so, drop its bitmaps.
+    DropBitmaps(Form<7>, VmId),
+    /// What does this VM hold and write?
+    Usage(Form<7>, VmId),
 }
 
 /// An export or a seed that is under way.
@@ -352,6 +362,8 @@ pub enum MemberAnswer {
     Arrival(Form<7>, Vec<RoomNeed>),
     /// To Verdict.
     Verdict(Form<7>, Box<Verdict>),
+    /// To Usage.
+    Usage(Form<7>, VmUsage),
 }
 
 // The names under which these were released.

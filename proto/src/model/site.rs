@@ -394,4 +394,8 @@ pub enum SiteChange {
     HasRules(Form<6>, Fqdn, bool),
     /// This run may write piece by piece what it cannot log whole.
     InPlace(Form<7>, u64),
+    /// The replication of this VM is paused for so many milliseconds.
+    PauseFor(Form<7>, VmId, u64),
+    /// The time of this VM's pause is over.
+    EndPause(Form<7>, VmId),
 }

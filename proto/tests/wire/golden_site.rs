@@ -7,7 +7,7 @@ use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::rewind::{
     FetchAnswer, Gap, RewindAnswer, RewindRequest, TickRow, TrailFigures, TrailListing, Which, Window,
 };
-use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
+use landfall_proto::message::room::{DiskLoad, HostRoom, RoomNeed, SiteRoom, VmLoad, VmUsage, Writes};
 use landfall_proto::message::site::{
     ConnectionNews, ConnectionVerb, ExportFigures, FilesRequest, FoundFiles, GuestSigns, KeptBranch, MemberAnswer,
     MemberRequest, RunPlan, Sample, Signs, SiteAnswer, SiteRequest, StorageRoom,
@@ -119,6 +119,8 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::Unbar(Form, vm()),
         SiteChange::HasRules(Form, run().peer, true),
         SiteChange::InPlace(Form, 1),
+        SiteChange::PauseFor(Form, vm(), 60_000),
+        SiteChange::EndPause(Form, vm()),
     ]
 }
 
@@ -229,7 +231,7 @@ fn needs() -> Vec<RoomNeed> {
     }]
 }
 
-fn site_requests() -> [SiteRequest; 19] {
+fn site_requests() -> [SiteRequest; 20] {
     [
         SiteRequest::Plans(vec![(vm(), plan())]),
         SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
@@ -250,10 +252,11 @@ fn site_requests() -> [SiteRequest; 19] {
         SiteRequest::HasRules(Form, true),
         SiteRequest::Needs(Form, vec![load()]),
         SiteRequest::Admit { form: Form, vm: vm(), overcommit: true },
+        SiteRequest::Room(Form),
     ]
 }
 
-fn site_answers() -> [SiteAnswer; 5] {
+fn site_answers() -> [SiteAnswer; 6] {
     let (notes, warnings) = (vec![(vm(), "a note".into())], vec!["a warning".into()]);
     [
         SiteAnswer::Plan(RunPlan { run: run(), notes, warnings, blockers: vec![refusal()] }),
@@ -261,10 +264,11 @@ fn site_answers() -> [SiteAnswer; 5] {
         SiteAnswer::Rewind(Form, RewindAnswer::Making),
         SiteAnswer::Needs(Form, needs()),
         SiteAnswer::Admission(Form, admission()),
+        SiteAnswer::Room(Form, SiteRoom { copies: 2, hosts: vec![HostRoom { node: node("r1"), free_bytes: 9 }] }),
     ]
 }
 
-fn job_requests() -> [MemberRequest; 25] {
+fn job_requests() -> [MemberRequest; 28] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         MemberRequest::Signs(vec![vm()]),
@@ -292,10 +296,13 @@ fn job_requests() -> [MemberRequest; 25] {
         MemberRequest::StopExports(Form, vm()),
         MemberRequest::GiveUpRun(Form, vm(), Some(MemberId::from_number(2))),
         MemberRequest::TakesRounds(Form, vm(), disks()),
+        MemberRequest::IsFree(Form, vm()),
+        MemberRequest::DropBitmaps(Form, vm()),
+        MemberRequest::Usage(Form, vm()),
     ]
 }
 
-fn job_answers() -> [MemberAnswer; 18] {
+fn job_answers() -> [MemberAnswer; 19] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -340,7 +347,13 @@ fn job_answers() -> [MemberAnswer; 18] {
                 total_bytes: 8192,
             }],
         ),
+        MemberAnswer::Usage(Form, usage()),
     ]
+}
+
+fn usage() -> VmUsage {
+    let writes = Some(Writes { bytes: 4, seconds: 3, are_sent: true });
+    VmUsage { disk_bytes: 9, data_bytes: 5, writes, indexes: needs().remove(0) }
 }
 
 pub fn commands() -> impl Iterator<Item = Command> {

@@ -36,6 +36,14 @@ impl State {
             .or_else(|| Some(self.stops_for_failback(vm)?.token))
     }
 
+    /// Whether a move or a restore is about to stop `vm`, or has stopped it and waits for its last point.
+    pub fn awaits_last_point(&self, vm: VmId) -> bool {
+        self.departures.contains(&vm)
+            || self.planned_restart(vm).is_some()
+            || self.stops_for_failback(vm).is_some()
+            || self.site.restore_of(vm).is_some()
+    }
+
     pub(super) fn owe_start(&mut self, entry: Entry, host: MemberId, vm: VmId, by: PromotionId) -> Result<(), Refusal> {
         if self.awaits_shutdown(vm) != Some(by) {
             return Err(Refusal::new(

@@ -145,6 +145,20 @@ fn the_options_of_a_failed_over_vm_outlast_its_host_and_end_with_its_cancel() {
 }
 
 #[test]
+fn a_timed_pause_ends_also_behind_a_failover_that_is_cancelled_later() {
+    let (mut site, hosts) = Bench::ready();
+    site.state.level = Level(7);
+    let epoch = site.acknowledged(VM, hosts[0], &[]);
+    site.ok(Command::Site(Form, Box::new(SiteChange::PauseFor(Form, it(), 0))));
+    let (loss, if_died) = (Loss::default(), Default::default());
+    site.ok(step(FailoverStep::Promote { epoch, id: id(1), point: point(4), loss, if_died }));
+    site.ok(Command::Site(Form, Box::new(SiteChange::EndPause(Form, it()))));
+    site.ok(step(FailoverStep::Withdraw { id: id(1) }));
+    site.ok(step(FailoverStep::Withdrawn { id: id(1) }));
+    assert_eq!(site.state.paused_since(it()), None);
+}
+
+#[test]
 fn a_restart_that_was_called_off_hands_nothing_over() {
     let (mut site, [_, second, _]) = upgraded();
     site.ok(stay(StayStep::PlanRestart { id: id(2), to: second }));

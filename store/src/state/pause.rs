@@ -3,6 +3,7 @@
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Answer, Outcome};
 use landfall_proto::{Class, Refusal};
+use serde::{Deserialize, Serialize};
 
 use super::{Entry, State};
 use crate::codes;
@@ -30,8 +31,65 @@ pub fn check_start(now: UnixMillis, starts_at: Option<UnixMillis>) -> Result<(),
     Ok(())
 }
 
+/// A pause that ends by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct TimedPause {
+    /// Tells it from a later pause, if a failover or a failback has ended this one.
+    since: UnixMillis,
+    until: UnixMillis,
+}
+
 impl State {
-    /// Pauses a VM's replication at this side. Of a paused one it changes nothing: it stays paused since when it was.
+    /// Since when the replication of `vm` is paused at this side.
+    pub fn paused_since(&self, vm: VmId) -> Option<UnixMillis> {
+        match self.sending(vm) {
+            Some(sending) => sending.paused,
+            None => self.replicas.get(&vm)?.paused,
+        }
+    }
+
+    /// When that pause ends by itself.
+    pub fn paused_until(&self, vm: VmId) -> Option<UnixMillis> {
+        let timed = self.site.timed_pauses.get(&vm)?;
+        (self.paused_since(vm) == Some(timed.since)).then_some(timed.until)
+    }
+
+    /// The VMs whose pause has had its time by `now`.
+    pub fn pauses_over(&self, now: UnixMillis) -> impl Iterator<Item = VmId> {
+        self.site.timed_pauses.iter().filter(move |(_, timed)| timed.until <= now).map(|(vm, _)| *vm)
+    }
+
+    /// Pauses a VM's replication for `millis`. That never shortens a pause, and gives no end to one that has none.
+    pub(super) fn pause_for(&mut self, entry: Entry, vm: VmId, millis: u64) -> Answer {
+        let earlier_end = self.paused_until(vm);
+        if self.paused_since(vm).is_some() && earlier_end.is_none() {
+            return Ok(Outcome::Done);
+        }
+        self.pause(entry, vm)?;
+        let since = self.paused_since(vm).unwrap_or(entry.at);
+        let until = UnixMillis(entry.at.0.saturating_add(millis)).max(earlier_end.unwrap_or_default());
+        self.site.timed_pauses.put(vm, TimedPause { since, until });
+        Ok(Outcome::Done)
+    }
+
+    /// Resumes `vm` if its pause has had its time. Somebody may have prolonged that meanwhile.
+    pub(super) fn end_timed_pause(&mut self, entry: Entry, vm: VmId) -> Answer {
+        match self.paused_until(vm) {
+            Some(until) if until <= entry.at => return self.resume(vm),
+            Some(_) => {}
+            None => {
+                // A failover hides the pause of its replica, and a cancel would bring that back without an end.
+                let since = self.site.timed_pauses.get(&vm).map(|timed| timed.since);
+                if let Some(replica) = self.replicas.edit(&vm).filter(|replica| replica.paused == since) {
+                    replica.paused = None;
+                }
+                self.site.timed_pauses.take(&vm);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Pauses a VM's replication at this side until it is resumed. A paused one stays paused since when it was.
     pub(super) fn pause(&mut self, entry: Entry, vm: VmId) -> Answer {
         match self.edit_sending(vm) {
             Ok(sending) => sending.paused = sending.paused.or(Some(entry.at)),
@@ -40,6 +98,7 @@ impl State {
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.paused = replica.paused.or(Some(entry.at));
         }
+        self.site.timed_pauses.take(&vm);
         Ok(Outcome::Done)
     }
 
@@ -53,6 +112,7 @@ impl State {
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.paused = None;
         }
+        self.site.timed_pauses.take(&vm);
         Ok(Outcome::Done)
     }
 
@@ -66,7 +126,8 @@ impl State {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::VmId;
-    use landfall_proto::model::{Command, Frequency, Primary};
+    use landfall_proto::level::Form;
+    use landfall_proto::model::{Command, Frequency, Primary, SiteChange};
 
     use super::super::fixture::{Bench, HOUR, cap, vm};
     use super::*;
@@ -111,6 +172,30 @@ mod tests {
         for command in [Command::Pause(vm(3).id), Command::Resume(vm(3).id), Command::Resync(vm(1).id)] {
             assert_eq!(bench.run(command).unwrap_err().class, Class::NotFound);
         }
+    }
+
+    #[test]
+    fn a_pause_ends_by_itself_only_at_the_latest_end_that_was_given() {
+        let (mut bench, _) = Bench::ready();
+        bench.state.level = landfall_proto::feature::TIMED_PAUSES;
+        enable(&mut bench, None).unwrap();
+        let id = vm(2).id;
+        let pause_for = |hours| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, hours * HOUR)));
+        let is_paused_after = |bench: &mut Bench, hours: u64| {
+            bench.at += hours * HOUR;
+            bench.ok(Command::Site(Form, Box::new(SiteChange::EndPause(Form, id))));
+            bench.state.paused_since(id).is_some()
+        };
+        bench.ok(pause_for(3));
+        bench.ok(pause_for(1));
+        assert!(is_paused_after(&mut bench, 2) && !is_paused_after(&mut bench, 1));
+
+        for commands in [[Command::Pause(id), pause_for(1)], [pause_for(1), Command::Pause(id)]] {
+            commands.into_iter().for_each(|command| _ = bench.ok(command));
+            assert!(is_paused_after(&mut bench, 9), "a person has paused it without an end");
+            bench.ok(Command::Resume(id));
+        }
+        assert_eq!(bench.state.pauses_over(UnixMillis(u64::MAX)).count(), 0);
     }
 
     #[test]

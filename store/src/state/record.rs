@@ -1,4 +1,4 @@
-//! One VM as this cluster has committed it: its rows of every table, and the phase that follows from them.
+//! One VM as this cluster has committed it: its rows of the tables of replication and failover, and the phase that follows from them.
 
 use std::collections::BTreeSet;
 

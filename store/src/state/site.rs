@@ -18,6 +18,7 @@ use super::inbound::Inbound;
 use super::options::FormerOptions;
 use super::origin::Origin;
 use super::outbound::Outbound;
+use super::pause::TimedPause;
 use super::site_tables::{Rows, RunsByPeer, site_tables};
 use super::vm::check_points;
 use super::volume_bars::VolumeBar;
@@ -108,6 +109,8 @@ site_tables! {
     39, level 7: pub inbound: Table<VmId, Inbound>,
     /// The runs that may write in place, by their tokens.
     40, level 7: pub in_place: Table<PromotionId, ()>,
+    /// The pauses that end by themselves.
+    41, level 7: pub(super) timed_pauses: Table<VmId, TimedPause>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -162,6 +165,7 @@ impl SiteState {
         self.overcommitted.take(&vm);
         self.guest_networks.take(&vm);
         self.labels.take(&vm);
+        self.timed_pauses.take(&vm);
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
         kept.into_iter().for_each(|sequence| drop(self.kept.take(&(vm, sequence))));
     }
@@ -232,6 +236,8 @@ impl State {
             SiteChange::Settle(_, vm, by) => self.settle_debt(*vm, *by),
             SiteChange::Unbar(_, vm) => self.unbar(entry, *vm)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
+            SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),
+            SiteChange::EndPause(_, vm) => return self.end_timed_pause(entry, *vm),
             _ => return Err(Refusal::invalid("change", "", "upgrade this host")),
         }
         Ok(Outcome::Done)

@@ -188,6 +188,7 @@ answers! { fake, asked;
     SiteOverview => Self { status: samples::site_status(), host_loss: None, readiness: Vec::new() };
     RestartedVm => Self { uuid: samples::vm_status().uuid, name: "web".to_owned(), node: samples::node_status().node };
     Vec<RestartedVm> => Vec::new();
+    SiteEstimate => Self::default();
     SiteAdopted => Self { from: samples::run_status().from, vms: Vec::new() };
     SiteProtected => Self {
         protection: samples::site_rule(),

@@ -49,7 +49,7 @@ pub struct PointStatus {
     pub taken_at: Utc,
     /// What kind of instant it was: `crash` or `off`.
     pub consistency: Consistency,
-    /// Bytes of changed content that made it.
+    /// Bytes of changed content that made it. Trimmed and zeroed blocks do not count.
     pub bytes: u64,
     /// The content root over all disks.
     pub root: RootHex,

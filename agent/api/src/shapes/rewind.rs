@@ -88,7 +88,7 @@ pub struct TrailRow {
     pub at: Utc,
     /// How many they are.
     pub ticks: u64,
-    /// The bytes that they changed.
+    /// The bytes that they changed. Trimmed and zeroed blocks do not count.
     pub bytes: u64,
 }
 

@@ -11,9 +11,11 @@ use serde::{Deserialize, Serialize};
 use super::adoption::{SiteAdopt, SiteAdopted};
 use super::branch::{BranchExport, BranchExported, BranchStatus};
 use super::connection::{ConnectionRequest, ConnectionStatus};
+use super::estimate::{EstimateRequest, SiteEstimate};
 use super::failure::ErrorBody;
 use super::next::Need;
 use super::operations::not_supported;
+use super::pause::VmPause;
 use super::point::{PointRemove, PointStatus, PointsRemoved};
 use super::readiness::SiteOverview;
 use super::restart::{LostHost, Restart, RestartedVm};
@@ -21,7 +23,7 @@ use super::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatu
 use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
 use super::seed::VmExports;
 use super::table::site_operations;
-use super::vm::{RecoveryPoints, VmSelector};
+use super::vm::{RecoveryPoints, VmDetail, VmSelector};
 use super::{Caller, Utc};
 
 macro_rules! declare {

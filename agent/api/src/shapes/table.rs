@@ -14,8 +14,8 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::{Caller, Stream, WaitSeconds};
     pub(crate) use crate::shapes::{
         adoption::*, authorization::*, branch::*, broker::*, ca::*, cluster::*, connection::*, disabled::*, doctor::*,
-        event::*, failover::*, network::*, node::*, notice::*, peer::*, point::*, restart::*, rewind::*, run::*,
-        seed::*, settings::*, site::*, storage::*, token::*, vm::*, vm_set::*,
+        estimate::*, event::*, failover::*, network::*, node::*, notice::*, pause::*, peer::*, point::*, restart::*,
+        rewind::*, run::*, seed::*, settings::*, site::*, storage::*, token::*, vm::*, vm_set::*,
     };
 }
 
@@ -246,6 +246,9 @@ macro_rules! site_operations {
         /// Replicates every VM, also new ones.
         PUT "/v1/site/protection" => "site protect"
         call site_protect(body request: SiteProtect) -> Result<SiteProtected, Refusal>;
+        /// What that would take of the line and of each host. Nothing is changed, and no site need be paired.
+        POST "/v1/site/estimate" => "site protect --dry-run"
+        read site_estimate(body request: EstimateRequest) -> Result<SiteEstimate, Refusal> { Err(not_supported()) }
         /// Ends that rule. What is replicated stays so.
         DELETE "/v1/site/protection" => "site protect --off"
         call site_unprotect() -> Result<SiteStatus, Refusal>;
@@ -280,6 +283,10 @@ macro_rules! site_operations {
         /// Sets when a VM starts in a run, and what shows that it is ready.
         PATCH "/v1/vms/{vm}/boot" => "vm set"
         call vm_boot(path vm: VmSelector, body request: BootSet) -> Result<VmBoot, Refusal>;
+        /// Pauses the replication of a VM for a time, or waits until other programs can work on the VM.
+        PUT "/v1/vms/{vm}/pause" => "vm pause --wait"
+        call vm_pause_with(path vm: VmSelector, body request: VmPause)
+            -> Result<VmDetail, Refusal> { Err(not_supported()) }
         /// Whether the guest of a VM's test failover answers.
         GET "/v1/vms/{vm}/guest" => "failover test --wait"
         call vm_guest(path vm: VmSelector) -> Result<GuestStatus, Refusal>;

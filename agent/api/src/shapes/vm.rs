@@ -370,7 +370,7 @@ pub struct VmEnable {
     /// The change set interval: 5, 15, 30, 300 or 900; Hyper-V's default of 300 where none is given.
     #[serde(default = "five_minutes")]
     pub frequency_seconds: Frequency,
-    /// Older points to keep.
+    /// Older points to keep. With 0, a VM that was replicated before keeps as many as its replica has.
     #[serde(default)]
     pub recovery_points: RecoveryPoints,
     /// When the initial copy starts, at most seven days from now; by default immediately.

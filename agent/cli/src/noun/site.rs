@@ -13,7 +13,7 @@ use landfall_proto::id::NodeName;
 use landfall_proto::model::Frequency;
 
 use super::site_run::{self, Confirmation, path};
-use super::{site_adopt, site_connect, site_text, vm};
+use super::{site_adopt, site_connect, site_estimate, site_text, vm};
 use crate::amount::{HOUR, Waiting};
 use crate::moment;
 use crate::peer_name::PeerName;
@@ -138,9 +138,14 @@ pub(crate) struct Protect {
     /// Ends the rule. What is replicated stays so. Default: off.
     #[arg(long, conflicts_with_all = ["to", "frequency", "recovery_points", "except", "dry_run"])]
     off: bool,
-    /// Only shows what would be done. Default: off.
+    /// Only shows what would be done, and estimates the line and the room that it takes. No site need be paired for that.
+    /// Default: off.
     #[arg(long)]
     dry_run: bool,
+    /// With --dry-run: the speed of the line to the other site in Mbit/s, for the time of the first copy. Default: the
+    /// setting bandwidth_limit. Example: --line 50
+    #[arg(long, value_name = "MBIT", requires = "dry_run", value_parser = site_estimate::line_kbit)]
+    line: Option<u32>,
     /// Does not ask. A script is never asked. Default: off.
     #[arg(long)]
     yes: bool,
@@ -230,14 +235,17 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
 
 async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended> {
     const PATH: &str = "/v1/site/protection";
-    let Protect { to, frequency, recovery_points, except, off, dry_run, yes, waiting } = asked;
+    let Protect { to, frequency, recovery_points, except, off, dry_run, line, yes, waiting } = asked;
     if off {
         let answer = session.ask(Method::DELETE, PATH, None::<&()>, None, "ending the rule").await?;
         return session.print::<SiteStatus>(&answer);
     }
     let to = paired(to, "to", session).await?;
     let request = SiteProtect { to, frequency_seconds: frequency, recovery_points, except: names(&except), dry_run };
-    if !dry_run && !yes && session.console().can_ask() {
+    if dry_run {
+        return site_estimate::run(request, line, session).await;
+    }
+    if !yes && session.console().can_ask() {
         let plan = SiteProtect { dry_run: true, ..request.clone() };
         let plan: SiteProtected = session.ask(Method::PUT, PATH, Some(&plan), None, "checking").await?.shape()?;
         let console = session.console();
@@ -246,12 +254,12 @@ async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended>
     }
     let answer = session.ask_to_end(Method::PUT, PATH, Some(&request), None, "placing the replicas").await?;
     if session.prints_tables() {
-        let text = site_text::protected(&answer.shape()?, dry_run).text(&session.console().style);
+        let text = site_text::protected(&answer.shape()?, false).text(&session.console().style);
         session.console().data(text.as_bytes())?;
     } else {
         session.console().data(&answer.line())?;
     }
-    match waiting.limit().filter(|_| !dry_run) {
+    match waiting.limit() {
         Some(limit) => site_run::first_points(limit, session).await,
         None => Ok(()),
     }

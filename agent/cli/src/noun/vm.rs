@@ -7,7 +7,7 @@ use landfall_proto::id::{DiskTarget, NodeName};
 use landfall_proto::model::{Bandwidth, Frequency};
 
 use super::vm_brief;
-use super::{rewind, vm_restore};
+use super::{rewind, vm_pause, vm_restore};
 use crate::amount::{HOUR, MINUTE, Waiting, duration, query};
 use crate::moment;
 use crate::peer_name::PeerName;
@@ -76,9 +76,10 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "SECONDS", default_value = "300", hide_default_value = true, value_parser = frequency)]
         #[arg(default_value_if("untracked", "true", "900"))]
         frequency: Frequency,
-        /// How many older recovery points to keep besides the newest, 0 to 24. Default: 0. Example: --recovery-points 4
-        #[arg(long, value_name = "COUNT", default_value = "0", hide_default_value = true, value_parser = points)]
-        recovery_points: RecoveryPoints,
+        /// How many older recovery points to keep besides the newest, 0 to 24. Default: as many as an earlier replication of
+        /// the VM kept, or 0. Example: --recovery-points 4
+        #[arg(long, value_name = "COUNT", value_parser = points)]
+        recovery_points: Option<RecoveryPoints>,
         /// When the first copy starts, at most seven days from now: a time of day, a date and a time, or + and a duration. Default:
         /// immediately. Example: --start +8h
         #[arg(long, value_name = "TIME", value_parser = moment::coming)]
@@ -145,12 +146,9 @@ pub(crate) enum Verb {
         #[command(flatten)]
         waiting: Waiting<MINUTE>,
     },
-    /// Pauses the replication of a VM on this side until `vm resume`. The VM keeps running, and its changes are sent
-    /// afterwards.
-    Pause {
-        /// The VM's name, its UUID, or the first 8 digits of that.
-        vm: VmSelector,
-    },
+    /// Pauses the replication of a VM at this site until `vm resume`. The VM keeps running, and its changes are sent
+    /// afterwards. With --wait, the command ends once other programs can back the VM up.
+    Pause(vm_pause::Pausing),
     /// Resumes the replication of a VM. If it is not paused but its first copy is scheduled for later, the copy
     /// starts immediately.
     Resume {
@@ -213,14 +211,6 @@ fn at(vm: &VmSelector, verb: &[&str]) -> String {
     route(&[&["vms", &vm.to_string()], verb].concat())
 }
 
-async fn pause(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
-    let answer = session.ask(Method::POST, &at(vm, &["pause"]), None::<&()>, None, "pausing").await?;
-    session.report(&answer, |VmDetail { status, .. }| {
-        Summary::of(format!("Replication of {} is paused. Its replica grows older meanwhile.", status.name))
-            .next(format!("`landfall vm resume {}`", vm_argument(vm, status.uuid)))
-    })
-}
-
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
         Verb::List => session.read::<Vec<VmStatus>>("/v1/vms").await,
@@ -247,7 +237,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let request = VmEnable {
                 to: to.paired_cap("to", session).await?,
                 frequency_seconds: frequency,
-                recovery_points,
+                recovery_points: recovery_points.unwrap_or_default(),
                 start_at: start,
                 limit,
                 exclude,
@@ -256,10 +246,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 decrypted,
                 wait_seconds: waiting.limit(),
             };
-            session.watch(at(&vm, &[]), |answer| vm_brief::activity(&answer.shape().ok()?));
-            let (path, doing) = (at(&vm, &["replication"]), "waiting for the first recovery point");
-            let answer = session.ask(Method::PUT, &path, Some(&request), request.wait_seconds, doing).await?;
-            session.report(&answer, |detail| enabled(&vm, &request, &detail))
+            enable(&vm, &request, recovery_points, session).await
         }
         Verb::Set { vm, limit, frequency, recovery_points, order, port } => {
             set(&vm, VmSet { frequency_seconds: frequency, recovery_points, limit }, BootSet { order, port }, session)
@@ -279,7 +266,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::Move { vm, to, restart: false, waiting, .. } => {
             move_replica(&vm, VmMove { to, wait_seconds: waiting.limit() }, session).await
         }
-        Verb::Pause { vm } => pause(&vm, session).await,
+        Verb::Pause(asked) => vm_pause::run(asked, session).await,
         Verb::Resume { vm } => change(session, Method::POST, &at(&vm, &["resume"]), "replication is resumed").await,
         Verb::Resync { vm } => resync(&vm, session).await,
         Verb::ResetStatistics { vm } => {
@@ -288,6 +275,24 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::Exports(given) => super::exports::run(given, session).await,
         Verb::Seed(verb) => super::seed::run(verb, session).await,
     }
+}
+
+/// `points` are those that were typed.
+async fn enable(
+    vm: &VmSelector,
+    request: &VmEnable,
+    points: Option<RecoveryPoints>,
+    session: &mut Session<'_>,
+) -> Result<(), Ended> {
+    session.watch(at(vm, &[]), |answer| vm_brief::activity(&answer.shape().ok()?));
+    let (path, doing) = (at(vm, &["replication"]), "waiting for the first recovery point");
+    let mut answer = session.ask(Method::PUT, &path, Some(request), request.wait_seconds, doing).await?;
+    // The request cannot tell a typed 0 from none, with which the replica keeps its points.
+    if points.is_some_and(|points| points.get() == 0) && answer.shape::<VmDetail>()?.recovery_points > Some(0) {
+        let fewer = VmSet { recovery_points: points, ..VmSet::default() };
+        answer = session.ask(Method::PATCH, &path, Some(&fewer), None, "changing replication").await?;
+    }
+    session.report(&answer, |detail| enabled(vm, request, &detail))
 }
 
 async fn resync(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {

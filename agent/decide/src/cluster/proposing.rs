@@ -172,7 +172,7 @@ mod tests {
         Site.Stuck any       Site.Bar holder      Site.Barred itself  Site.Steps owner
         Site.AddRule any     Site.GuestNetworks any  Site.Label holder  Site.Unlabel any  Site.Restored itself
         Site.Disks any       Site.Owe itself      Site.Settle any     Site.Unbar any      Site.HasRules any
-        Site.InPlace any
+        Site.InPlace any     Site.PauseFor any    Site.EndPause any
     ";
 
     /// The messages of a file of golden bytes.

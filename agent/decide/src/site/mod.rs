@@ -1,6 +1,7 @@
 //! How a site stands as a whole: what comes next with each peer, when a drill is due, and what `doctor` says of it.
 
 pub mod capacity;
+pub mod estimate;
 pub mod fit;
 pub mod readiness;
 pub mod report;
@@ -301,6 +302,13 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
             let message =
                 "by a planned failover, that site can run programs here, and so erase its kept points".to_owned();
             found.push(warning(codes::KEPT_POINTS_EXPOSED, cap, message, remedy));
+        }
+        if state.resolved_settings().keep_days == 0 && state.rewind_span().is_none() {
+            let message = format!(
+                "the VMs of {cap} have only their hourly points, so damage on a Friday night cannot be undone on Monday"
+            );
+            let remedy = "keep daily points: `landfall settings set keep_days=14`";
+            found.push(warning(codes::SHORT_HISTORY, cap, message, remedy));
         }
         let drilled = peer.drill.iter().flat_map(|drill| &drill.vms);
         let unproven: Vec<String> =

@@ -51,8 +51,8 @@ fn data_bytes(image: &Image) -> u64 {
 }
 
 impl Failover {
-    /// What `vm`, which is on this node, would take along to the site `to`, and the room that its leaving needs here.
-    pub(crate) async fn needs_of_departure(&self, vm: VmId, to: Fqdn) -> Result<(VmLoad, Vec<RoomNeed>), Refusal> {
+    /// What `vm`, which is on this node, has in its replicated disks.
+    async fn load(&self, vm: VmId) -> Result<VmLoad, Refusal> {
         let report = || self.node.vms.vm(vm).filter(|report| report.role != VmRole::Replica);
         if report().is_none() {
             self.node.vms.until_reported(vm, true).await;
@@ -61,12 +61,23 @@ impl Failover {
         let state = self.node.state();
         images.retain(|image| is_disk_of_guest(image.target.as_str()) && !excluded(&state, vm).contains(&image.target));
         let this = self.clone();
+        let disks = blocking(move || Ok(images.iter().map(|image| this.load_of(&state, vm, image)).collect())).await?;
+        Ok(VmLoad { vm, in_rounds: false, disks })
+    }
+
+    /// The same, and the room that its indexes still need here.
+    pub(crate) async fn load_and_indexes(&self, vm: VmId) -> Result<(VmLoad, RoomNeed), Refusal> {
+        let load = self.load(vm).await?;
+        let this = self.clone();
+        blocking(move || this.need_of_indexes(&load).map(|need| (load, need))).await
+    }
+
+    /// What `vm`, which is on this node, would take along to the site `to`, and the room that its leaving needs here.
+    pub(crate) async fn needs_of_departure(&self, vm: VmId, to: Fqdn) -> Result<(VmLoad, Vec<RoomNeed>), Refusal> {
+        let load = self.load(vm).await?;
+        let state = self.node.state();
+        let this = self.clone();
         blocking(move || {
-            let load = VmLoad {
-                vm,
-                in_rounds: false,
-                disks: images.iter().map(|image| this.load_of(&state, vm, image)).collect(),
-            };
             let mut needs = Vec::new();
             if state.vm(vm).is_failed_over() {
                 let level = state.level_with(&to);

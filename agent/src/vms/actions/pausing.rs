@@ -25,10 +25,15 @@ const SENDER_DEADLINE: Duration = Duration::from_secs(3);
 /// Pauses a VM at this side.
 pub async fn pause(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let id = replicated(context, vm).await?;
-    refuse_without_record(context, id)?;
-    context.node.proposer.commit(Command::Pause(id)).await?;
-    record_event(context, id, "replication_paused", "is paused on this side");
+    commit_pause(context, id, Command::Pause(id)).await?;
     show(context, &id.into()).await
+}
+
+pub(crate) async fn commit_pause(context: &AgentContext, vm: VmId, command: Command) -> Result<(), Refusal> {
+    refuse_without_record(context, vm)?;
+    context.node.proposer.commit(command).await?;
+    record_event(context, vm, "replication_paused", "is paused on this side");
+    Ok(())
 }
 
 /// Resumes a VM. A primary elsewhere is notified, so that it need not wait for its next try; a lost notice costs only
@@ -85,7 +90,7 @@ pub(crate) fn record_event(context: &AgentContext, vm: VmId, kind: &'static str,
 }
 
 /// The VM, which is replicated at either side.
-async fn replicated(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
+pub(crate) async fn replicated(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
     let id = resolve(&context.node, vm).await?;
     let state = context.node.state();
     if state.primaries.contains(&id) || state.replicas.contains(&id) {

@@ -3,20 +3,24 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use landfall_proto::Refusal;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
 use landfall_proto::feature;
-use landfall_proto::id::{DiskFormat, DiskTarget};
-use landfall_proto::level::Level;
+use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, VmId};
+use landfall_proto::level::{Form, Level};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalImage;
-use landfall_proto::model::VmSpec;
+use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
+use landfall_proto::message::site::{SiteAnswer, SiteRequest};
+use landfall_proto::model::{HeldPoint, HoldReason, VmSpec};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::manifest::RECOVERY_POINTS_MAX;
 use tokio::time::Instant;
 
 use crate::codes;
+use crate::node::{Node, peers, question};
 use crate::send::reshape::check_limits;
 use crate::vms::context::AgentContext;
-use landfall_api::shapes::vm::{PassedOver, VmEnable};
+use landfall_api::shapes::vm::{PassedOver, RecoveryPoints, VmEnable};
 use landfall_api::shapes::wait::WaitSeconds;
 
 /// How long the replica's cluster may take.
@@ -42,6 +46,32 @@ fn allocated(vm: &VmSpec, images: &[LocalImage]) -> Option<u64> {
     let held = vm.disks.iter().try_fold(0, |bytes, disk| Some(sum(bytes, of(&disk.target)?.min(disk.bytes))))?;
     let all = vm.disks.iter().fold(0, |bytes, disk| sum(bytes, disk.bytes));
     (held < all).then_some(held)
+}
+
+/// How many older points `vm` must keep so that none goes which the site `to` has from an earlier replication.
+pub(crate) async fn points_of_replica(node: &Node, vm: VmId, to: &Fqdn) -> Result<RecoveryPoints, Refusal> {
+    let state = node.state();
+    if let Some(former) = state.former_options(vm) {
+        return RecoveryPoints::try_from(u64::from(former.recovery_points));
+    }
+    // This site may have been founded again, while the other one has the replica still.
+    let Some(peer) = state.peers.get(to).filter(|peer| peer.list.level.0 >= feature::STAYS) else {
+        return Ok(RecoveryPoints::default());
+    };
+    let asked = question::site(SiteRequest::Rewind(Form, vm, RewindRequest::Holds(Form)));
+    match peers::first_answer_within(node, peer, &asked, LOCATE_DEADLINE).await {
+        Ok(Ok(SiteAnswer::Rewind(_, RewindAnswer::Holds(_, points)))) => {
+            let is_older = |point: &&HeldPoint| point.holds.iter().any(|hold| hold.reason == HoldReason::RecoveryPoint);
+            RecoveryPoints::try_from(points.iter().filter(is_older).take(RECOVERY_POINTS_MAX.into()).count() as u64)
+        }
+        Ok(Err(why)) if matches!(why.class, Class::Failed | Class::Unreachable) => {
+            let message = format!("{to} cannot say which recovery points it has of the VM: {}", why.message);
+            Err(Refusal::new(why.class, codes::PEER_UNREACHABLE, message)
+                .remedy("repeat the command, or say how many to keep with `--recovery-points COUNT`, from 1 to 24"))
+        }
+        // It has no such replica; or it is silent, which the placement reports.
+        _ => Ok(RecoveryPoints::default()),
+    }
 }
 
 /// Finds a node for the replica of `vm`, whose images are `images`.
@@ -104,7 +134,6 @@ async fn ask(
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::id::VmId;
     use landfall_proto::model::DiskSpec;
 
     use super::*;

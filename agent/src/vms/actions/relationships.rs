@@ -60,7 +60,7 @@ pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocatio
 }
 
 /// Replicates a VM of this cluster: places the replica first, so that a refusal there leaves nothing behind here.
-pub async fn enable(context: &AgentContext, vm: &VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
+pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnable) -> Result<VmDetail, Refusal> {
     let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
@@ -103,6 +103,9 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, request: VmEnable) 
     // The commit checks this too, but by then the other side would have placed a replica.
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
     let asked_at = Instant::now();
+    if request.recovery_points.get() == 0 {
+        request.recovery_points = placing::points_of_replica(node, id, &request.to).await?;
+    }
     let placed = begin(context, &host, &local, &request).await?;
     // The node that has the VM claims it within a moment; waiting for that makes the answer say where it is sent from.
     drop(timeout(CLAIM_WAIT, begun(context, id)).await);

@@ -234,6 +234,8 @@ pub async fn show(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, R
     shown.notes.extend(notes);
     let state = context.node.state();
     let id = shown.status.uuid;
+    let until = state.paused_until(id).map(landfall_api::shapes::Utc::from);
+    shown.notes.extend(until.map(|until| format!("its pause ends at {until}")));
     shown.notes.extend(state.given_back(id).map(|why| format!("its last move has failed: {why}")));
     shown.notes.extend(
         state

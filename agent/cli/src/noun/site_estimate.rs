@@ -1,0 +1,135 @@
+//! `landfall site protect --dry-run`: the plan, and whether it will fit.
+
+use hyper::Method;
+use landfall_api::shapes::estimate::{EstimateRequest, HostEstimate, SiteEstimate};
+use landfall_api::shapes::peer::PeerStatus;
+use landfall_api::shapes::site::{SiteProtect, SiteProtected};
+use landfall_proto::Refusal;
+use landfall_proto::id::UnixMillis;
+use landfall_proto::model::Bandwidth;
+use serde::Serialize;
+
+use super::site_text;
+use crate::amount::{bytes, rate, seconds};
+use crate::session::{Ended, Session};
+use crate::style::Style;
+use crate::summary::Summary;
+use crate::table::{Facts, Table, ToText, or_dash};
+
+/// What the command prints. Its JSON is one object with the fields of the plan.
+#[derive(Serialize)]
+struct DryRun {
+    /// `None` before any site is paired.
+    #[serde(flatten)]
+    plan: Option<SiteProtected>,
+    /// `None` from an older agent.
+    estimate: Option<SiteEstimate>,
+}
+
+/// Reads a line's speed in Mbit/s, with or without that unit. Gives kbit/s.
+pub(super) fn line_kbit(text: &str) -> Result<u32, Refusal> {
+    let lower = text.trim().to_ascii_lowercase();
+    let number = ["mbit/s", "mbit", "mbps", "m"].iter().find_map(|unit| lower.strip_suffix(unit)).unwrap_or(&lower);
+    let is_number = number.trim().chars().all(|letter| letter.is_ascii_digit() || ".,".contains(letter));
+    // A comma before three digits may separate thousands.
+    let is_ambiguous = number.trim().rsplit_once(',').is_some_and(|(_, digits)| digits.len() == 3);
+    let read = Bandwidth::read(&number.trim().replace(',', ".")).ok().filter(|_| is_number && !is_ambiguous);
+    read.and_then(|line| line.at(UnixMillis(0)).kbit())
+        .ok_or_else(|| Refusal::invalid("line", text, "give its Mbit/s from 0.1 to 100000, such as 50 or 2.5"))
+}
+
+pub(super) async fn run(request: SiteProtect, line_kbit: Option<u32>, session: &mut Session<'_>) -> Result<(), Ended> {
+    let is_paired = !session.fetch::<Vec<PeerStatus>>("/v1/peers").await?.is_empty();
+    let plan: Option<SiteProtected> = match is_paired || request.to.is_some() {
+        true => Some(
+            session.ask_to_end(Method::PUT, "/v1/site/protection", Some(&request), None, "checking").await?.shape()?,
+        ),
+        false => None,
+    };
+    let mut asked = EstimateRequest::default();
+    asked.to = plan.as_ref().map(|plan| plan.protection.to.clone());
+    asked.recovery_points = request.recovery_points;
+    asked.except = request.except;
+    asked.line_kbit = line_kbit;
+    let estimate = match session.ask_to_end(Method::POST, "/v1/site/estimate", Some(&asked), None, "estimating").await {
+        Ok(answer) => Some(answer.shape()?),
+        // An estimate refuses nothing, and an older agent has none.
+        Err(_) if plan.is_some() && line_kbit.is_none() => None,
+        Err(ended) => return Err(ended),
+    };
+    session.show(&DryRun { plan, estimate })
+}
+
+impl ToText for DryRun {
+    fn text(&self, style: &Style) -> String {
+        let unpaired =
+            || Summary::of("No site is paired yet: `landfall peer invite --authorize` at the other site begins that.");
+        let plan = self.plan.as_ref().map_or_else(unpaired, |plan| site_text::protected(plan, true));
+        let estimate = self.estimate.iter().filter(|estimate| !estimate.vms.is_empty() || !estimate.notes.is_empty());
+        plan.text(style) + &estimate.map(|estimate| estimate.text(style)).collect::<String>()
+    }
+}
+
+impl ToText for SiteEstimate {
+    fn text(&self, style: &Style) -> String {
+        let mut vms = Table::new(["VM", "DATA", "WRITES A DAY", "OBSERVED"]);
+        for vm in &self.vms {
+            let source = if vm.is_measured { "of cycles" } else { "by QEMU" };
+            let observed = vm.observed_seconds.map(|time| format!("{} {source}", seconds(time)));
+            vms.row([vm.name.clone(), bytes(vm.data_bytes), or_dash(vm.daily_bytes.map(bytes)), or_dash(observed)]);
+        }
+        let mut hosts = Table::new(["ROOM ON", "NEEDED", "+ DAY OF REWIND", "+ WEEK OF OUTAGE", "FREE"]);
+        self.hosts.iter().for_each(|host| hosts.row(cells(host)));
+        let speed = |kbit: u64| rate(kbit, 8).unwrap_or_default();
+        let first_copy = match (self.line_kbit, self.first_copy_seconds) {
+            (Some(line), Some(time)) => format!("about {} at {}", seconds(time), speed(line)),
+            (Some(line), None) => format!("never ends at {}", speed(line)),
+            (None, _) => "--line MBIT shows how long that takes".to_owned(),
+        };
+        let sums = Facts::default()
+            .fact("data", bytes(self.data_bytes))
+            .fact(
+                "writes a day",
+                format!("{}, which needs {} on average", bytes(self.daily_bytes), speed(self.needed_kbit)),
+            )
+            .each(
+                "first copy",
+                (self.first_copy_bytes > 0).then(|| format!("{}; {first_copy}", bytes(self.first_copy_bytes))),
+            );
+        let heading = Summary::of("An estimate, without compression:").text(style);
+        let notes = Summary::of("").each("Note: ", &self.notes).text(style);
+        format!("\n{heading}{}\n{}\n{}{notes}", vms.text(style), sums.text(style), hosts.text(style))
+    }
+}
+
+fn cells(host: &HostEstimate) -> [String; 5] {
+    let name = match (&host.node, host.is_here) {
+        (Some(node), true) => format!("{node}, here"),
+        (Some(node), false) => format!("{node}, there"),
+        (None, _) => "a host with all replicas".to_owned(),
+    };
+    let rewind = (!host.is_here).then(|| bytes(host.rewind_day_bytes));
+    [
+        name,
+        bytes(host.needed_bytes),
+        or_dash(rewind),
+        bytes(host.outage_week_bytes),
+        or_dash(host.free_bytes.map(bytes)),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_is_read_as_people_write_it() {
+        assert_eq!(
+            ["50", "50M", " 50 Mbit/s", "2,5", "2.5mbps"].map(|text| line_kbit(text).ok()),
+            [50_000, 50_000, 50_000, 2500, 2500].map(Some)
+        );
+        for wrong in ["", "0", "unlimited", "1G", "50MB", "1,000", "08:00-18:00=5"] {
+            assert!(line_kbit(wrong).is_err(), "{wrong}");
+        }
+    }
+}

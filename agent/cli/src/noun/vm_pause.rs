@@ -1,0 +1,53 @@
+//! `landfall vm pause`.
+
+use clap::Args;
+use hyper::Method;
+use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::pause::VmPause;
+use landfall_api::shapes::vm::{VmDetail, VmSelector};
+use landfall_proto::Refusal;
+
+use super::rewind::at;
+use crate::amount::{Waiting, duration};
+use crate::session::{Ended, Session};
+use crate::summary::{Summary, vm_argument};
+
+#[derive(Debug, Args)]
+pub(crate) struct Pausing {
+    /// The VM's name, its UUID, or the first 8 digits of that.
+    vm: VmSelector,
+    /// Resumes automatically after this time, up to 7d, unless the VM is paused for longer already. Default: never.
+    /// Example: --for 2h
+    #[arg(long = "for", value_name = "DURATION", value_parser = length)]
+    length: Option<WaitSeconds>,
+    /// Removes Landfall's bitmaps from the VM's images, so that QEMU can revert to an internal snapshot. Its disks are
+    /// compared afterwards. Includes --wait. Default: off.
+    #[arg(long)]
+    drop_bitmaps: bool,
+    #[command(flatten)]
+    waiting: Waiting<{ VmPause::WAIT_SECONDS }>,
+}
+
+fn length(text: &str) -> Result<WaitSeconds, Refusal> {
+    WaitSeconds::try_from(duration(text)?.as_secs()).map_err(|_| Refusal::invalid("for", text, "pause from 1s to 7d"))
+}
+
+pub(super) async fn run(asked: Pausing, session: &mut Session<'_>) -> Result<(), Ended> {
+    let Pausing { vm, length, drop_bitmaps, waiting } = asked;
+    let path = at(&vm, &["pause"]);
+    let mut request = VmPause::default();
+    request.for_seconds = length;
+    request.drop_bitmaps = drop_bitmaps;
+    request.wait_seconds =
+        waiting.limit().or(WaitSeconds::try_from(VmPause::WAIT_SECONDS).ok().filter(|_| drop_bitmaps));
+    let answer = match request == VmPause::default() {
+        true => session.ask(Method::POST, &path, None::<&()>, None, "pausing").await?,
+        false => session.ask(Method::PUT, &path, Some(&request), request.wait_seconds, "pausing").await?,
+    };
+    session.report(&answer, |VmDetail { status, notes, .. }| {
+        let resume = format!("`landfall vm resume {}`", vm_argument(&vm, status.uuid));
+        Summary::of(format!("Replication of {} is paused. Its replica grows older meanwhile.", status.name))
+            .each("Note: ", notes.iter().filter(|_| length.is_some()))
+            .next(if drop_bitmaps { format!("revert the VM, then {resume}") } else { resume })
+    })
+}

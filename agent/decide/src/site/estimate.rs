@@ -1,0 +1,242 @@
+//! What protecting a site takes of the line and of each host, by what its VMs hold and write.
+
+use std::collections::BTreeMap;
+
+use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::estimate::{HostEstimate, SiteEstimate, VmEstimate};
+use landfall_proto::id::{Fqdn, NodeName, VmId};
+use landfall_proto::message::room::{SiteRoom, VmUsage};
+
+use super::warning;
+use crate::codes;
+use crate::keep::share::size;
+
+const DAY_SECONDS: u64 = 24 * 3600;
+/// Writes that were counted for less say little about a day.
+pub const TELLING_SECONDS: u64 = 3600;
+/// A longer first copy is better carried.
+const SEED_AFTER_SECONDS: u64 = 3 * DAY_SECONDS;
+/// The part that is sent, and the next one.
+const SPOOLS_MOST: u64 = 2 << 30;
+
+/// A VM that is protected, or would be.
+#[derive(Clone, Debug)]
+pub struct CountedVm {
+    /// Its identity.
+    pub id: VmId,
+    /// Its name.
+    pub name: String,
+    /// What its host says of it.
+    pub usage: VmUsage,
+    /// Whether it has a replica, whose room is taken already.
+    pub is_replicated: bool,
+    /// How many hourly points it keeps.
+    pub recovery_points: u8,
+}
+
+impl CountedVm {
+    fn daily_bytes(&self) -> Option<u64> {
+        let writes = self.usage.writes.filter(|writes| writes.seconds > 0)?;
+        Some(share(writes.bytes, DAY_SECONDS, writes.seconds))
+    }
+
+    /// What it changes in so many hours, which is never more than its disks.
+    fn changed_in(&self, hours: u64) -> u64 {
+        share(self.daily_bytes().unwrap_or(0), hours, 24).min(self.usage.disk_bytes)
+    }
+
+    fn uncopied_bytes(&self) -> u64 {
+        if self.is_replicated { 0 } else { self.usage.data_bytes }
+    }
+
+    /// Its data with 9 MiB of hashes for each GiB, and its hourly points.
+    fn replica_bytes(&self) -> u64 {
+        let points =
+            if self.is_replicated { 0 } else { self.changed_in(1).saturating_mul(self.recovery_points.into()) };
+        share(self.uncopied_bytes(), 1024 + 9, 1024).saturating_add(points)
+    }
+
+    fn shown(&self) -> VmEstimate {
+        VmEstimate {
+            uuid: self.id,
+            name: self.name.clone(),
+            data_bytes: self.usage.data_bytes,
+            daily_bytes: self.daily_bytes(),
+            observed_seconds: self.usage.writes.map(|writes| writes.seconds),
+            is_measured: self.usage.writes.is_some_and(|writes| writes.are_sent),
+        }
+    }
+}
+
+fn share(bytes: u64, part: u64, whole: u64) -> u64 {
+    u64::try_from(u128::from(bytes) * u128::from(part) / u128::from(whole.max(1))).unwrap_or(u64::MAX)
+}
+
+fn sum(vms: &[CountedVm], bytes: impl Fn(&CountedVm) -> u64) -> u64 {
+    vms.iter().map(bytes).fold(0, u64::saturating_add)
+}
+
+/// The sums for `vms`, on a line of `line_kbit`. `there` is the other site's room, if that is known.
+pub fn estimate(vms: &[CountedVm], line_kbit: Option<u64>, there: Option<&SiteRoom>) -> SiteEstimate {
+    let daily_bytes = sum(vms, |vm| vm.daily_bytes().unwrap_or(0));
+    let needed_kbit = daily_bytes.div_ceil(125 * DAY_SECONDS);
+    let first_copy_bytes = sum(vms, CountedVm::uncopied_bytes);
+    let spare_kbit = line_kbit.map(|line| line.saturating_sub(needed_kbit));
+    let mut estimate = SiteEstimate {
+        vms: vms.iter().map(CountedVm::shown).collect(),
+        data_bytes: sum(vms, |vm| vm.usage.data_bytes),
+        daily_bytes,
+        needed_kbit,
+        line_kbit,
+        first_copy_bytes,
+        first_copy_seconds: spare_kbit.and_then(|spare| first_copy_bytes.checked_div(spare.saturating_mul(125))),
+        hosts: [hosts_here(vms), hosts_there(vms, there)].concat(),
+        notes: Vec::new(),
+    };
+    estimate.notes = notes(&estimate);
+    estimate
+}
+
+fn hosts_here(vms: &[CountedVm]) -> Vec<HostEstimate> {
+    let mut by_host = BTreeMap::<&NodeName, Vec<CountedVm>>::new();
+    vms.iter().for_each(|vm| by_host.entry(&vm.usage.indexes.node).or_default().push(vm.clone()));
+    let host = |(node, vms): (&NodeName, Vec<CountedVm>)| HostEstimate {
+        is_here: true,
+        node: Some(node.clone()),
+        needed_bytes: sum(&vms, |vm| vm.usage.indexes.lasting_bytes)
+            .saturating_add(sum(&vms, |vm| vm.usage.data_bytes).min(SPOOLS_MOST)),
+        rewind_day_bytes: 0,
+        // VMs that lack room for their logs wait for each other.
+        outage_week_bytes: vms.iter().map(|vm| vm.changed_in(7 * 24)).max().unwrap_or(0),
+        free_bytes: vms.iter().map(|vm| vm.usage.indexes.available_bytes).min(),
+    };
+    by_host.into_iter().map(host).collect()
+}
+
+/// Replicas are placed at random, so each host gets an equal share.
+fn hosts_there(vms: &[CountedVm], there: Option<&SiteRoom>) -> Vec<HostEstimate> {
+    let there = there.filter(|there| !there.hosts.is_empty());
+    let hosts = there.map_or(1, |there| there.hosts.len() as u64);
+    let copies = there.map_or(1, |there| u64::from(there.copies)).clamp(1, hosts);
+    let each = HostEstimate {
+        is_here: false,
+        node: None,
+        needed_bytes: share(sum(vms, CountedVm::replica_bytes), copies, hosts),
+        // Old change sets go in batches of a quarter of the period.
+        rewind_day_bytes: share(sum(vms, |vm| vm.daily_bytes().unwrap_or(0)), 5 * copies, 4 * hosts),
+        // A VM's writes lie in its overlay, and in the points of each copy.
+        outage_week_bytes: share(sum(vms, |vm| vm.changed_in(7 * 24)), 1 + copies, hosts),
+        free_bytes: None,
+    };
+    let Some(there) = there else { return vec![each] };
+    let hosts = there.hosts.iter();
+    hosts
+        .map(|host| HostEstimate { node: Some(host.node.clone()), free_bytes: Some(host.free_bytes), ..each.clone() })
+        .collect()
+}
+
+fn notes(estimate: &SiteEstimate) -> Vec<String> {
+    let mut notes: Vec<String> = slow_line(estimate).into_iter().collect();
+    if estimate.first_copy_seconds.is_some_and(|seconds| seconds > SEED_AFTER_SECONDS) {
+        let command = "`landfall vm seed export VM DIR` after `landfall vm enable VM --to CAP --start +7d`";
+        notes.push(format!("carry the largest VMs on a disk instead: {command}"));
+    }
+    notes.extend(estimate.hosts.iter().filter_map(shortage));
+    let uncertain =
+        estimate.vms.iter().filter(|vm| vm.observed_seconds.is_none_or(|seconds| seconds < TELLING_SECONDS));
+    if let count @ 1.. = uncertain.count() {
+        notes.push(format!(
+            "the writes of {count} of the VMs were counted for less than an hour: repeat this after a day"
+        ));
+    }
+    notes
+}
+
+fn slow_line(estimate: &SiteEstimate) -> Option<String> {
+    let line = estimate.line_kbit.filter(|line| *line <= estimate.needed_kbit)?;
+    let daily = size(estimate.daily_bytes);
+    Some(format!(
+        "a line of {line} kbit/s does not carry the {daily} that the VMs write in a day, unless that compresses"
+    ))
+}
+
+fn shortage(host: &HostEstimate) -> Option<String> {
+    let (node, free) = host.node.as_ref().zip(host.free_bytes)?;
+    // At home, the log of a failback can lie elsewhere.
+    let in_outage = host.needed_bytes.saturating_add(if host.is_here { 0 } else { host.outage_week_bytes });
+    let (needed, purpose) = match host.needed_bytes > free {
+        true if host.is_here => (host.needed_bytes, "its indexes and spools, which `work_dir` puts elsewhere"),
+        true => (host.needed_bytes, "its replicas"),
+        false => (in_outage, "an outage of a week"),
+    };
+    let site = if host.is_here { "" } else { " at the other site" };
+    (needed > free)
+        .then(|| format!("{node}{site} has {} free, and needs about {} for {purpose}", size(free), size(needed)))
+}
+
+/// What `doctor` advises from the `estimate` for the VMs that replicate to `site`.
+pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Finding> {
+    let sums = "`landfall site protect --dry-run` shows the estimate";
+    let room = estimate.hosts.iter().filter(|host| !host.is_here).filter_map(shortage);
+    let room = room.map(|message| warning(codes::NO_ROOM_FOR_OUTAGE, site, message, format!("add room there; {sums}")));
+    let line = slow_line(estimate)
+        .map(|message| warning(codes::LINE_TOO_SLOW, site, message, format!("raise `bandwidth_limit`; {sums}")));
+    room.chain(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::message::room::{HostRoom, RoomNeed, Writes};
+
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    /// 6 TiB in two VMs, which change 100 GiB a day.
+    fn vms() -> Vec<CountedVm> {
+        let indexes = RoomNeed {
+            node: "p1".parse().unwrap(),
+            file_system: 0,
+            folder: "/var/lib/landfall".to_owned(),
+            available_bytes: 40 * GIB,
+            lasting_bytes: 5 * GIB,
+            passing_bytes: 0,
+            log_bytes: 0,
+        };
+        let writes = Some(Writes { bytes: 100 * GIB, seconds: 2 * DAY_SECONDS, are_sent: false });
+        let usage = VmUsage { disk_bytes: 4 << 40, data_bytes: 3 << 40, writes, indexes };
+        let id = VmId(uuid::Uuid::nil());
+        vec![CountedVm { id, name: "files".to_owned(), usage, is_replicated: false, recovery_points: 12 }; 2]
+    }
+
+    fn room(free_bytes: u64) -> SiteRoom {
+        SiteRoom {
+            copies: 2,
+            hosts: ["r1", "r2"].map(|node| HostRoom { node: node.parse().unwrap(), free_bytes }).into(),
+        }
+    }
+
+    #[test]
+    fn six_terabytes_take_two_weeks_on_50_mbit_and_fit_into_nine() {
+        let sums = estimate(&vms(), Some(50_000), Some(&room(9 << 40)));
+        assert_eq!((sums.daily_bytes, sums.needed_kbit), (100 * GIB, 9943));
+        assert_eq!(sums.first_copy_seconds.map(|seconds| seconds / DAY_SECONDS), Some(15));
+        let in_gib = |host: &HostEstimate| {
+            [host.needed_bytes, host.rewind_day_bytes, host.outage_week_bytes].map(|bytes| bytes / GIB)
+        };
+        assert_eq!(Vec::from_iter(sums.hosts.iter().map(in_gib)), [[12, 0, 350], [6247, 125, 1050], [6247, 125, 1050]]);
+        assert!(matches!(&sums.notes[..], [only] if only.contains("vm seed export")), "{:?}", sums.notes);
+        assert_eq!(estimate(&vms(), None, None).hosts[1].needed_bytes / GIB, 6247, "a host that keeps all");
+    }
+
+    #[test]
+    fn doctor_counts_only_the_room_that_is_not_taken_yet() {
+        let vms = Vec::from_iter(vms().into_iter().map(|vm| CountedVm { is_replicated: true, ..vm }));
+        let codes = |line_kbit, free_gib| {
+            let sums = estimate(&vms, line_kbit, Some(&room(free_gib * GIB)));
+            Vec::from_iter(advice(&"away.example.com".parse().unwrap(), &sums).into_iter().map(|found| found.code))
+        };
+        assert_eq!(codes(Some(10_000), 1051), [""; 0]);
+        assert_eq!(codes(Some(9000), 1000), ["no_room_for_outage", "no_room_for_outage", "line_too_slow"]);
+    }
+}

@@ -1,0 +1,109 @@
+//! `vm pause` for scripts: it ends by itself, and returns once other programs can work on the VM.
+
+use std::time::Duration;
+
+use landfall_api::shapes::pause::VmPause;
+use landfall_api::shapes::vm::{VmDetail, VmSelector};
+use landfall_api::shapes::wait::{WaitSeconds, timed_out};
+use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
+use landfall_proto::message::site::MemberRequest;
+use landfall_proto::model::{Command, SiteChange};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_vm::standstill::Standstill;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{ask_node, commit};
+use crate::codes;
+use crate::node::levels::known_everywhere;
+use crate::node::workers::Wake;
+use crate::vms::actions::pausing::{self, record_event};
+use crate::vms::context::AgentContext;
+use crate::vms::status::show;
+
+/// How often the owner looks for pauses that have had their time.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the VM's host is asked whether the VM is free.
+const ASK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Pauses a VM at this side.
+pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) -> Result<VmDetail, Refusal> {
+    known_everywhere(&context.node, "this option of `vm pause`", feature::TIMED_PAUSES)?;
+    let id = match request.drop_bitmaps {
+        true => pausing::sending(context, vm).await?.vm.id,
+        false => pausing::replicated(context, vm).await?,
+    };
+    let timed =
+        |time: WaitSeconds| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, u64::from(time) * 1000)));
+    pausing::commit_pause(context, id, request.for_seconds.map_or(Command::Pause(id), timed)).await?;
+    let usual_wait = WaitSeconds::try_from(VmPause::WAIT_SECONDS).ok().filter(|_| request.drop_bitmaps);
+    if let Some(wait) = request.wait_seconds.or(usual_wait) {
+        let asked =
+            if request.drop_bitmaps { MemberRequest::DropBitmaps(Form, id) } else { MemberRequest::IsFree(Form, id) };
+        until_done(context, id, asked, wait).await?;
+    }
+    show(context, &id.into()).await
+}
+
+/// Repeats `asked` at whichever host sends `vm`, until that succeeds.
+async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait: WaitSeconds) -> Result<(), Refusal> {
+    let mut obstacle = Refusal::new(Class::Failed, codes::NO_SENDER, "no host that sends the VM has answered");
+    let done = async {
+        loop {
+            match context.node.state().sending(vm).and_then(|sending| sending.sender) {
+                Some(host) => match ask_node(context, host, asked.clone(), wait.duration()).await {
+                    Ok(_) => return,
+                    Err(refusal) => obstacle = refusal,
+                },
+                None if matches!(asked, MemberRequest::IsFree(..)) => return,
+                None => {}
+            }
+            sleep(ASK_INTERVAL).await;
+        }
+    };
+    let Err(_) = timeout_at(Instant::now() + wait.duration(), done).await else { return Ok(()) };
+    let remedy = obstacle.remedy.unwrap_or_else(|| "repeat the command".to_owned());
+    let remedy = format!("{remedy}; `landfall vm resume {vm}` ends the pause");
+    Err(timed_out("replication is paused", &obstacle.message, wait).remedy(remedy))
+}
+
+/// Refuses until this node knows that `vm` is paused, and has ended its last reading of it.
+pub(super) fn check_free(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
+    let node = &context.node;
+    let is_paused = node.state().paused_since(vm).is_some();
+    if is_paused && context.senders.is_at_rest(vm) && !Standstill::is_open(node.vms.service()?, vm) {
+        return Ok(());
+    }
+    let why = if is_paused { "still reads the VM" } else { "does not have the VM as paused" };
+    Err(Refusal::new(Class::Failed, codes::VM_FROZEN, format!("{} {why}", node.name)))
+}
+
+/// Removes the bitmaps of the paused `vm`. Refuses while any is left that would hinder a revert.
+pub(super) async fn drop_bitmaps(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
+    check_free(context, vm)?;
+    let service = context.node.vms.service()?;
+    service.forget_marks(vm).await?;
+    let notes = service.notes().await?;
+    match notes.into_iter().find(|note| note.vm == vm && note.code == codes::INTERNAL_SNAPSHOTS) {
+        Some(note) => Err(Refusal::new(Class::Failed, codes::INTERNAL_SNAPSHOTS, note.message).remedy(note.remedy)),
+        None => Ok(()),
+    }
+}
+
+/// Has the owner end the pauses that have had their time.
+pub(super) fn start(context: &AgentContext) {
+    let wake = Wake::after(CHECK_INTERVAL).while_owner();
+    context.node.start_worker("timed-pauses", wake, context, |context, ()| Box::pin(end_due(context)));
+}
+
+async fn end_due(context: &AgentContext) -> Result<(), Refusal> {
+    let node = &context.node;
+    let state = node.state();
+    for vm in Vec::from_iter(state.pauses_over(node.outside.clock.wall())) {
+        commit(node, SiteChange::EndPause(Form, vm)).await?;
+        if state.paused_until(vm).is_some() && node.state().paused_since(vm).is_none() {
+            record_event(context, vm, "replication_resumed", "is resumed, because its pause has had its time");
+        }
+    }
+    Ok(())
+}
