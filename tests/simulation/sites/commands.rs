@@ -306,7 +306,12 @@ impl History {
             let counts_here = self.hypervisors().ledger.counts_at(*vm).0 == site;
             !line.contains(if counts_here { "--keep here" } else { "--keep there" })
         };
-        vms.into_iter().filter(is_concerned).map(|vm| (vm, permit)).collect()
+        // A restore that is committed starts its VM itself, so a plain failover is allowed nothing there.
+        let is_being_restored = |vm: &usize| {
+            permit == Permit::Failover { site, before: None }
+                && self.world.state(site).is_some_and(|state| state.rewinds_to(self.id(*vm)).is_some())
+        };
+        vms.into_iter().filter(|vm| is_concerned(vm) && !is_being_restored(vm)).map(|vm| (vm, permit)).collect()
     }
 
     /// What a branch has, as Landfall exports it. Nothing if it does not.
