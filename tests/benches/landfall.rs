@@ -20,9 +20,8 @@ mod hosts {
     pub mod machine;
     pub mod site;
     pub mod stage;
-    pub mod trap;
 }
-use hosts::{guest, job, machine, site, stage, trap};
+use hosts::{guest, job, machine, site, stage};
 
 use landfall_kit::table::Table;
 

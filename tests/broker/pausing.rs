@@ -7,8 +7,8 @@ use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, R_CAP, SLACK, SOON, WORK, check, enable, export, goes_on, hashes, holder, join_up, newest, number, primaries,
-    put, replicas, text, workload,
+    LONG, R_CAP, SLACK, SOON, WORK, check, enable, export, goes_on, hashes, holder, join_up, newest, number,
+    one_to_one, primaries, put, replicas, text, workload,
 };
 
 /// How soon a sender goes on once its replica is resumed: it is told, and does not wait for its next try.
@@ -28,6 +28,34 @@ fn a_vm_paused_at_either_side_sends_nothing_through_restarts_and_moves_and_then_
     paused_at_the_primary(&p, &r);
     paused_at_the_replica(&p, &r);
     compared_by_wish(&p, &r);
+}
+
+#[test]
+fn a_timed_pause_ends_without_its_script_and_shortens_no_other() {
+    let (p, r) = one_to_one();
+    let p1 = p.first();
+    let shown = p1.cli(["vm", "pause", WORK, "--for", "3s", "--wait"]);
+    assert!(shown["notes"].to_string().contains("its pause ends at"), "{shown}");
+    p1.restart_agent();
+    goes_on(r.first(), WORK);
+
+    p1.cli(["vm", "pause", WORK]);
+    let shown = p1.cli(["vm", "pause", WORK, "--for", "1s"]);
+    assert!(!shown["notes"].to_string().contains("its pause ends at"), "{shown}");
+    quiet(&r);
+    assert_eq!(p1.cli(["vm", "show", WORK])["state"], "suspended");
+}
+
+#[test]
+fn a_vm_that_is_enabled_again_without_options_keeps_its_points() {
+    let (p, _r) = one_to_one();
+    let p1 = p.first();
+    for (options, kept) in [(&[][..], 4), (&["--recovery-points", "0"], 0)] {
+        p1.cli(["vm", "disable", WORK]);
+        let enable = [&["vm", "enable", WORK, "--to", R_CAP, "--timeout", "120s"], options].concat();
+        let shown = eventually(LONG, "the replication to begin again", || p1.try_cli(enable.clone()));
+        assert_eq!(shown["recovery_points"], kept, "{shown}");
+    }
 }
 
 #[test]

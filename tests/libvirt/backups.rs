@@ -37,7 +37,7 @@ fn another_programs_backups_go_on_and_libvirt_keeps_no_checkpoint_of_ours() {
         oracle.write(&machine, "vda");
         let words =
             ["-U", "qemu:///system", "-d", MAIL, "-l", level, "-o", path(&backups), "-S", path(&machine.folder)];
-        paused(p1, host, || host.run("virtnbdbackup", &words));
+        paused(p1, || host.run("virtnbdbackup", &words));
     }
     oracle.arrives(&r, "the backups");
     assert_eq!(p1.cli(["vm", "show", MAIL])["reading"]["read_whole"], read_whole, "the changes were known throughout");
@@ -47,7 +47,7 @@ fn another_programs_backups_go_on_and_libvirt_keeps_no_checkpoint_of_ours() {
     assert!(backups.read_dir().unwrap().flatten().any(|file| path(&file.path()).ends_with("inc.virtnbdbackup.2.data")));
 
     // As a transient VM, which loses its marks whenever it stops.
-    let definition = paused(p1, host, || {
+    let definition = paused(p1, || {
         assert_eq!(checkpoints(), "virtnbdbackup.0\nvirtnbdbackup.1\nvirtnbdbackup.2");
         machine.try_begin(&Job::of(&["vda"]).since("virtnbdbackup.0")).map(|_| machine.end()).unwrap();
         checkpoints().lines().for_each(|name| _ = host.virsh(&["checkpoint-delete", MAIL, name, "--metadata"]));
@@ -59,7 +59,7 @@ fn another_programs_backups_go_on_and_libvirt_keeps_no_checkpoint_of_ours() {
     });
     oracle.write(&machine, "vda");
     oracle.arrives(&r, "a start without marks");
-    paused(p1, host, || {
+    paused(p1, || {
         let marks = host.virsh(&["metadata", MAIL, "urn:landfall:marks"]);
         host.virsh(&["destroy", MAIL]);
         let stored = image(&["info", path(&disk)]);

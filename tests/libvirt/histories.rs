@@ -35,6 +35,7 @@ enum Step {
     Revert,
     InternalSnapshot,
     InternalRevert,
+    InternalDelete,
     /// By libvirt if the VM runs, else by `qemu-img`.
     Commit,
     /// The backing files are merged into the top image: likewise.
@@ -54,13 +55,14 @@ enum Step {
 }
 
 #[rustfmt::skip]
-const STEPS: [Step; 28] = [
+const STEPS: [Step; 31] = [
     Write, Write, Write, Write, Write, Zero, Discard, Start, Stop, Stop, Kill, Save, Snapshot, Snapshot, Revert,
-    InternalSnapshot, InternalRevert, Commit, Flatten, Copy, ShallowCopy, Grow, Attach, Detach, Swap, Backup, SetAside, Restore,
+    InternalSnapshot, InternalSnapshot, InternalRevert, InternalRevert, InternalDelete,
+    Commit, Flatten, Copy, ShallowCopy, Grow, Attach, Detach, Swap, Backup, SetAside, Restore,
 ];
 
 /// Histories in which a bitmap is there and misses writes, or in which it must be trusted (`true`); a cycle follows each.
-const KNOWN: [(&[Step], bool); 12] = [
+const KNOWN: [(&[Step], bool); 17] = [
     (&[Write, Snapshot, Write, Stop], false),
     (&[Write, Commit, Write], false),
     (&[Write, Snapshot, Discard], true),
@@ -71,6 +73,11 @@ const KNOWN: [(&[Step], bool); 12] = [
     (&[SetAside, Write, Stop], true),
     (&[Restore, Start], false),
     (&[Write, Save, Start], true),
+    (&[Write, InternalSnapshot, Write], true),
+    (&[Write], true),
+    (&[Write, InternalRevert], false),
+    (&[Write], true),
+    (&[Write, InternalDelete, Write], true),
     (&[Write, Attach], false),
     (&[Swap], false),
 ];
@@ -175,9 +182,14 @@ impl History<'_> {
         if size(&before) == size(&disks[target]) { self.define(&disks) } else { Err("another size".to_owned()) }
     }
 
-    /// Even if QEMU refuses, libvirt goes back to the images that the VM had then. Smaller ones are not kept.
+    /// libvirt goes back to the images that the VM had then. Smaller ones are not kept.
     fn revert_internally(&self) -> Result<String, String> {
         let before = self.disks();
+        // Nobody reverts within seconds of the snapshot.
+        let hinders = |top: &PathBuf| info(top)["snapshots"].is_array() && self.machine.stores_our_bitmap(top);
+        if self.runs() {
+            eventually(LONG, "the bitmaps to give way", || !before.values().any(hinders));
+        }
         let reverted = self.virsh("snapshot-revert", &["--current", "--force"]);
         if self.disks().iter().any(|(target, file)| before.get(target).is_some_and(|top| size(file) < size(top))) {
             self.down();
@@ -217,6 +229,7 @@ impl History<'_> {
             Save => self.virsh("managedsave", &[]),
             InternalSnapshot => self.virsh("snapshot-create-as", &[&format!("s{}", self.files)]),
             InternalRevert => self.revert_internally(),
+            InternalDelete => self.virsh("snapshot-delete", &["--current"]),
             Backup => {
                 let name = format!("theirs-{}", self.files);
                 self.machine.try_begin(&Job::of(&[target]).mark(&name))?;
@@ -306,7 +319,7 @@ impl History<'_> {
             let listed = r.first().cli(["point", "list", MAIL]);
             listed.as_array().unwrap().iter().filter_map(|point| point["point"].as_u64()).collect()
         };
-        let (before, mut checked) = paused(p.first(), self.machine.host, || {
+        let (before, mut checked) = paused(p.first(), || {
             let before = self.content();
             steps(self);
             (before, points().into_iter().max().unwrap())

@@ -27,7 +27,7 @@ fn idle_cycles_start_no_job_and_lose_no_write() {
     let [bitmap, content] = ["checkpoint", "content"].map(|attribute| newest_mark(host, attribute));
     goes_on(r.first());
     assert_eq!(newest_mark(host, "checkpoint"), bitmap, "an idle cycle has started a job");
-    assert_eq!(paused(p1, host, || host.virsh(&["checkpoint-list", MAIL, "--name"])), "");
+    assert_eq!(paused(p1, || host.virsh(&["checkpoint-list", MAIL, "--name"])), "");
 
     // A sender begins with a job, so the bitmap is another one after the pause.
     goes_on(r.first());

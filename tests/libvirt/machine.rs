@@ -88,6 +88,18 @@ impl<'a> Machine<'a> {
         self.host.virsh(&["qemu-monitor-command", &self.name, "--hmp", &command]);
     }
 
+    /// Whether `file` stores a bitmap of Landfall's, or will when QEMU closes it.
+    pub fn stores_our_bitmap(&self, file: &Path) -> bool {
+        let question = r#"{"execute": "query-named-block-nodes", "arguments": {"flat": true}}"#;
+        let Ok(answer) = self.host.try_virsh(&["qemu-monitor-command", &self.name, question]) else {
+            return image(&["info", "-U", path(file)]).contains("name: landfall-");
+        };
+        let answer: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
+        let nodes = answer["return"].as_array().expect("nodes").iter().filter(|node| node["file"] == path(file));
+        let mut bitmaps = nodes.filter_map(|node| node["dirty-bitmaps"].as_array()).flatten();
+        bitmaps.any(|bitmap| bitmap["persistent"] == true && bitmap["name"].to_string().contains("landfall-"))
+    }
+
     /// How many such writes have failed: QEMU tells it in its log.
     pub fn failed_writes(&self) -> usize {
         let log = fs::read(self.host.folder().join(format!("log/qemu/{}.log", self.name))).unwrap_or_default();

@@ -43,7 +43,7 @@ fn snapshots_and_checkpoints_return_with_their_images_or_are_named() {
     typed(r1, "site failback --yes");
     assert_eq!(snapshots(), before);
     home.virsh(&["suspend", MAIL]);
-    paused(p1, home, || {
+    paused(p1, || {
         machine.begin(&Job::of(&["vda"]).since("theirs"));
         assert_eq!(machine.changed("vda"), [(1024, 64)], "their next backup has what was written away");
         machine.end();

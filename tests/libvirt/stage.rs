@@ -11,7 +11,6 @@ use serde_json::Value;
 use crate::guest::{BOOT_MAX, System, instant_of};
 use crate::machine::{Disk, Machine, image, path};
 use crate::site::{Host, Site};
-use crate::trap::Trap;
 
 pub const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
 /// For what includes a first copy or a guest's start on a machine with other work.
@@ -91,7 +90,7 @@ pub fn mail<'a>(site: &Site, host: &'a Host, system: &System) -> Machine<'a> {
 }
 
 /// A disk of random bytes, but for where the guest keeps its records.
-fn random_image(machine: &Machine<'_>, disk: &str) -> PathBuf {
+pub fn random_image(machine: &Machine<'_>, disk: &str) -> PathBuf {
     let raw = machine.folder.join(format!("{disk}.raw"));
     let mut bytes = vec![0; DISK_BYTES as usize];
     blake3::Hasher::new().update(disk.as_bytes()).finalize_xof().fill(&mut bytes[8 << 20..]);
@@ -207,14 +206,8 @@ pub fn allow_return(p: &Cluster) {
 }
 
 /// Does `work` while the replication is paused, and no job of the VM service is open or about to begin.
-pub fn paused<T>(node: &Node, host: &Host, work: impl FnOnce() -> T) -> T {
-    let has_jobs = host.virsh(&["domstate", MAIL, "--reason"]) == "paused (user)";
-    // The last call of a cycle has this command, with a job and without.
-    let trap = Trap::set(host, if has_jobs { "checkpoint-delete" } else { "domjobinfo" }).sprung();
-    node.cli(["vm", "pause", MAIL]);
-    shows(node, "the sender to pause", |shown| shown["activity"] == "paused");
-    drop(trap);
-    eventually(LONG, "the job to end", || !has_jobs || host.virsh(&["domjobinfo", MAIL]).contains("None"));
+pub fn paused<T>(node: &Node, work: impl FnOnce() -> T) -> T {
+    node.cli(["vm", "pause", MAIL, "--wait"]);
     let done = work();
     node.cli(["vm", "resume", MAIL]);
     done

@@ -24,6 +24,10 @@ hold() {
   mv "$here/set" "$here/sprung" 2>/dev/null
   while [ -e "$here/sprung" ]; do sleep 0.05; done
 }
+if { read -r failing <"$here/failing"; } 2>/dev/null; then
+  [ "$4" = "$failing" ] && { echo "error: internal error: client socket is closed" >&2; exit 1; }
+  set -- "${@//\"$failing\"/pool-list --type wrong}"
+fi
 if [ $# = 3 ]; then
   exec 4<&0 5>&1
   exec virsh "$@" < <(while IFS= read -r line <&4; do
@@ -64,6 +68,23 @@ impl Trap {
 }
 
 impl Drop for Trap {
+    fn drop(&mut self) {
+        fs::remove_file(&self.0).ok();
+    }
+}
+
+/// Until this is dropped, each new `virsh` of the host fails a command, as if the daemon for that were down.
+pub struct Failing(PathBuf);
+
+impl Failing {
+    pub fn set(host: &Host, command: &str) -> Self {
+        let file = host.folder().join("trap/failing");
+        fs::write(&file, format!("{command}\n")).unwrap();
+        Self(file)
+    }
+}
+
+impl Drop for Failing {
     fn drop(&mut self) {
         fs::remove_file(&self.0).ok();
     }

@@ -1,0 +1,88 @@
+//! What a new user is told beforehand comes true, and hosts that differ from ours do no harm.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use landfall_kit::process::{eventually, pair};
+use serde_json::Value;
+
+use crate::life::small_vm;
+use crate::machine::{Disk, Machine};
+use crate::oracle::MIB;
+use crate::site;
+use crate::stage::{LONG, MAIL, P_CAP, R_CAP, cluster, clusters, goes_on, listed, random_image, replicated, sent};
+use crate::trap::Failing;
+
+fn taken_bytes(place: &Path) -> u64 {
+    let below = fs::read_dir(place).into_iter().flatten().flatten().map(|entry| taken_bytes(&entry.path()));
+    below.sum::<u64>() + place.symlink_metadata().map_or(0, |found| found.blocks() * 512)
+}
+
+#[track_caller]
+fn within_a_fifth(predicted: u64, found: u64) {
+    assert!(predicted.abs_diff(found) <= found / 5, "{predicted} were predicted, and {found} were found");
+}
+
+#[test]
+fn an_estimate_before_any_pairing_is_within_a_fifth_of_what_follows() {
+    let Some(site) = site("an estimate is within a fifth", &["p1", "r1"]) else { return };
+    let (r, p) = (cluster(&site, "Cluster-R", R_CAP, "r"), cluster(&site, "Cluster-P", P_CAP, "p"));
+    let (r1, p1) = (r.first(), p.first());
+    let machine = Machine::at(&site, &site.hosts()[0], MAIL);
+    machine.define(&[Disk::of("vda", &random_image(&machine, "vda"))], "");
+    machine.start();
+    // QEMU counts only this kind of write as the guest's.
+    machine.io("vda", "aio_write -P 7 0 2M");
+    machine.io("vda", "aio_flush");
+    listed(p1);
+    let number = |value: &Value| value.as_u64().unwrap_or_else(|| panic!("{value} is no number"));
+    let estimate = eventually(LONG, "a second of observation", || {
+        let estimate = p1.cli(["site", "protect", "--dry-run", "--line", "8"])["estimate"].clone();
+        if estimate["vms"][0]["daily_bytes"].is_u64() { Ok(estimate) } else { Err(estimate.to_string()) }
+    });
+    let vm = &estimate["vms"][0];
+    within_a_fifth(number(&vm["daily_bytes"]) * number(&vm["observed_seconds"]) / (24 * 3600), 2 * MIB as u64);
+    assert_eq!(p1.cli(["vm", "show", MAIL])["state"], "disabled", "nothing has changed");
+
+    pair(&p, &r);
+    r1.cli(["settings", "set", "replication_enabled=true"]);
+    let paired = p1.cli(["site", "protect", "--dry-run", "--recovery-points", "0"])["estimate"].clone();
+    let there = &paired["hosts"][1];
+    assert!(there["node"] == "r1" && there["free_bytes"].is_u64(), "{paired}");
+    p1.cli(["site", "protect", "--frequency", "30", "--recovery-points", "0"]);
+    goes_on(r1);
+    within_a_fifth(number(&estimate["first_copy_bytes"]), sent(p1));
+    within_a_fifth(number(&there["needed_bytes"]), taken_bytes(&r1.storage_path()));
+}
+
+#[test]
+fn a_failing_list_of_networks_starts_no_vm_unplugged() {
+    let Some(site) = site("a failing list of networks", &["p1", "r1"]) else { return };
+    let ([home, away], (r, p)) = (site.hosts(), clusters(&site)) else { panic!("two hosts") };
+    let machine = Machine::at(&site, home, MAIL);
+    // These hosts have no driver for networks, so the bridge of that name stands in once the list is answered.
+    let adapter =
+        "<interface type='network'><source network='br0'/><model type='virtio'/><rom enabled='no'/></interface>";
+    machine.define(&[Disk::of("vda", &machine.image("vda", "8M"))], adapter);
+    replicated(&r, &p);
+    p.first().lose();
+
+    let failing = Failing::set(away, "net-list");
+    let answer = r.first().call_within(LONG, ["failover", "unplanned", MAIL, "--yes", "--timeout", "30s"]);
+    assert!(answer.code != Some(0) && away.domains(&["--name"]).is_empty(), "{answer}");
+    drop(failing);
+    eventually(LONG, "the VM to run", || away.domains(&["--name"]) == [MAIL]);
+    assert!(away.virsh(&["dumpxml", MAIL, "--inactive"]).contains("<source bridge='br0'"));
+}
+
+#[test]
+fn a_replicas_domain_follows_its_vms_name() {
+    let Some(site) = site("a replica's domain follows its VM's name", &["p1", "r1"]) else { return };
+    let ([home, away], (r, p)) = (site.hosts(), clusters(&site)) else { panic!("two hosts") };
+    small_vm(&site, home);
+    replicated(&r, &p);
+    home.virsh(&["destroy", MAIL]);
+    home.virsh(&["domrename", MAIL, "old-mail"]);
+    eventually(LONG, "the new name", || away.domains(&["--all", "--name"]) == ["old-mail"]);
+}

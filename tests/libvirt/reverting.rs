@@ -1,0 +1,130 @@
+//! Internal snapshots are taken and reverted to as without Landfall, and the points follow.
+
+use landfall_kit::process::{Cluster, eventually, pair};
+
+use crate::life::small_vm;
+use crate::machine::{Machine, path};
+use crate::site;
+use crate::stage::{LANDFALL, LONG, MAIL, P_CAP, R_CAP, cluster, clusters, node, paused, replicated, shows};
+use crate::trap::Trap;
+
+fn stores_bitmap(machine: &Machine<'_>) -> bool {
+    machine.stores_our_bitmap(&machine.folder.join("vda.qcow2"))
+}
+
+#[track_caller]
+fn snapshot(machine: &Machine<'_>, name: &str) {
+    eventually(LONG, "a snapshot", || machine.host.try_virsh(&["snapshot-create-as", MAIL, name]));
+    eventually(LONG, "the bitmaps to give way", || !stores_bitmap(machine));
+}
+
+#[track_caller]
+fn delete(machine: &Machine<'_>, name: &str) {
+    eventually(LONG, "the snapshot to go", || machine.host.try_virsh(&["snapshot-delete", MAIL, name]));
+    eventually(LONG, "the bitmaps to be stored again", || stores_bitmap(machine));
+}
+
+#[test]
+fn bitmaps_give_way_to_the_first_snapshot_and_return_after_the_last() {
+    let Some(site) = site("bitmaps give way to the first snapshot", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (machine, mut oracle) = small_vm(&site, host);
+    let p1 = p.first();
+    let read_whole = || p1.cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
+    replicated(&r, &p);
+    let before = read_whole();
+
+    // Each write is in no point yet when the bitmaps change over.
+    let at_snapshot = paused(p1, || {
+        oracle.write(&machine, "vda");
+        snapshot(&machine, "first");
+        oracle.present().1
+    });
+    oracle.arrives(&r, "a snapshot");
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a write after it");
+    paused(p1, || {
+        let above = format!("vda,file={}", path(&machine.folder.join("above.qcow2")));
+        host.virsh(&["snapshot-create-as", MAIL, "backup", "--disk-only", "--no-metadata", "--diskspec", &above]);
+        oracle.write(&machine, "vda");
+        // The service looks for the bitmaps, and must not take them for lost.
+        drop(Trap::set(host, "qemu-monitor-command").sprung());
+        host.virsh(&["blockcommit", MAIL, "vda", "--active", "--pivot", "--wait"]);
+    });
+    oracle.arrives(&r, "a backup by an external snapshot");
+    assert_eq!(read_whole(), before);
+    shows(p1, "its cost", |shown| shown["notes"].to_string().contains("read whole after each start"));
+
+    host.virsh(&["snapshot-revert", MAIL, "first"]);
+    oracle.restored(at_snapshot);
+    oracle.arrives(&r, "a revert");
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a write after the revert");
+    let before = read_whole();
+    paused(p1, || {
+        oracle.write(&machine, "vda");
+        delete(&machine, "first");
+    });
+    oracle.arrives(&r, "the last snapshot has gone");
+    assert_eq!(read_whole(), before);
+
+    host.virsh(&["destroy", MAIL]);
+    snapshot(&machine, "off");
+    let at_snapshot = oracle.present().1;
+    machine.start();
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a start with a snapshot");
+    host.virsh(&["destroy", MAIL]);
+    eventually(LONG, "a revert while it is off", || host.try_virsh(&["snapshot-revert", MAIL, "off"]));
+    oracle.restored(at_snapshot);
+    oracle.arrives(&r, "a revert while it is off");
+}
+
+#[test]
+fn without_the_monitor_doctors_command_allows_a_revert_and_keeps_the_points() {
+    let Some(site) = site("doctor's command allows a revert", &["p1", "r1"]) else { return };
+    let host = &site.hosts()[0];
+    let mut spec = node(&site, host);
+    spec.config.insert("qemu_monitor".to_owned(), false.into());
+    let (r, p) =
+        (cluster(&site, "Cluster-R", R_CAP, "r"), Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(spec).start());
+    pair(&p, &r);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    let (machine, mut oracle) = small_vm(&site, host);
+    replicated(&r, &p);
+    eventually(LONG, "a snapshot", || host.try_virsh(&["snapshot-create-as", MAIL, "first"]));
+    let at_snapshot = oracle.present().1;
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a write");
+    let (newest, _) = oracle.present();
+
+    let advised = eventually(LONG, "doctor's advice", || {
+        let said = p.first().call(["doctor"]).stdout;
+        said.split('`').find(|part| part.contains("--drop-bitmaps")).map(str::to_owned).ok_or(said.clone())
+    });
+    p.first().cli(advised.split_whitespace().skip(1));
+    host.virsh(&["snapshot-revert", MAIL, "first"]);
+    oracle.restored(at_snapshot);
+    p.first().cli(["vm", "resume", MAIL]);
+    oracle.arrives(&r, "a revert");
+    crate::oracle::exported(&r, newest).unwrap();
+}
+
+#[test]
+fn a_transient_vm_that_was_restarted_twice_keeps_no_bitmap_after_vm_disable() {
+    let Some(site) = site("a transient VM keeps no bitmap", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (machine, mut oracle) = small_vm(&site, host);
+    host.virsh(&["undefine", MAIL]);
+    replicated(&r, &p);
+    for _ in 0..2 {
+        host.virsh(&["destroy", MAIL]);
+        host.virsh(&["create", path(&machine.folder.join("domain.xml")), "--paused"]);
+        oracle.write(&machine, "vda");
+        oracle.arrives(&r, "a restart");
+    }
+    p.first().cli(["vm", "disable", MAIL]);
+    eventually(LONG, "the bitmaps to go", || !stores_bitmap(&machine));
+    host.virsh(&["destroy", MAIL]);
+    assert!(!stores_bitmap(&machine));
+}
