@@ -2,9 +2,9 @@
 //! VM is this cluster's.
 
 use landfall_api::shapes::words::Step;
-use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailoverStep, Promotion, Return};
+use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 use tokio::time::timeout;
 
@@ -49,7 +49,11 @@ impl Failover {
             ask_to_keep(&self.node, &state, vm, &promotion, false).await?.into_iter().next().map_or(Ok(()), Err)?;
         }
         if is_unsent {
-            return self.senders.send_ahead(vm).await;
+            match self.senders.send_ahead(vm).await {
+                // That site has started the VM too, and takes no point. Only a primary can learn of such a branch.
+                Err(why) if Code::of(&why) == Some(Code::FailedOver) => {}
+                begun => return begun,
+            }
         }
         self.commit(vm, FailoverStep::Reversed { id: promotion.id }).await?;
         if let Some(replica) = state.replicas.get(&vm) {

@@ -30,6 +30,27 @@ impl History {
 }
 
 #[test]
+fn a_vm_that_is_restored_without_a_disk_while_home_fails_it_over_comes_to_a_choice() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            history.keep_trails().await;
+            let before_disk = history.a_time().await;
+            history.hypervisors().attach(0, history.id(DB), "vdc");
+            history.pass(A_WHILE).await;
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            history.pass(A_WHILE).await;
+            history.world.cut_lines.insert([0, 1]);
+            history.world.rewire();
+            history.expect(1, &format!("vm restore db --before {before_disk} --yes --no-wait"), 0).await;
+            history.pass(A_WHILE).await;
+            history.expect(0, "failover unplanned db --yes --force", 0).await;
+            history.end().await;
+        })
+        .await
+    });
+}
+
+#[test]
 fn a_restore_by_time_never_brings_an_abandoned_lineage_back() {
     tell(1, |seed| async move {
         live(History::new(seed, &[SHARED, UNSHARED], vec![[0, 1]]), async |history| {
