@@ -1,6 +1,7 @@
 //! Which VMs of a failback come home in rounds, and which ones a failover starts from their last round.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
@@ -14,21 +15,25 @@ use super::large::in_turns;
 use super::moving::DEADLINE;
 use super::starting::{Selection, leave_out};
 use crate::codes;
-use crate::node::question;
+use crate::node::{question, sightings};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{census, name};
+use crate::vms::status::census::name;
 
 /// Marks the rows of the VMs that could leave this site in rounds.
 pub(super) async fn propose(context: &AgentContext, state: &State, run: &mut SiteRun) {
     if run.goal != Goal::Failback || state.level_with(&run.peer) < feature::ROUNDS {
         return;
     }
-    let local = census(&context.node).await.local;
+    let hosts = sightings::recent(&context.node, Duration::ZERO).await;
     for row in run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting) {
         let vm = state.vm(row.vm);
         // One that somebody has migrated gets no points.
-        let has_migrated =
-            |holder| local.get(&row.vm).is_some_and(|(host, found)| found.running && *host != name(state, holder));
+        let seen = hosts.of(row.vm);
+        let has_migrated = |holder| {
+            let has_left =
+                !hosts.silent.contains(&holder) && !seen.runs_on.contains(&holder) && !seen.off_on.contains(&holder);
+            seen.runs_on.iter().any(|host| *host != holder) || (has_left && !seen.off_on.is_empty())
+        };
         let promotion = vm.promotion.filter(|promotion| !has_migrated(promotion.holder));
         let may = vm.peer() == Some(&run.peer) && state.may_leave_in_rounds(row.vm);
         row.progress.point = promotion.filter(|_| may).map(|promotion| promotion.point);

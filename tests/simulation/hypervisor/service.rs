@@ -341,7 +341,11 @@ impl VmService for Service {
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
-        Ok(self.reach()?.notes(self.host))
+        let mut notes = self.reach()?.notes(self.host);
+        for vm in self.with(|host| Ok(Vec::from_iter(host.domains.keys().copied())))? {
+            notes.extend(self.obstacles(vm).await?.into_iter().filter(|note| note.code == "vm_saved"));
+        }
+        Ok(notes)
     }
 
     async fn resources(&self) -> Result<Resources, Refusal> {

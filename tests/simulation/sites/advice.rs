@@ -165,7 +165,9 @@ impl History {
 
     /// A command of virsh is typed on the host that the sentence names, or else on one that has the VM.
     fn obey_virsh(&self, Advice { site, vm, command, sentence }: &Advice) -> Result<(), String> {
-        let (id, hosts) = (self.id(*vm), self.world.hosts_of(*site));
+        // The refusal of a site's command may be about another VM.
+        let vm = self.vms().find(|named| command.ends_with(&self.id(*named).to_string())).unwrap_or(*vm);
+        let (id, hosts) = (self.id(vm), self.world.hosts_of(*site));
         let named = hosts.iter().find(|host| sentence.contains(&format!(" {}", self.world.nodes[**host].name)));
         let host = *named
             .or(hosts.iter().find(|host| self.hypervisors().hosts[**host].domains.contains_key(&id)))

@@ -163,7 +163,9 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
         is_elsewhere && has_copy && !facts.has_retained_point && may_remove_earlier_points(state, id),
     );
     // Both wait for the other site, while the run learns of the hand-back sooner.
-    let awaits_hand_back = state.inbound_step(id) == Some(RunStep::Stopped);
+    // During the rounds they get no turn, so a fault of theirs would hold the failback up for ever.
+    let is_fetching = of_inbound(state, id, host) == Some(Task::FetchRound);
+    let awaits_hand_back = is_fetching || state.inbound_step(id) == Some(RunStep::Stopped);
     add(Task::Depart, sends && vm.departure.is_some() && !awaits_hand_back);
     // Otherwise damage that nobody has found yet would be sent home as the truth.
     add(Task::Reverse, is_reversing && facts.run >= RunProgress::Up && !facts.is_verifying);

@@ -130,7 +130,8 @@ impl Obstacles {
     pub(super) async fn follow(&self, host: &Host, catalog: &Catalog) {
         let mut changes = catalog.changes();
         loop {
-            let own = catalog.all().into_iter().filter(|known| known.domain.role == VmRole::Primary);
+            let may_move = |role| matches!(role, VmRole::Primary | VmRole::FailedOver);
+            let own = catalog.all().into_iter().filter(|known| may_move(known.domain.role));
             let own: Vec<VmId> = own.map(|known| known.domain.id).collect();
             if let Ok(mut found) = obstacles(host, &own).await {
                 found.retain(|note| note.code != MIGRATED_AWAY);

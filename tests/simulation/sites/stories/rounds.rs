@@ -37,6 +37,25 @@ fn a_vm_comes_home_in_rounds_and_its_old_copy_stays_at_the_other_site() {
 }
 
 #[test]
+fn a_moved_vm_comes_home_if_it_is_off_and_is_refused_beforehand_if_it_is_saved() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            history.expect(0, "failover planned db --yes --wait", 0).await;
+            history.pass(A_WHILE).await;
+            history.hypervisors().save(1, history.id(DB));
+            let said = history.expect(1, "site failback --yes", 3).await;
+            assert!(said.contains("virsh start"), "{said}");
+            history.hypervisors().start(1, history.id(DB)).unwrap();
+            history.hypervisors().destroy(1, history.id(DB));
+            history.pass(2 * A_WHILE).await;
+            history.expect(1, "site failback --yes", 0).await;
+            history.end().await;
+        })
+        .await
+    });
+}
+
+#[test]
 fn rounds_go_on_while_the_vm_runs_and_then_nothing_returns_to_the_old_copy() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
