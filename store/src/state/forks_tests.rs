@@ -145,6 +145,13 @@ fn the_options_of_a_failed_over_vm_outlast_its_host_and_end_with_its_cancel() {
 }
 
 #[test]
+fn a_recovery_on_the_host_that_has_lost_a_run_keeps_its_own_points_in_reach() {
+    let (mut site, [host, _, _]) = upgraded();
+    site.recover(site.state.clone(), host, &[]);
+    assert!(site.state.has_forked(it()), "a restart would take the point from before the outage");
+}
+
+#[test]
 fn a_timed_pause_ends_also_behind_a_failover_that_is_cancelled_later() {
     let (mut site, hosts) = Bench::ready();
     site.state.level = Level(7);

@@ -101,8 +101,10 @@ impl State {
         let me = survivor.member;
         let vms: Vec<VmId> = self.replicas.keys().copied().collect();
         for vm in vms {
+            // A run whose storage is lost keeps its fork: a host that returns may have the points that follow it.
+            let makes_own_points = self.makes_own_points(vm);
             let Some(replica) = self.replicas.edit(&vm) else { continue };
-            let has = survivor.points.contains(&vm);
+            let has = survivor.points.contains(&vm) || (replica.holder == me && makes_own_points);
             if !has {
                 self.site.forks.take(&vm);
             }
