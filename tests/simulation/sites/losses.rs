@@ -76,6 +76,7 @@ impl History {
         self.record(&format!("{} loses its storage", self.world.nodes[host].name));
         self.world.power_off(&[host]).await;
         self.find_writes();
+        self.give_up_branches(host);
         let storage = self.hypervisors().hosts[host].storage();
         for entry in std::fs::read_dir(storage).unwrap().map(|entry| entry.unwrap().path()) {
             std::fs::remove_dir_all(&entry).or_else(|_| std::fs::remove_file(&entry)).unwrap();

@@ -192,6 +192,18 @@ impl History {
         }
     }
 
+    /// The branches on `host` are about to be destroyed. Points may have their writes too, but points expire.
+    pub(super) fn give_up_branches(&self, host: usize) {
+        let storage = self.hypervisors().hosts[host].storage();
+        for vm in self.vms() {
+            let runs = folders(&storage.join(self.id(vm).to_string()));
+            for image in runs.iter().filter(|folder| folder.ends_with("images")).flat_map(|folder| entries(folder)) {
+                let content = images::read(&image).unwrap_or_default();
+                self.hypervisors().ledger.discard(vm, &[(String::new(), content)].into());
+            }
+        }
+    }
+
     pub(super) fn missing_writes(&self) -> Content {
         let hypervisors = self.hypervisors();
         let mut missing = hypervisors.ledger.writes_to_keep();
