@@ -68,7 +68,8 @@ fn bitmaps_give_way_to_the_first_snapshot_and_return_after_the_last() {
     oracle.arrives(&r, "the last snapshot has gone");
     assert_eq!(read_whole(), before);
 
-    host.virsh(&["destroy", MAIL]);
+    // A QEMU that is ended amid a job may not store its bitmaps, and nobody but QEMU removes those.
+    paused(p1, || host.virsh(&["destroy", MAIL, "--graceful"]));
     snapshot(&machine, "off");
     let at_snapshot = oracle.present().1;
     machine.start();
