@@ -234,15 +234,12 @@ pub(super) async fn blockers(context: &AgentContext, state: &State, row: &RunVm,
     found
         .blockers
         .extend(require_run(context, state, row.vm).await.err().filter(|why| why.class != Class::Unreachable));
+    // The run stops an old copy that runs.
+    found.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
+    found.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));
     // Found only when the VM is to stop, this would have cost the VMs before it a restart.
     if let Some(sending) = vm.promotion.and_then(|_| state.sending(row.vm)) {
         found.blockers.extend(obstacles(&sending.vm, planned::sender_notes(&context.node, &sending).await));
-    }
-    // The run stops an old copy that runs.
-    found.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
-    let name = format!("{}: ", row.name);
-    for blocker in found.blockers.iter_mut().filter(|blocker| !blocker.message.starts_with(&name)) {
-        blocker.message.insert_str(0, &name);
     }
     found
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_kit::ledger::{self, Arrival, Disks, Permit, Place, Start};
+use landfall_kit::ledger::{self, Arrival, Disks, Permit, Place, Start, Stopper};
 use landfall_proto::id::VmId;
 use landfall_vm::service::VmRole;
 
@@ -120,6 +120,22 @@ impl Hypervisors {
         let start = Start { place, disks, at: self.now(), could_know: false, may_be_failed_over: false };
         if let Err(fault) = self.ledger.restored_while_off(number, &start) {
             self.fault(fault);
+        }
+    }
+
+    /// A person keeps the failed-over `vm` off on `host`. If it has never started there, the ledger has not seen it arrive.
+    pub fn kept_off(&mut self, host: usize, vm: VmId) {
+        let domain = self.hosts[host].domains.get(&vm).filter(|one| one.role == VmRole::FailedOver && !one.has_run);
+        let Some((number, disks)) = self.number(vm).zip(domain.and_then(|domain| domain.definition.read().ok())) else {
+            return;
+        };
+        let place = Place { site: self.hosts[host].site, host };
+        if self.ledger.counts_at(number).0 != place.site {
+            let start = Start { place, disks, at: self.now(), could_know: false, may_be_failed_over: true };
+            match self.ledger.started(number, &start) {
+                Ok(_) => self.ledger.stopped(number, host, Stopper::Other),
+                Err(fault) => self.fault(fault),
+            }
         }
     }
 

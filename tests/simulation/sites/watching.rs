@@ -61,6 +61,7 @@ impl History {
     /// Looks at what has happened since the last time.
     pub(super) fn watch(&mut self) {
         self.note_who_could_know();
+        self.note_who_is_kept_off();
         self.read_new_points();
         let started = std::mem::take(&mut self.hypervisors().started);
         self.arrivals += started.iter().filter(|one| one.arrival != Arrival::Resumed).count();
@@ -71,6 +72,17 @@ impl History {
         let faults = self.hypervisors().faults.join("\n");
         assert!(faults.is_empty(), "{faults}");
         assert!(!super::HAS_PANICKED.load(std::sync::atomic::Ordering::Relaxed), "an agent has panicked");
+    }
+
+    fn note_who_is_kept_off(&self) {
+        for (site, vm) in self.world.sites().flat_map(|site| self.vms().map(move |vm| (site, self.id(vm)))) {
+            let is_kept_off = self.world.state(site).is_some_and(|state| {
+                state.stays_off(vm) && state.vm(vm).promotion.is_some_and(|promotion| !promotion.state.is_over())
+            });
+            for host in self.world.hosts_of(site).into_iter().filter(|_| is_kept_off) {
+                self.hypervisors().kept_off(host, vm);
+            }
+        }
     }
 
     fn note_who_could_know(&mut self) {
