@@ -50,6 +50,8 @@ fn bitmaps_give_way_to_the_first_snapshot_and_return_after_the_last() {
         // The service looks for the bitmaps, and must not take them for lost.
         drop(Trap::set(host, "qemu-monitor-command").sprung());
         host.virsh(&["blockcommit", MAIL, "vda", "--active", "--pivot", "--wait"]);
+        // Landfall leaves the base of another image alone.
+        std::fs::remove_file(machine.folder.join("above.qcow2")).unwrap();
     });
     oracle.arrives(&r, "a backup by an external snapshot");
     assert_eq!(read_whole(), before);
