@@ -72,11 +72,13 @@ fn an_owner_that_limps_accuses_nobody_and_the_cluster_goes_on() {
         assert_eq!(holder(well, WORK), home, "what is on a host that is well stays there");
         goes_on(well, WORK);
     }
-    // It does not own for long, or it owns well enough: a primary gets its answer either way.
+    // It does not own for long, or it owns well enough: a primary gets its answer either way. If the replica is placed
+    // on it, the sender gives it up after two stalls of a minute.
     let late = VmFolder::new("placed meanwhile").disk("vda", 1 << 20, 9);
     late.create_in(&p.first().vm_path()).unwrap();
     found(p.first(), late.name());
-    p.first().cli(["vm", "enable", late.name(), "--to", R_CAP, "--frequency", "30", "--timeout", "120s"]);
+    let enable = ["vm", "enable", late.name(), "--to", R_CAP, "--frequency", "30", "--timeout", "5m", "-o", "json"];
+    p.first().call_within(Duration::from_secs(360), enable).json().unwrap();
     nobody_else_is_accused(&r, slow);
     drop(limp);
     eventually(LONG, "the host that limped to be up again", || {

@@ -58,8 +58,8 @@ impl Sender {
             false => self.broker.locate(vm, self.broker.position(), BROKER_DEADLINE).await,
         };
         let at = match located {
-            // That node acknowledged nothing, so a move loses nothing. If there is no other node, it is retried.
-            Ok(at) if line.silent == Some(at.epoch) && line.record.points.is_empty() => {
+            // If there is no other node, the silent one is tried again.
+            Ok(at) if line.silent == Some(at.epoch) && !self.has_landed_any(line).await? => {
                 self.place_again(Some(at.epoch)).await.unwrap_or(at)
             }
             Ok(at) => at,
@@ -72,6 +72,11 @@ impl Sender {
         self.node.events.record(event.with("epoch", &at.epoch));
         self.received_at(&at);
         Ok(at)
+    }
+
+    /// Whether a move would lose a point or a part. Days of a first copy must outlast a break in the line.
+    async fn has_landed_any(&self, line: &SenderState) -> Result<bool, SessionError> {
+        Ok(!line.record.points.is_empty() || self.saved_backlog().await?.is_some_and(|saved| saved.base.is_some()))
     }
 
     /// Places the replica anew, because the other side keeps none or its node does not answer.

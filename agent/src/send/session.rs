@@ -51,9 +51,9 @@ pub enum SessionError {
     NotHere,
     /// The other side refused.
     Refused(Refusal),
-    /// No session could be opened: the node does not answer.
+    /// The node does not answer: no session could be opened, or it has stalled.
     NoNode(String),
-    /// The connection is gone, or the other side is silent.
+    /// The connection is gone.
     Lost(String),
     /// What was to be sent cannot be read here.
     Spoilt(Refusal),
@@ -308,7 +308,7 @@ impl Session {
             }
             match unless_stalled(working, stream.write_chunk(piece)).await {
                 Some(written) => written.map_err(|error| SessionError::Lost(error.to_string())),
-                None => Err(SessionError::Lost("the other side accepts no more data".to_owned())),
+                None => Err(SessionError::NoNode("the other side accepts no more data".to_owned())),
             }
         };
         unless_answered(answers, written).await
@@ -318,7 +318,7 @@ impl Session {
         match unless_stalled(&mut self.working, self.answers.recv()).await {
             Some(Some(answer)) => answer.map_err(SessionError::Lost),
             Some(None) => Err(SessionError::Lost("the session has ended".to_owned())),
-            None => Err(SessionError::Lost("the other side does not answer".to_owned())),
+            None => Err(SessionError::NoNode("the other side does not answer".to_owned())),
         }
     }
 }

@@ -37,7 +37,7 @@ pub(super) struct SenderState {
     pub session: Option<Session>,
     /// Whether the holder could not confirm its role when it took the last change set.
     pub doubt: bool,
-    /// The assignment whose node could not be reached at the last try.
+    /// The assignment whose node did not answer at the last try.
     pub silent: Option<Epoch>,
     /// When the other side's clock was last asked for.
     pub clock_asked: Option<Time>,

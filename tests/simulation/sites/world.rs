@@ -215,6 +215,11 @@ impl World {
         }
     }
 
+    /// Cuts the way between two hosts alone, until [`World::rewire`].
+    pub fn sever(&self, one: usize, other: usize) {
+        self.net.cut(self.nodes[one].address, self.nodes[other].address);
+    }
+
     /// Makes the network what the nodes and lines say.
     pub fn rewire(&self) {
         self.net.heal_all();

@@ -80,7 +80,7 @@ pub struct Again {
 /// How a try failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The node could not be reached at all.
+    /// The node could not be reached, or has stalled.
     NoNode,
     /// The node was reached, and then something went wrong.
     AtNode,

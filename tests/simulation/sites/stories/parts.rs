@@ -5,6 +5,7 @@ use std::time::Duration;
 use landfall_replica::image::room::STATE_BYTES;
 
 use super::super::watching::points_in;
+use super::super::world::cap;
 use super::super::{History, live};
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
 
@@ -84,4 +85,53 @@ fn a_planned_failover_stops_no_vm_amid_parts() {
             history.expect(0, "failover planned db --yes --timeout 2m", 0).await;
         })
     });
+}
+
+/// Begins a first copy of the database that takes minutes, and cuts its host off from the holder alone: at once, or
+/// `after_a_part`. Returns whether the replica has moved by the time that it has a point.
+async fn has_moved_in_first_copy(history: &mut History, after_a_part: bool) -> bool {
+    let replica = |history: &History| history.world.state(1).unwrap().replicas.get(&history.id(DB)).unwrap().clone();
+    history.expect(1, "settings set rewind=off", 0).await;
+    history.expect(0, "vm pause web", 0).await;
+    history.expect(0, "vm disable db", 0).await;
+    history.pass(A_WHILE).await;
+    history.world.narrow_lines(3000);
+    history.world.ground.limit(&history.data_dirs()[0], Some(STATE_BYTES + (50 << 10)));
+    history.expect(0, &format!("vm enable db --to {}", cap(1)), 0).await;
+    let has_part = |history: &History| !history.hosts_with_parts().is_empty();
+    assert!(!has_part(history));
+    if after_a_part {
+        assert!(history.wait_until(4 * A_WHILE, has_part).await);
+        history.pass(Duration::from_secs(4)).await;
+    }
+    let placed = replica(history);
+    assert!(!placed.acknowledged);
+    let holder = history.world.state(1).unwrap().members.get(&placed.holder).unwrap().node.to_string();
+    history.world.sever(0, history.world.nodes.iter().position(|node| node.name == holder).unwrap());
+    history.pass(4 * A_WHILE).await;
+    history.world.rewire();
+    history.world.net.widen_all();
+    history.world.ground.limit(&history.data_dirs()[0], None);
+    let since = history.now();
+    assert!(history.wait_until(8 * A_WHILE, |history| history.is_protected(DB, since)).await);
+    replica(history).epoch != placed.epoch
+}
+
+async fn check_first_copy(seed: u64, has_part: bool) -> String {
+    live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
+        if history.world.ground.is_mounted() {
+            assert_eq!(has_moved_in_first_copy(history, has_part).await, !has_part);
+        }
+    })
+    .await
+}
+
+#[test]
+fn a_first_copy_stays_with_a_silent_holder_that_has_a_part() {
+    tell(1, |seed| check_first_copy(seed, true));
+}
+
+#[test]
+fn a_first_copy_leaves_a_silent_holder_that_has_nothing() {
+    tell(1, |seed| check_first_copy(seed, false));
 }
