@@ -9,6 +9,11 @@ use landfall_proto::model::Replica;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 
+use crate::keep::placement::held_bytes;
+
+/// What a line of 50 Mbit/s carries in about the usual wait for a lost host.
+const SOON_COPIED_BYTES: u64 = 5 << 30;
+
 /// How long to wait, and for what.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Patience {
@@ -97,8 +102,10 @@ pub fn rehome(replica: &Replica, nodes: &Nodes, patience: Patience, now: Time) -
         return Some(Rehome::Assign(copy));
     }
     let waited = now.since(gone_since) >= patience.without_copy || planted::is(Bug::RehomedWithoutPatience);
-    let nothing_to_lose = !replica.acknowledged || replica.seeding == Some(receiver);
-    (waited || nothing_to_lose).then_some(Rehome::Seed { instead_of: receiver })
+    // A large first copy may be days along, and must outlast a reboot of its host.
+    let is_filling = !replica.acknowledged || replica.seeding == Some(receiver);
+    let is_soon_copied_again = is_filling && held_bytes(replica) <= SOON_COPIED_BYTES;
+    (waited || is_soon_copied_again).then_some(Rehome::Seed { instead_of: receiver })
 }
 
 /// A second copy of `replica` whose host has been unable to keep it for as long as a silent one is waited for.
@@ -111,6 +118,7 @@ pub fn useless_copy(replica: &Replica, nodes: &Nodes, patience: Patience, now: T
 
 #[cfg(test)]
 mod tests {
+    use landfall_proto::model::DiskSpec;
     use proptest::prelude::*;
 
     use super::*;
@@ -160,6 +168,20 @@ mod tests {
         );
         let seeding = replica(1, &[1], Some(2), true);
         assert_eq!(rehome(&seeding, &nodes(&[1, 2], &[]), patience(), at(0)), Some(Rehome::Assign(id(1))));
+    }
+
+    #[test]
+    fn a_large_first_copy_waits_for_its_host_like_an_only_copy() {
+        let nodes = Nodes { up: [id(2)].into(), down: [(id(1), at(0))].into(), ..Nodes::default() };
+        for mut filling in [replica(1, &[], None, false), replica(3, &[3], Some(1), true)] {
+            filling.vm.disks = vec![DiskSpec { target: "vda".parse().unwrap(), bytes: 2 << 40 }];
+            filling.allocated.0 = Some(1 << 40);
+            let elsewhere = Some(Rehome::Seed { instead_of: id(1) });
+            assert_eq!(rehome(&filling, &nodes, patience(), at(899_999)), None);
+            assert_eq!(rehome(&filling, &nodes, patience(), at(900_000)), elsewhere);
+            filling.allocated.0 = Some(1 << 30);
+            assert_eq!(rehome(&filling, &nodes, patience(), at(5_000)), elsewhere);
+        }
     }
 
     fn faults(storage: &[&str], replicas: &[u128]) -> StagingFaults {
