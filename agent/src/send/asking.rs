@@ -81,7 +81,7 @@ impl Senders {
         broker.locate(primary.vm.id, broker.position(), BROKER_DEADLINE).await
     }
 
-    /// Asks the CAP `to` where a replica is that it has just made.
+    /// Asks the CAP `to` where a replica is, which it may have just made.
     pub(crate) async fn locate_at(&self, to: &Fqdn, vm: VmId) -> Result<Location, Refusal> {
         self.broker(&self.node().state(), to)?.locate_newest(vm, BROKER_DEADLINE).await
     }

@@ -17,7 +17,7 @@ use landfall_replica::folder::manifest::RECOVERY_POINTS_MAX;
 use tokio::time::Instant;
 
 use crate::codes;
-use crate::node::{Node, peers, question};
+use crate::node::{peers, question};
 use crate::send::reshape::check_limits;
 use crate::vms::context::AgentContext;
 use landfall_api::shapes::vm::{PassedOver, RecoveryPoints, VmEnable};
@@ -49,8 +49,8 @@ fn allocated(vm: &VmSpec, images: &[LocalImage]) -> Option<u64> {
 }
 
 /// How many older points `vm` must keep so that none goes which the site `to` has from an earlier replication.
-pub(crate) async fn points_of_replica(node: &Node, vm: VmId, to: &Fqdn) -> Result<RecoveryPoints, Refusal> {
-    let state = node.state();
+pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqdn) -> Result<RecoveryPoints, Refusal> {
+    let (node, state) = (&context.node, context.node.state());
     if let Some(former) = state.former_options(vm) {
         return RecoveryPoints::try_from(u64::from(former.recovery_points));
     }
@@ -59,17 +59,26 @@ pub(crate) async fn points_of_replica(node: &Node, vm: VmId, to: &Fqdn) -> Resul
         return Ok(RecoveryPoints::default());
     };
     let asked = question::site(SiteRequest::Rewind(Form, vm, RewindRequest::Holds(Form)));
-    match peers::first_answer_within(node, peer, &asked, LOCATE_DEADLINE).await {
-        Ok(Ok(SiteAnswer::Rewind(_, RewindAnswer::Holds(_, points)))) => {
+    let mut answer = peers::first_answer_within(node, peer, &asked, LOCATE_DEADLINE).await;
+    if answer.is_err() {
+        // Silence is not "no points". The broker says whether there is a replica that is worth a longer wait.
+        match context.senders.locate_at(to, vm).await {
+            Ok(_) => answer = peers::first_answer_within(node, peer, &asked, PLACE_DEADLINE).await,
+            Err(silent) if silent.class == Class::Unreachable => return Err(silent),
+            Err(_) => return Ok(RecoveryPoints::default()),
+        }
+    }
+    match answer.flatten() {
+        Ok(SiteAnswer::Rewind(_, RewindAnswer::Holds(_, points))) => {
             let is_older = |point: &&HeldPoint| point.holds.iter().any(|hold| hold.reason == HoldReason::RecoveryPoint);
             RecoveryPoints::try_from(points.iter().filter(is_older).take(RECOVERY_POINTS_MAX.into()).count() as u64)
         }
-        Ok(Err(why)) if matches!(why.class, Class::Failed | Class::Unreachable) => {
+        Err(why) if matches!(why.class, Class::Failed | Class::Unreachable) => {
             let message = format!("{to} cannot say which recovery points it has of the VM: {}", why.message);
             Err(Refusal::new(why.class, codes::PEER_UNREACHABLE, message)
                 .remedy("repeat the command, or say how many to keep with `--recovery-points COUNT`, from 1 to 24"))
         }
-        // It has no such replica; or it is silent, which the placement reports.
+        // It has no such replica, or refuses this site, which the placement reports.
         _ => Ok(RecoveryPoints::default()),
     }
 }

@@ -104,7 +104,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
     let asked_at = Instant::now();
     if request.recovery_points.get() == 0 {
-        request.recovery_points = placing::points_of_replica(node, id, &request.to).await?;
+        request.recovery_points = placing::points_of_replica(context, id, &request.to).await?;
     }
     let placed = begin(context, &host, &local, &request).await?;
     // The node that has the VM claims it within a moment; waiting for that makes the answer say where it is sent from.
