@@ -72,8 +72,8 @@ pub(super) fn usual_points(state: &State) -> u8 {
 
 /// The rule that there is, or the usual one, for the site `to`.
 pub(super) fn usual_rule(state: &State, to: &Fqdn) -> Protection {
-    let usual = Protection { to: to.clone(), frequency: Frequency::FiveMinutes, recovery_points: POINTS };
-    state.site.protection.clone().map_or(usual, |rule| Protection { to: to.clone(), ..rule })
+    let frequency = state.site.protection.as_ref().map_or(Frequency::FiveMinutes, |rule| rule.frequency);
+    Protection { to: to.clone(), frequency, recovery_points: usual_points(state) }
 }
 
 /// Commits the rule, and enables the VMs that exist.

@@ -135,7 +135,7 @@ pub(crate) enum Verb {
         waiting: Waiting<START>,
     },
     /// Chooses which version (branch) of a VM to keep if both sites have one after an unplanned failover. What the other
-    /// branch wrote is set aside. After `cluster recover`, it also decides which site may run a VM. Run it in either
+    /// branch wrote is set aside. After `cluster recover`, it also decides which site may run a VM. Run it at either
     /// site.
     Resolve {
         /// The VM's name, its UUID, or the first 8 digits of that.

@@ -151,7 +151,8 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
 
     let mut due = Vec::new();
     due.extend(failover.filter(|_| facts.knows_history).and_then(|failover| of_run(state, id, failover, facts.run)));
-    due.extend(of_inbound(state, id, host));
+    let inbound = of_inbound(state, id, host);
+    due.extend(inbound);
     let mut add = |task, is_due: bool| due.extend(is_due.then_some(task));
     add(Task::Vacate, state.members.get(&host).is_some_and(|member| state.ended_run(id, &member.node).is_some()));
     add(Task::Lock, vm.primary.is_some() && facts.is_locked != Some(state.is_locked(id)));
@@ -162,17 +163,16 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
         Task::RetainPoint,
         is_elsewhere && has_copy && !facts.has_retained_point && may_remove_earlier_points(state, id),
     );
-    // Both wait for the other site, while the run learns of the hand-back sooner.
-    // During the rounds they get no turn, so a fault of theirs would hold the failback up for ever.
-    let is_fetching = of_inbound(state, id, host) == Some(Task::FetchRound);
-    let awaits_hand_back = is_fetching || state.inbound_step(id) == Some(RunStep::Stopped);
-    add(Task::Depart, sends && vm.departure.is_some() && !awaits_hand_back);
+    // Until the hand-back, `Depart` and `ApplyResolution` could only wait for the other site, and their faults would
+    // hold the failback up for ever.
+    let is_coming_home = inbound == Some(Task::FetchRound) || state.inbound_step(id) == Some(RunStep::Stopped);
+    add(Task::Depart, sends && vm.departure.is_some() && !is_coming_home);
     // Otherwise damage that nobody has found yet would be sent home as the truth.
     add(Task::Reverse, is_reversing && facts.run >= RunProgress::Up && !facts.is_verifying);
     add(Task::Adopt, is_failed_over && is_own(state, id));
     add(Task::TakeHome, holds && vm.returning.is_some());
     add(Task::PrepareHome, holds && !facts.is_home_fresh && is_written_ahead(state, id));
-    add(Task::ApplyResolution, sends && vm.rival.is_some() && !awaits_hand_back);
+    add(Task::ApplyResolution, sends && vm.rival.is_some() && !is_coming_home);
     add(Task::StopGivenUp, sends && is_given_up && !vm.is_leaving_or_branched());
     add(Task::Restore, vm.primary.is_some() && restores(state, id, host));
     add(Task::StartAgain, facts.is_start_due);
