@@ -3,7 +3,9 @@
 use landfall_proto::Refusal;
 use landfall_proto::model::{Progress, RunStep, RunVm};
 
-use super::{FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, SILENT_MINUTES, Situation, advance, failure, node_silent};
+use super::{
+    FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, SILENT_MINUTES, Situation, advance, failure, node_silent, see_status,
+};
 use crate::codes;
 
 /// The minutes for which a fault may hold up a log that has begun.
@@ -70,6 +72,11 @@ impl Situation<'_> {
         if vm.primary.is_none() || (has_left && step < RestoreStep::Writing) {
             let remedy = format!("`landfall vm show {}` names the next step", row.vm);
             return self.fail(row, failure(codes::TAKEN_BACK, "it has left its host, or was failed over", remedy));
+        }
+        // Its first point would never be sent, and a failback would wait for this run.
+        if step > RestoreStep::Writing && vm.rival.is_some() {
+            let message = format!("its disks are restored, but {} has failed it over meanwhile", self.run.peer);
+            return self.fail(row, failure(codes::BRANCHED, message, see_status(row)));
         }
         if let Some(overdue) = self.overdue(row) {
             return self.fail(row, overdue);
