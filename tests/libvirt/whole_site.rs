@@ -246,7 +246,12 @@ fn a_lost_site_comes_up_elsewhere_and_home_to_its_own_definitions() {
     );
     typed(p1, "site failback --dry-run");
     typed(p1, "site failback --yes");
-    assert_eq!(column(&p1.cli(["site", "status", "last"])["vms"], "notes"), json!([[], [], [], []]));
+    let said = p1.call(["site", "status", "last"]).stdout;
+    for vm in p1.cli(["site", "status", "last"])["vms"].as_array().unwrap() {
+        let branch = vm["branch"].as_str().unwrap();
+        assert_eq!(vm["notes"], json!([format!("what its old copy had written stays at {R_CAP} as branch {branch}")]));
+        assert_eq!(said.matches(branch).count(), 1, "{said}");
+    }
     assert_eq!(names.map(|vm| home.virsh(&["domstate", vm])), ["running", "running", "running", "shut off", "running"]);
     db.writes_past(crate::stage::number_after(&counted, "begun at"));
     assert_eq!(p1.cli(["vm", "show", "files"])["excluded_disks"], json!(["vdb"]));

@@ -111,7 +111,9 @@ impl ToText for RunStatus {
         let mut notes = Vec::new();
         for vm in &self.vms {
             let apart = (is_planned && !is_planned_for(vm)).then(|| vm.words.clone());
-            let branch = vm.branch.as_ref().map(|id| format!("what its old copy wrote stays as branch {id}"));
+            // A note names a branch that stays at the other site.
+            let unnamed = vm.branch.as_ref().filter(|id| !vm.notes.iter().any(|note| note.contains(*id)));
+            let branch = unnamed.map(|id| format!("what its old copy wrote stays as branch {id}"));
             let held = vm.obstacle.as_ref().map(with_remedy);
             notes.extend(
                 apart.iter().chain(&vm.notes).chain(&branch).chain(&held).map(|note| format!("{}: {note}", vm.name)),
