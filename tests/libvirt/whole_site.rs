@@ -247,7 +247,9 @@ fn a_lost_site_comes_up_elsewhere_and_home_to_its_own_definitions() {
     typed(p1, "site failback --dry-run");
     typed(p1, "site failback --yes");
     let said = p1.call(["site", "status", "last"]).stdout;
-    for vm in p1.cli(["site", "status", "last"])["vms"].as_array().unwrap() {
+    let failback = p1.cli(["site", "status", "last"]);
+    assert_eq!(column(&failback["vms"], "name"), json!(["dns", "db", "files", "web"]));
+    for vm in failback["vms"].as_array().unwrap() {
         let branch = vm["branch"].as_str().unwrap();
         assert_eq!(vm["notes"], json!([format!("what its old copy had written stays at {R_CAP} as branch {branch}")]));
         assert_eq!(said.matches(branch).count(), 1, "{said}");
