@@ -190,6 +190,18 @@ fn a_scheduled_drill_on_two_nodes_tells_booted_guests_from_one_that_cannot_boot(
     assert!(tested.contains("It has booted (guest agent") && tested.contains("virsh console"), "{tested}");
 }
 
+/// Checks the last run, which is a failback of `vms`.
+fn each_branch_is_named_once(home: &Node, vms: &[&str]) {
+    let said = home.call(["site", "status", "last"]).stdout;
+    let failback = home.cli(["site", "status", "last"]);
+    assert_eq!(column(&failback["vms"], "name"), json!(vms));
+    for vm in failback["vms"].as_array().unwrap() {
+        let branch = vm["branch"].as_str().unwrap();
+        assert_eq!(vm["notes"], json!([format!("what its old copy had written stays at {R_CAP} as branch {branch}")]));
+        assert_eq!(said.matches(branch).count(), 1, "{said}");
+    }
+}
+
 #[test]
 fn a_lost_site_comes_up_elsewhere_and_home_to_its_own_definitions() {
     let test = "a lost site of libvirt VMs comes home";
@@ -246,14 +258,7 @@ fn a_lost_site_comes_up_elsewhere_and_home_to_its_own_definitions() {
     );
     typed(p1, "site failback --dry-run");
     typed(p1, "site failback --yes");
-    let said = p1.call(["site", "status", "last"]).stdout;
-    let failback = p1.cli(["site", "status", "last"]);
-    assert_eq!(column(&failback["vms"], "name"), json!(["dns", "db", "files", "web"]));
-    for vm in failback["vms"].as_array().unwrap() {
-        let branch = vm["branch"].as_str().unwrap();
-        assert_eq!(vm["notes"], json!([format!("what its old copy had written stays at {R_CAP} as branch {branch}")]));
-        assert_eq!(said.matches(branch).count(), 1, "{said}");
-    }
+    each_branch_is_named_once(p1, &["dns", "db", "files", "web"]);
     assert_eq!(names.map(|vm| home.virsh(&["domstate", vm])), ["running", "running", "running", "shut off", "running"]);
     db.writes_past(crate::stage::number_after(&counted, "begun at"));
     assert_eq!(p1.cli(["vm", "show", "files"])["excluded_disks"], json!(["vdb"]));
