@@ -6,7 +6,7 @@ use crate::life::small_vm;
 use crate::machine::{Machine, path};
 use crate::site;
 use crate::stage::{LANDFALL, LONG, MAIL, P_CAP, R_CAP, cluster, clusters, node, paused, replicated, shows};
-use crate::trap::Trap;
+use crate::trap::{Failing, Trap};
 
 fn stores_bitmap(machine: &Machine<'_>) -> bool {
     machine.stores_our_bitmap(&machine.folder.join("vda.qcow2"))
@@ -105,6 +105,11 @@ fn without_the_monitor_doctors_command_allows_a_revert_and_keeps_the_points() {
         let said = p.first().call(["doctor"]).stdout;
         said.split('`').find(|part| part.contains("--drop-bitmaps")).map(str::to_owned).ok_or(said.clone())
     });
+    // After a false "done" the revert would leave the VM off.
+    let failing = Failing::set(host, "checkpoint-delete");
+    let failure = p.first().try_cli(advised.split_whitespace().skip(1).chain(["--timeout", "10s"])).unwrap_err();
+    assert!(failure.message.contains("replication is paused"), "{failure}");
+    drop(failing);
     p.first().cli(advised.split_whitespace().skip(1));
     host.virsh(&["snapshot-revert", MAIL, "first"]);
     oracle.restored(at_snapshot);

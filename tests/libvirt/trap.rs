@@ -31,6 +31,7 @@ fi
 if [ $# = 3 ]; then
   exec 4<&0 5>&1
   exec virsh "$@" < <(while IFS= read -r line <&4; do
+    { read -r failing <"$here/failing"; } 2>/dev/null && line=${line//\"$failing\"/pool-list --type wrong}
     if is_step "$line"; then virsh "$@" "$line" >&5; hold; else printf '%s\n' "$line"; fi
   done)
 fi
@@ -73,7 +74,7 @@ impl Drop for Trap {
     }
 }
 
-/// Until this is dropped, each new `virsh` of the host fails a command, as if the daemon for that were down.
+/// Until this is dropped, each `virsh` of the host fails a command, as if the daemon for that were down.
 pub struct Failing(PathBuf);
 
 impl Failing {

@@ -155,6 +155,26 @@ pub(super) async fn remove_from_idle(host: &Host, images: Vec<Image>) -> Result<
     .await
 }
 
+/// Deletes `bitmaps` of a running VM, and fails if any is left.
+async fn delete_all(host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) -> Result<(), Refusal> {
+    let mut script = Script::default();
+    script.delete(host, vm, bitmaps.clone()).await;
+    let Err(failure) = script.run(&host.virsh).await else { return Ok(()) };
+    if failure.trouble != Trouble::Other {
+        return Err(failure.into());
+    }
+    // Deleting a bitmap that is gone fails too. libvirt validates only one that is there.
+    for (name, disk) in bitmaps {
+        let file = redefinition(host, &name, &[disk]).await?;
+        let validate = ["checkpoint-create", &vm.to_string(), &file.path(), "--redefine", "--redefine-validate"];
+        match host.virsh.run(CHANGE, &validate).await {
+            Err(gone) if gone.trouble == Trouble::TrackingLost => {}
+            _ => return Err(failure.into()),
+        }
+    }
+    Ok(())
+}
+
 /// Deletes all marks and bitmaps of a VM.
 pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Result<(), Refusal> {
     let seen = host.query(vm).await?;
@@ -163,13 +183,11 @@ pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Resu
     host.last_writes.forget(vm);
     if runs {
         Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await.sweep(&host.virsh, &[]).await;
-        let mut script = Script::default();
-        script.delete(host, vm, found.iter().flat_map(|found| unkept(found, &seen.domain.marks, &[])).collect()).await;
-        match script.run(&host.virsh).await {
+        let bitmaps = found.iter().flat_map(|found| unkept(found, &seen.domain.marks, &[])).collect();
+        if let Err(refusal) = delete_all(host, vm, bitmaps).await {
             // The marks must stay: an image lists a new bitmap only once its QEMU has ended.
-            Err(failure) if failure.trouble != Trouble::Other => return Err(failure.into()),
-            Err(failure) => tracing::info!(%vm, %failure, "a bitmap was not deleted"),
-            Ok(()) => {}
+            drop(withdraw(&host.virsh, vm, "").await);
+            return Err(refusal);
         }
     } else {
         // libvirt removes bitmaps only while the VM runs.
