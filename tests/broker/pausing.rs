@@ -7,8 +7,8 @@ use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, R_CAP, SLACK, SOON, WORK, check, enable, export, goes_on, hashes, holder, join_up, newest, number,
-    one_to_one, primaries, put, replicas, text, workload,
+    LONG, P_CAP, R_CAP, SLACK, SOON, WORK, check, enable, export, goes_on, hashes, holder, join_up, newest, number,
+    one_to, one_to_one, primaries, put, replicas, text, workload,
 };
 
 /// How soon a sender goes on once its replica is resumed: it is told, and does not wait for its next try.
@@ -55,6 +55,34 @@ fn a_vm_that_is_enabled_again_without_options_keeps_its_points() {
         let enable = [&["vm", "enable", WORK, "--to", R_CAP, "--timeout", "120s"], options].concat();
         let shown = eventually(LONG, "the replication to begin again", || p1.try_cli(enable.clone()));
         assert_eq!(shown["recovery_points"], kept, "{shown}");
+    }
+}
+
+#[test]
+fn a_site_that_is_set_up_again_deletes_no_points_and_waits_for_a_silent_holder() {
+    let r = replicas().node("r1").node("r2").witness("rw").start();
+    let mut p = one_to(&r);
+    let enable = ["vm", "enable", WORK, "--to", R_CAP];
+    for command in [&enable[..], &["site", "protect", "--recovery-points", "1"]] {
+        let holder = r.node(&holder(r.first(), WORK));
+        eventually(LONG, "four older points", || holder.cli(["point", "list", WORK]).as_array().unwrap().len() == 5);
+        p.first().lose();
+        holder.cli(["peer", "remove", P_CAP, "--yes"]);
+        p = primaries(&["p1"]).start();
+        join_up(&p, &r);
+        put(&workload(WORK), p.first());
+
+        holder.stop_agent();
+        let answer = p.first().call_within(LONG, command.iter().copied());
+        assert_eq!(p.first().cli(["vm", "show", WORK])["state"], "disabled", "{answer}");
+        holder.continue_agent();
+
+        eventually(LONG, "the replication to begin again", || {
+            let answer = p.first().call_within(LONG, command.iter().copied());
+            if p.first().cli(["vm", "show", WORK])["state"] == "disabled" { Err(answer.to_string()) } else { Ok(()) }
+        });
+        assert_eq!(p.first().cli(["vm", "show", WORK])["recovery_points"], 4, "{command:?}");
+        goes_on(holder, WORK);
     }
 }
 

@@ -25,7 +25,7 @@ use crate::decide::site;
 use crate::node::Node;
 use crate::node::levels::{check_frequency, known_everywhere};
 use crate::node::workers::Wake;
-use crate::vms::actions::{reaching, relationships};
+use crate::vms::actions::{placing, reaching, relationships};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{Census, census};
 
@@ -243,7 +243,7 @@ async fn enable(
     found: Option<&(NodeName, LocalVm)>,
 ) -> Result<(), Refusal> {
     let former = context.node.state().former_options(vm).cloned();
-    let points = former.as_ref().map_or(0, |former| former.recovery_points).max(rule.recovery_points);
+    let points = placing::points_of_replica(context, vm, &rule.to).await?.get().max(rule.recovery_points);
     let mut request = rerouting::request(&rule.to, rule.frequency, points)?;
     let (host, local) = match found.filter(|(_, local)| local.fault.is_none()) {
         Some(found) => found.clone(),

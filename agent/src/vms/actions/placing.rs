@@ -64,7 +64,7 @@ pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqd
         // Silence is not "no points". The broker says whether there is a replica that is worth a longer wait.
         match context.senders.locate_at(to, vm).await {
             Ok(_) => answer = peers::first_answer_within(node, peer, &asked, PLACE_DEADLINE).await,
-            Err(silent) if silent.class == Class::Unreachable => return Err(silent),
+            Err(why) if leaves_open(&why) => return Err(why),
             Err(_) => return Ok(RecoveryPoints::default()),
         }
     }
@@ -73,14 +73,20 @@ pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqd
             let is_older = |point: &&HeldPoint| point.holds.iter().any(|hold| hold.reason == HoldReason::RecoveryPoint);
             RecoveryPoints::try_from(points.iter().filter(is_older).take(RECOVERY_POINTS_MAX.into()).count() as u64)
         }
-        Err(why) if matches!(why.class, Class::Failed | Class::Unreachable) => {
+        Err(why) if leaves_open(&why) => {
             let message = format!("{to} cannot say which recovery points it has of the VM: {}", why.message);
-            Err(Refusal::new(why.class, codes::PEER_UNREACHABLE, message)
-                .remedy("repeat the command, or say how many to keep with `--recovery-points COUNT`, from 1 to 24"))
+            Err(Refusal::new(why.class, codes::PEER_UNREACHABLE, message).remedy(format!(
+                "repeat the command, or say how many to keep: `landfall vm enable {vm} --to {to} --recovery-points 24`"
+            )))
         }
         // It has no such replica, or refuses this site, which the placement reports.
         _ => Ok(RecoveryPoints::default()),
     }
+}
+
+/// Whether the other site may have a replica in spite of `refusal`.
+fn leaves_open(refusal: &Refusal) -> bool {
+    matches!(refusal.class, Class::Failed | Class::Unreachable)
 }
 
 /// Finds a node for the replica of `vm`, whose images are `images`.
