@@ -296,7 +296,7 @@ impl Operations for Agent {
     }
 
     async fn vm_pause(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::pause(&self.context()?, &vm).await
+        crate::site::pauses::pause(&self.context()?, &vm, Default::default()).await
     }
 
     async fn vm_resume(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {

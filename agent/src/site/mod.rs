@@ -7,7 +7,7 @@
 //! - `large`: what keeps a run of thousands of VMs within frames and deadlines;
 //! - `driving` and `steps`: the owner's part; `signs` and `screens`: each node's part; `connecting`: the way into a drill;
 //! - `estimating`, `room`, `removing`: whether protection fits, whether the storage has room for the night, and making some;
-//! - `pauses`: a pause that ends by itself, or that somebody waits for;
+//! - `pauses`: `vm pause`, which may end by itself, or be waited for;
 //! - `answers`: what other nodes and the other site ask.
 
 pub mod adopting;

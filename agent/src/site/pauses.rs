@@ -1,4 +1,4 @@
-//! `vm pause` for scripts: it ends by itself, and returns once other programs can work on the VM.
+//! `vm pause`. For scripts it can end by itself, and return once other programs can work on the VM.
 
 use std::time::Duration;
 
@@ -28,16 +28,19 @@ const ASK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Pauses a VM at this side.
 pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) -> Result<VmDetail, Refusal> {
-    known_everywhere(&context.node, "this option of `vm pause`", feature::TIMED_PAUSES)?;
+    if request != VmPause::default() {
+        known_everywhere(&context.node, "this option of `vm pause`", feature::TIMED_PAUSES)?;
+    }
     let id = match request.drop_bitmaps {
         true => pausing::sending(context, vm).await?.vm.id,
         false => pausing::replicated(context, vm).await?,
     };
     let timed =
         |time: WaitSeconds| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, u64::from(time) * 1000)));
-    pausing::commit_pause(context, id, request.for_seconds.map_or(Command::Pause(id), timed)).await?;
-    let usual_wait = WaitSeconds::try_from(VmPause::WAIT_SECONDS).ok().filter(|_| request.drop_bitmaps);
-    if let Some(wait) = request.wait_seconds.or(usual_wait) {
+    pausing::refuse_without_record(context, id)?;
+    context.node.proposer.commit(request.for_seconds.map_or(Command::Pause(id), timed)).await?;
+    record_event(context, id, "replication_paused", "is paused on this side");
+    if let Some(wait) = request.wait() {
         let asked =
             if request.drop_bitmaps { MemberRequest::DropBitmaps(Form, id) } else { MemberRequest::IsFree(Form, id) };
         until_done(context, id, asked, wait).await?;

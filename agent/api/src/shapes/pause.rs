@@ -22,4 +22,9 @@ pub struct VmPause {
 impl VmPause {
     /// The usual wait: libvirt may take a minute to end a job.
     pub const WAIT_SECONDS: u64 = 120;
+
+    /// How long the request waits, if it does.
+    pub fn wait(&self) -> Option<WaitSeconds> {
+        self.wait_seconds.or(WaitSeconds::try_from(Self::WAIT_SECONDS).ok().filter(|_| self.drop_bitmaps))
+    }
 }

@@ -38,11 +38,10 @@ pub(super) async fn run(asked: Pausing, session: &mut Session<'_>) -> Result<(),
     let mut request = VmPause::default();
     request.for_seconds = length;
     request.drop_bitmaps = drop_bitmaps;
-    request.wait_seconds =
-        waiting.limit().or(WaitSeconds::try_from(VmPause::WAIT_SECONDS).ok().filter(|_| drop_bitmaps));
+    request.wait_seconds = waiting.limit();
     let answer = match request == VmPause::default() {
         true => session.ask(Method::POST, &path, None::<&()>, None, "pausing").await?,
-        false => session.ask(Method::PUT, &path, Some(&request), request.wait_seconds, "pausing").await?,
+        false => session.ask(Method::PUT, &path, Some(&request), request.wait(), "pausing").await?,
     };
     session.report(&answer, |VmDetail { status, notes, .. }| {
         let resume = format!("`landfall vm resume {}`", vm_argument(&vm, status.uuid));

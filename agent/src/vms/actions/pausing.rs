@@ -1,4 +1,4 @@
-//! `vm pause`, `resume`, `resync` and `reset-statistics`: what an operator asks of a running replication.
+//! `vm resume`, `resync` and `reset-statistics`: what an operator asks of a running replication.
 
 use std::time::Duration;
 
@@ -21,20 +21,6 @@ use landfall_api::shapes::vm::{VmDetail, VmSelector};
 
 /// How long the sending node may take to answer.
 const SENDER_DEADLINE: Duration = Duration::from_secs(3);
-
-/// Pauses a VM at this side.
-pub async fn pause(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = replicated(context, vm).await?;
-    commit_pause(context, id, Command::Pause(id)).await?;
-    show(context, &id.into()).await
-}
-
-pub(crate) async fn commit_pause(context: &AgentContext, vm: VmId, command: Command) -> Result<(), Refusal> {
-    refuse_without_record(context, vm)?;
-    context.node.proposer.commit(command).await?;
-    record_event(context, vm, "replication_paused", "is paused on this side");
-    Ok(())
-}
 
 /// Resumes a VM. A primary elsewhere is notified, so that it need not wait for its next try; a lost notice costs only
 /// that wait.
@@ -141,7 +127,7 @@ async fn sending_now(context: &AgentContext, vm: &VmSelector) -> Result<Primary,
 }
 
 /// An older host would go on sending a failed-over VM as before.
-fn refuse_without_record(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
+pub(crate) fn refuse_without_record(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
     if !context.node.state().vm(vm).is_failed_over() {
         return Ok(());
     }
