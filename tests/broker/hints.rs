@@ -8,7 +8,9 @@ use landfall_kit::process::{Cluster, Node, VmFolder, eventually};
 use serde_json::Value;
 
 use crate::lean::{noise, traffic, write};
-use crate::stage::{LONG, WORK, enable, export, found, goes_on, join_up, newest, number, primaries, replicas};
+use crate::stage::{
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, export, found, goes_on, join_up, newest, number, primaries, replicas,
+};
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 4096;
@@ -73,6 +75,26 @@ fn a_restored_or_replaced_image_costs_only_what_differs() {
     goes_on(r1, WORK);
     assert_eq!(traffic(p1).0 - before, 0, "the same content in another file");
     same(&r, &disk, "the same");
+}
+
+#[test]
+fn zeroes_do_not_count_in_what_a_point_has_changed() {
+    let r = replicas().node("r1").start();
+    let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).node("p1").start();
+    join_up(&p, &r);
+    let disk = put(p.first());
+    p.first().cli(["vm", "enable", WORK, "--to", R_CAP, "--frequency", "900", "--timeout", "120s"]);
+    let changed = |label: &str| {
+        let point = p.first().cli(["point", "create", WORK, "--label", label])["point"].clone();
+        let listed = r.first().cli(["point", "list", WORK]);
+        number(&listed.as_array().unwrap().iter().find(|listed| listed["point"] == point).unwrap()["bytes"])
+    };
+    write(&disk, &noise(4 * MIB, 5), 8 * MIB);
+    assert_eq!(changed("encrypted"), 4 * MIB);
+    write(&disk, &vec![0; 4 << 20], 8 * MIB);
+    write(&disk, &noise(BLOCK, 6), 16 * MIB);
+    assert_eq!(changed("trimmed"), BLOCK);
+    same(&r, &disk, "trimmed");
 }
 
 #[test]

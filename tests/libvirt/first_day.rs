@@ -8,11 +8,14 @@ use landfall_kit::process::{eventually, pair};
 use serde_json::Value;
 
 use crate::life::small_vm;
-use crate::machine::{Disk, Machine};
+use crate::machine::{Disk, Machine, image, path};
 use crate::oracle::MIB;
 use crate::site;
-use crate::stage::{LONG, MAIL, P_CAP, R_CAP, cluster, clusters, goes_on, listed, random_image, replicated, sent};
-use crate::trap::Failing;
+use crate::site::Host;
+use crate::stage::{
+    LONG, MAIL, P_CAP, R_CAP, cluster, clusters, goes_on, listed, paused, random_image, replicated, sent, shows,
+};
+use crate::trap::{Failing, Trap};
 
 fn taken_bytes(place: &Path) -> u64 {
     let below = fs::read_dir(place).into_iter().flatten().flatten().map(|entry| taken_bytes(&entry.path()));
@@ -74,6 +77,43 @@ fn a_failing_list_of_networks_starts_no_vm_unplugged() {
     drop(failing);
     eventually(LONG, "the VM to run", || away.domains(&["--name"]) == [MAIL]);
     assert!(away.virsh(&["dumpxml", MAIL, "--inactive"]).contains("<source bridge='br0'"));
+}
+
+#[test]
+fn a_vm_with_a_long_chain_outlives_a_restart_of_libvirt() {
+    let Some(site) = site("a long chain outlives a restart of libvirt", &["p1", "r1"]) else { return };
+    let (home, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let machine = Machine::at(&site, home, MAIL);
+    let top = (1..24).fold(machine.image("0", "8M"), |below, number| {
+        let file = machine.folder.join(format!("{number}.qcow2"));
+        image(&["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", path(&below), path(&file)]);
+        file
+    });
+    machine.define(&[Disk::of("vda", &top)], "");
+    machine.start();
+    replicated(&r, &p);
+
+    let trap = Trap::set(home, "backup-begin");
+    machine.write("vda", 1, "0 4k");
+    let during_job = trap.sprung();
+    home.restart_daemon();
+    drop(during_job);
+    assert_eq!(home.domains(&["--name"]), [MAIL]);
+    goes_on(r.first());
+
+    let above = format!("vda,file={}", path(&machine.folder.join("24.qcow2")));
+    let snapshot = ["snapshot-create-as", MAIL, "more", "--disk-only", "--no-metadata", "--diskspec", &above];
+    paused(p.first(), || home.virsh(&snapshot));
+    if is_at_least_10_8(home) {
+        shows(p.first(), "the refusal", |shown| shown["fault"].to_string().contains("has 25 files"));
+    } else {
+        goes_on(r.first());
+    }
+}
+
+fn is_at_least_10_8(host: &Host) -> bool {
+    let version: Vec<u32> = host.virsh(&["--version"]).split('.').map(|part| part.parse().unwrap()).collect();
+    version >= vec![10, 8]
 }
 
 #[test]
