@@ -331,7 +331,8 @@ impl Job {
             let is_marked = earlier.iter().chain(kept).any(|mark| mark.checkpoint == *name);
             script.add("checkpoint-delete", self.vm, &[name, "--metadata"][..if is_marked { 2 } else { 1 }]);
         }
-        script.delete(host, self.vm, stale(&self.found, earlier, kept)).await;
+        // The job must end even if a bitmap stays. That one is found in the image later.
+        drop(script.delete(host, self.vm, stale(&self.found, earlier, kept)).await);
         script.add("domjobabort", self.vm, &[]);
         let failure = script.run(&host.virsh).await.err();
         if let Some(failure) = &failure {

@@ -83,14 +83,19 @@ impl Script {
 
     /// Deletes bitmaps of a running VM. One by one: libvirt deletes none of a checkpoint's if one is missing, and a
     /// killed QEMU has not saved its newest ones.
-    pub(in crate::libvirt) async fn delete(&mut self, host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) {
+    pub(in crate::libvirt) async fn delete(
+        &mut self,
+        host: &Host,
+        vm: VmId,
+        bitmaps: BTreeSet<Bitmap>,
+    ) -> Result<(), Refusal> {
         for (name, disk) in bitmaps {
-            // Without the file the bitmap stays, and is found in the image later.
-            let Ok(file) = redefinition(host, &name, &[disk]).await else { continue };
+            let file = redefinition(host, &name, &[disk]).await?;
             self.add("checkpoint-create", vm, &[&file.path(), "--redefine"]);
             self.add("checkpoint-delete", vm, &[&name]);
             self.files.push(file);
         }
+        Ok(())
     }
 
     /// Runs all commands, whatever fails.
@@ -158,7 +163,7 @@ pub(super) async fn remove_from_idle(host: &Host, images: Vec<Image>) -> Result<
 /// Deletes `bitmaps` of a running VM, and fails if any is left.
 async fn delete_all(host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) -> Result<(), Refusal> {
     let mut script = Script::default();
-    script.delete(host, vm, bitmaps.clone()).await;
+    script.delete(host, vm, bitmaps.clone()).await?;
     let Err(failure) = script.run(&host.virsh).await else { return Ok(()) };
     if failure.trouble != Trouble::Other {
         return Err(failure.into());
