@@ -62,7 +62,7 @@ pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqd
     let mut answer = peers::first_answer_within(node, peer, &asked, LOCATE_DEADLINE).await;
     if answer.is_err() {
         // Silence is not "no points". The broker says whether there is a replica that is worth a longer wait.
-        match context.senders.locate_at(to, vm).await {
+        match context.senders.locate_by_any(to, vm).await {
             Ok(_) => answer = peers::first_answer_within(node, peer, &asked, PLACE_DEADLINE).await,
             Err(why) if leaves_open(&why) => return Err(why),
             Err(_) => return Ok(RecoveryPoints::default()),
@@ -75,9 +75,8 @@ pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqd
         }
         Err(why) if leaves_open(&why) => {
             let message = format!("{to} cannot say which recovery points it has of the VM: {}", why.message);
-            Err(Refusal::new(why.class, codes::PEER_UNREACHABLE, message).remedy(format!(
-                "repeat the command, or say how many to keep: `landfall vm enable {vm} --to {to} --recovery-points 24`"
-            )))
+            Err(Refusal::new(why.class, codes::PEER_UNREACHABLE, message)
+                .remedy("repeat the command, or add `--recovery-points 24` to `vm enable`, which keeps them all"))
         }
         // It has no such replica, or refuses this site, which the placement reports.
         _ => Ok(RecoveryPoints::default()),
