@@ -203,6 +203,7 @@ pub async fn begin(
     } else {
         let mut plan = starting::plan(context, run, &selection, overcommit).await;
         plan.blockers.extend(started_too_late(context, &state, &plan.run).await);
+        plan.blockers.extend(repeating::time_within_outage(&state, &plan.run));
         if check && goal == Goal::Failover {
             // Memory was counted when the hosts were chosen.
             plan.notes.extend(context.failover.forewarn(&starting::starts(&state, &plan.run), true).await);

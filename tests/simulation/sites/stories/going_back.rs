@@ -111,6 +111,8 @@ fn a_vm_that_is_failed_over_goes_back_by_the_same_command() {
             let clean = history.a_time().await;
             history.lose_home().await;
             let later = history.a_time().await;
+            let said = history.expect(1, &format!("site failover {} --before {later} --yes --force", cap(0)), 3).await;
+            assert!(said.contains("`landfall vm restore "), "{said}");
             history.expect(1, &format!("vm restore db --before {later} --yes"), 0).await;
             history.pass(A_WHILE).await;
             let arrivals = history.arrivals;

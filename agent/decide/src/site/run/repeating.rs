@@ -105,6 +105,18 @@ pub fn may_go_back(state: &State, run: &SiteRun, vm: VmId) -> bool {
     is_asked && since.is_some_and(|since| since <= run.begun_at) && (run.options.force || !state.is_recovered(vm))
 }
 
+/// Why `run` cannot keep to its `--before`: a VM was running here at that time, and a site's failover does not go back
+/// to the points that it has made since. To follow that VM would report success while its bad data runs on.
+pub fn time_within_outage(state: &State, run: &SiteRun) -> Option<Refusal> {
+    let before = run.options.before.filter(|before| run.goal == Goal::Failover && *before <= run.begun_at)?;
+    let ran_here = |row: &&RunVm| state.vm(row.vm).promotion.is_some_and(|one| one.started_at < before);
+    let RunVm { vm, name, .. } = run.taking_part().find(ran_here)?;
+    let before = Utc(before);
+    let message = format!("{name} was already failed over at {before}, and keeps what it has written since");
+    let remedy = format!("`landfall vm restore {vm} --before {before}` takes it back; --except leaves it out");
+    Some(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("before").remedy(remedy))
+}
+
 /// The command that takes back the failover of `vm`.
 pub fn cancel_command(state: &State, vm: VmId) -> String {
     let has_begun = |run: &SiteRun| {
