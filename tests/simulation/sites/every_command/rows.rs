@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use landfall_kit::ledger::Disks;
+use landfall_proto::model::PromotionState;
 use landfall_vm::service::VmRole;
 
 use super::DB;
@@ -77,6 +78,12 @@ impl History {
         self.runs_at(DB, site) > 0 && self.hypervisors().ledger.counts_at(DB).0 == site
     }
 
+    /// Whether `site` sends the database to the other one. A reversal does so before it makes that site the primary.
+    fn sends_db(&self, site: usize) -> bool {
+        let promotion = self.world.state(site).and_then(|state| Some(state.vm(self.id(DB)).promotion?.state));
+        self.situation(site) == Some("sending") || promotion == Some(PromotionState::Reversing)
+    }
+
     /// The points of the database there.
     pub(super) fn points(&self) -> BTreeMap<u64, Disks> {
         let mut points = BTreeMap::new();
@@ -140,7 +147,7 @@ impl History {
             "vm pause" if matches!(self.situation(site), Some("departed" | "branched")) => {
                 typed.printed.contains("paused since")
             }
-            "vm disable" if self.situation(1 - site) == Some("sending") => {
+            "vm disable" if self.sends_db(1 - site) => {
                 self.world.state(site).is_some_and(|state| state.vm(db).replica.is_none())
             }
             "vm pause" | "vm disable" => {
