@@ -60,7 +60,8 @@ impl QueueLimit {
     /// The most bytes that may be in flight.
     pub(super) fn window(&self) -> u64 {
         let Some(limit) = self.limit else { return u64::MAX };
-        match self.drains_until {
+        // A period without an acknowledged packet leaves the line's own round trip unknown.
+        match self.drains_until.filter(|_| self.base() < Duration::MAX) {
             Some(_) => scaled(limit, self.base() * 3 / 4, self.base() + QUEUE).max(DRAIN_FLOOR),
             None => limit,
         }
@@ -202,5 +203,16 @@ mod tests {
         }
         line.run(150);
         assert_eq!(line.limit.window(), u64::MAX);
+    }
+
+    #[test]
+    fn periods_without_an_acknowledged_packet_keep_the_limit() {
+        let mut line = Line::new(10.0, 40.0);
+        line.run(5000);
+        for periods in 1..=2 {
+            line.limit.on_end_acks(line.zero + 2 * periods * PERIOD, 0);
+        }
+        assert!(line.limit.drains_until.is_some());
+        assert_eq!(Some(line.limit.window()), line.limit.limit);
     }
 }
