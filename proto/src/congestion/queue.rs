@@ -60,8 +60,7 @@ impl QueueLimit {
     /// The most bytes that may be in flight.
     pub(super) fn window(&self) -> u64 {
         let Some(limit) = self.limit else { return u64::MAX };
-        // A period without an acknowledged packet leaves the line's own round trip unknown.
-        match self.drains_until.filter(|_| self.base() < Duration::MAX) {
+        match self.drains_until {
             Some(_) => scaled(limit, self.base() * 3 / 4, self.base() + QUEUE).max(DRAIN_FLOOR),
             None => limit,
         }
@@ -90,7 +89,8 @@ impl QueueLimit {
         if self.drains_until.is_none() {
             self.limit = self.next_limit(elapsed);
         }
-        if now.saturating_duration_since(self.period_began) > PERIOD {
+        // A period lasts until it has a round trip, or the line's own would be forgotten.
+        if now.saturating_duration_since(self.period_began) > PERIOD && self.least[0] < Duration::MAX {
             self.drains_until = self.is_queued.then(|| now + 2 * (self.base() + QUEUE));
             (self.least, self.period_began) = ([Duration::MAX, self.least[0]], now);
         }
@@ -206,13 +206,14 @@ mod tests {
     }
 
     #[test]
-    fn periods_without_an_acknowledged_packet_keep_the_limit() {
+    fn periods_without_an_acknowledged_packet_keep_the_round_trip_and_the_limit() {
         let mut line = Line::new(10.0, 40.0);
         line.run(5000);
+        let round_trip = line.limit.base();
         for periods in 1..=2 {
             line.limit.on_end_acks(line.zero + 2 * periods * PERIOD, 0);
         }
-        assert!(line.limit.drains_until.is_some());
+        assert_eq!(line.limit.base(), round_trip);
         assert_eq!(Some(line.limit.window()), line.limit.limit);
     }
 }
