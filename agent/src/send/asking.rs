@@ -75,19 +75,14 @@ impl Senders {
         Ok(at)
     }
 
-    /// Asks a primary's CAP where the replica is.
-    pub async fn locate(&self, primary: &Primary) -> Result<Location, Refusal> {
-        self.locate_by_any(&primary.to, primary.vm.id).await
-    }
-
-    /// The same for any CAP. The first agent that knows decides, so a silent one hides no answer.
-    pub(crate) async fn locate_by_any(&self, to: &Fqdn, vm: VmId) -> Result<Location, Refusal> {
+    /// Asks the CAP `to` where a replica is. The first agent that knows decides, so a silent one hides no answer.
+    pub async fn locate(&self, to: &Fqdn, vm: VmId) -> Result<Location, Refusal> {
         let broker = self.broker(&self.node().state(), to)?;
         broker.locate(vm, broker.position(), BROKER_DEADLINE).await
     }
 
     /// Asks the CAP `to` where a replica is, which it may have just made.
-    pub(crate) async fn locate_at(&self, to: &Fqdn, vm: VmId) -> Result<Location, Refusal> {
+    pub(crate) async fn locate_newest(&self, to: &Fqdn, vm: VmId) -> Result<Location, Refusal> {
         self.broker(&self.node().state(), to)?.locate_newest(vm, BROKER_DEADLINE).await
     }
 

@@ -48,7 +48,7 @@ impl Holder for Line {
 
 impl Failover {
     pub(super) async fn open_at_holder(&self, primary: &Primary) -> Result<landfall_proto::calls::Session, Refusal> {
-        let at = self.senders.locate(primary).await?;
+        let at = self.senders.locate(&primary.to, primary.vm.id).await?;
         let key = self.node.state().peers.get(&primary.to).and_then(|peer| Some(peer.list.by_id(at.member)?.key));
         Ok(self
             .node

@@ -41,7 +41,7 @@ pub(super) async fn take_as_replica(context: &AgentContext, vm: VmId, to: &Fqdn)
     let Prospect { has_old_copy, blockers } = once_yielded(|| ask_to_keep(&context.node, vm, &old)).await?;
     match blockers.into_iter().next() {
         _ if !has_old_copy => Ok(None),
-        None => context.senders.locate_at(to, vm).await.map(Some),
+        None => context.senders.locate_newest(to, vm).await.map(Some),
         Some(blocker) => Err(with_remedy(blocker, vm, to)),
     }
 }

@@ -62,7 +62,7 @@ pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqd
     let mut answer = peers::first_answer_within(node, peer, &asked, LOCATE_DEADLINE).await;
     if answer.is_err() {
         // Silence is not "no points". The broker says whether there is a replica that is worth a longer wait.
-        match context.senders.locate_by_any(to, vm).await {
+        match context.senders.locate(to, vm).await {
             Ok(_) => answer = peers::first_answer_within(node, peer, &asked, PLACE_DEADLINE).await,
             Err(why) if leaves_open(&why) => return Err(why),
             Err(_) => return Ok(RecoveryPoints::default()),

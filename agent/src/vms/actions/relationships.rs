@@ -49,7 +49,7 @@ pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocatio
     let state = node.state();
     let at = match (state.replicas.get(&id), state.primaries.get(&id)) {
         (Some(replica), _) => assignment::location(&state, replica)?,
-        (None, Some(primary)) => context.senders.locate(primary).await?,
+        (None, Some(primary)) => context.senders.locate(&primary.to, primary.vm.id).await?,
         (None, None) => {
             return Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
                 .field("vm")
