@@ -17,6 +17,7 @@ use crate::table::word;
 use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::disabled::VmDisabled;
+use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::restart::Restart;
 use landfall_api::shapes::site::{BootSet, VmBoot};
 use landfall_api::shapes::vm::{
@@ -252,11 +253,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             set(&vm, VmSet { frequency_seconds: frequency, recovery_points, limit }, BootSet { order, port }, session)
                 .await
         }
-        Verb::Disable { vm, waiting } => {
-            let path = at(&vm, &["replication"]) + &query(waiting.limit());
-            let answer = session.ask(Method::DELETE, &path, None::<&()>, waiting.limit(), "disabling").await?;
-            session.report(&answer, |ended| disabled(&vm, ended))
-        }
+        Verb::Disable { vm, waiting } => disable(&vm, waiting.limit(), session).await,
         Verb::Move { vm, to, restart: true, overcommit, waiting } => {
             let mut request = Restart::default();
             request.overcommit = overcommit;
@@ -330,15 +327,41 @@ fn enabled(typed: &VmSelector, request: &VmEnable, vm: &VmDetail) -> Summary {
     }
 }
 
-fn disabled(typed: &VmSelector, VmDisabled { uuid, name, replica_left, ends_by_itself }: VmDisabled) -> Summary {
+async fn disable(vm: &VmSelector, wait: Option<WaitSeconds>, session: &mut Session<'_>) -> Result<(), Ended> {
+    // The answer does not say which side has ended, and afterwards this site no longer knows the VM.
+    let before = if session.prints_tables() { session.fetch::<VmDetail>(&at(vm, &[])).await.ok() } else { None };
+    let replica = before
+        .map(|before| before.status)
+        .filter(|status| matches!(status.phase, Some(Phase::Receiving | Phase::Returning)));
+    let one_sided = replica.and_then(|replica| {
+        Some(format!(
+            "only this site's side has ended. If {} still sends the VM, it places the replica again; to end both sides, \
+             run there `landfall vm disable {}`",
+            replica.connection_point?,
+            vm_argument(vm, replica.uuid)
+        ))
+    });
+    let path = at(vm, &["replication"]) + &query(wait);
+    let answer = session.ask(Method::DELETE, &path, None::<&()>, wait, "disabling").await?;
+    session.report(&answer, |ended| disabled(vm, ended, one_sided.as_deref()))?;
+    if let Some(warning) = one_sided.filter(|_| !session.is_brief()) {
+        session.console().data(format!("Warning: {warning}\n").as_bytes())?;
+    }
+    Ok(())
+}
+
+fn disabled(typed: &VmSelector, ended: VmDisabled, one_sided: Option<&str>) -> Summary {
+    let VmDisabled { uuid, name, replica_left, ends_by_itself } = ended;
     let vm = vm_argument(typed, uuid);
     let left = replica_left.map(|why| {
         let then = if ends_by_itself { "It ends its side once it answers; to do that now" } else { "To end its side" };
         format!("the other site still has the replica: {why}. {then}, run there `landfall vm disable {vm}`")
     });
-    Summary::of(format!("Replication of {name} has ended. No file was removed.")).each("Warning: ", left).next(format!(
-        "to free the space, at the replica's site on each host that kept it: `landfall storage remove {vm}`"
-    ))
+    Summary::of(format!("Replication of {name} has ended. No file was removed."))
+        .each("Warning: ", left.as_deref().or(one_sided))
+        .next(format!(
+            "to free the space, at the replica's site on each host that kept it: `landfall storage remove {vm}`"
+        ))
 }
 
 async fn move_replica(vm: &VmSelector, request: VmMove, session: &mut Session<'_>) -> Result<(), Ended> {
