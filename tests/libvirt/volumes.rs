@@ -181,6 +181,8 @@ fn a_host_where_the_vm_is_off_does_not_write_its_qcow2_volume_when_replication_e
         !has_bitmaps(path(&file)) && !host.virsh(&["dumpxml", MAIL]).contains("landfall-")
     });
     assert!(fs::read(&volume.device).unwrap() == before, "a volume was written that another host may run");
+    machine.start();
+    eventually(LONG, "its next start to end the bitmaps", || !has_bitmaps(&volume.device));
 }
 
 #[test]
