@@ -1,12 +1,15 @@
 //! Internal snapshots are taken and reverted to as without Landfall, and the points follow.
 
 use landfall_kit::process::{Cluster, eventually, pair};
+use landfall_kit::volume::Volume;
 
 use crate::life::small_vm;
-use crate::machine::{Machine, path};
+use crate::machine::{Machine, image, path};
+use crate::oracle::{MIB, Oracle};
 use crate::site;
 use crate::stage::{LANDFALL, LONG, MAIL, P_CAP, R_CAP, cluster, clusters, node, paused, replicated, shows};
 use crate::trap::{Failing, Trap};
+use crate::volumes::block;
 
 fn stores_bitmap(machine: &Machine<'_>) -> bool {
     machine.stores_our_bitmap(&machine.folder.join("vda.qcow2"))
@@ -116,6 +119,37 @@ fn without_the_monitor_doctors_command_allows_a_revert_and_keeps_the_points() {
     p.first().cli(["vm", "resume", MAIL]);
     oracle.arrives(&r, "a revert");
     crate::oracle::exported(&r, newest).unwrap();
+}
+
+#[test]
+fn a_bitmap_that_no_mark_names_is_dropped_for_a_revert_on_a_volume() {
+    let test = "a bitmap that no mark names";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let Some(volume) = Volume::new(test, 256 << 20) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let machine = Machine::at(&site, host, MAIL);
+    image(&["create", "-f", "qcow2", &volume.device, "8M"]);
+    machine.define(&[], &block(&volume, "qcow2"));
+    machine.start();
+    let mut oracle = Oracle::default();
+    oracle.resize("vda", 8 * MIB);
+    oracle.write(&machine, "vda");
+    replicated(&r, &p);
+
+    paused(p.first(), || host.virsh(&["snapshot-create-as", MAIL, "first"]));
+    let at_snapshot = oracle.present().1;
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a write");
+    p.first().cli(["vm", "pause", MAIL, "--wait"]);
+    // What a cycle leaves if it is cut short between its marks and its deletions.
+    host.virsh(&["checkpoint-create-as", MAIL, "landfall-p1-0"]);
+    host.virsh(&["checkpoint-delete", MAIL, "landfall-p1-0", "--metadata"]);
+
+    p.first().cli(["vm", "pause", MAIL, "--drop-bitmaps"]);
+    host.virsh(&["snapshot-revert", MAIL, "first"]);
+    oracle.restored(at_snapshot);
+    p.first().cli(["vm", "resume", MAIL]);
+    oracle.arrives(&r, "a revert");
 }
 
 #[test]

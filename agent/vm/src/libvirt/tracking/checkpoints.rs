@@ -13,7 +13,7 @@ use landfall_replica::folder::old_images::with_neighbours;
 use landfall_replica::image::qemu;
 
 use super::marks::{OURS, Recorded};
-use super::memory::Memory;
+use super::memory::{Memory, named_nodes, top_node};
 use crate::aside::blocking;
 use crate::libvirt::daemon::guard::{SOCKET, job_socket};
 use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
@@ -180,6 +180,19 @@ async fn delete_all(host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) -> Result<
     Ok(())
 }
 
+/// The bitmaps that the running QEMU will store in images with internal snapshots. After a cycle that was cut short,
+/// neither a mark nor the image names each of them, and one is enough to fail a revert.
+async fn hindering_reverts(host: &Host, vm: VmId, found: &[DiskImage]) -> Result<BTreeSet<Bitmap>, Failure> {
+    let mut bitmaps = BTreeSet::new();
+    for found in found.iter().filter(|found| host.uses_monitor && found.can_store() && found.snapshots > 0) {
+        let nodes = named_nodes(&host.virsh, vm).await?;
+        let all = top_node(&nodes, found).into_iter().flat_map(|node| &node.bitmaps);
+        let ours = all.filter(|bitmap| bitmap.persistent && bitmap.name.starts_with(OURS));
+        bitmaps.extend(ours.map(|bitmap| (bitmap.name.clone(), found.image.target.to_string())));
+    }
+    Ok(bitmaps)
+}
+
 /// Deletes all marks and bitmaps of a VM.
 pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Result<(), Refusal> {
     let seen = host.query(vm).await?;
@@ -188,7 +201,8 @@ pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Resu
     host.last_writes.forget(vm);
     if runs {
         Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await.sweep(&host.virsh, &[]).await;
-        let bitmaps = found.iter().flat_map(|found| unkept(found, &seen.domain.marks, &[])).collect();
+        let mut bitmaps = hindering_reverts(host, vm, &found).await?;
+        bitmaps.extend(found.iter().flat_map(|found| unkept(found, &seen.domain.marks, &[])));
         if let Err(refusal) = delete_all(host, vm, bitmaps).await {
             // The marks must stay: an image lists a new bitmap only once its QEMU has ended.
             drop(withdraw(&host.virsh, vm, "").await);
