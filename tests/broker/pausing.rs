@@ -47,6 +47,14 @@ fn a_timed_pause_ends_without_its_script_and_shortens_no_other() {
 }
 
 #[test]
+fn the_replicas_site_does_not_say_that_a_vm_is_free() {
+    let (_p, r) = one_to_one();
+    let failure = r.first().try_cli(["vm", "pause", WORK, "--wait"]).unwrap_err();
+    assert_eq!(failure.code, "is_replica_here", "{failure}");
+    goes_on(r.first(), WORK);
+}
+
+#[test]
 fn a_vm_that_is_enabled_again_without_options_keeps_its_points() {
     let (p, _r) = one_to_one();
     let p1 = p.first();

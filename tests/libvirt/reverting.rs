@@ -153,6 +153,21 @@ fn a_bitmap_that_no_mark_names_is_dropped_for_a_revert_on_a_volume() {
 }
 
 #[test]
+fn a_pause_that_ends_before_the_vm_is_free_says_so() {
+    let Some(site) = site("a pause that ends too early", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (machine, mut oracle) = small_vm(&site, host);
+    replicated(&r, &p);
+    let trap = Trap::set(host, "backup-begin");
+    oracle.write(&machine, "vda");
+    let job = trap.sprung();
+    let failure = p.first().try_cli(["vm", "pause", MAIL, "--for", "1s", "--timeout", "10s"]).unwrap_err();
+    assert!(failure.message.contains("the pause is over"), "{failure}");
+    drop(job);
+    oracle.arrives(&r, "the pause");
+}
+
+#[test]
 fn a_transient_vm_that_was_restarted_twice_keeps_no_bitmap_after_vm_disable() {
     let Some(site) = site("a transient VM keeps no bitmap", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));

@@ -31,9 +31,10 @@ pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) ->
     if request != VmPause::default() {
         known_everywhere(&context.node, "this option of `vm pause`", feature::TIMED_PAUSES)?;
     }
-    let id = match request.drop_bitmaps {
-        true => pausing::sending(context, vm).await?.vm.id,
-        false => pausing::replicated(context, vm).await?,
+    // Only the site that reads the VM can tell when it is free.
+    let id = match request.wait() {
+        Some(_) => pausing::sending(context, vm).await?.vm.id,
+        None => pausing::replicated(context, vm).await?,
     };
     let timed =
         |time: WaitSeconds| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, u64::from(time) * 1000)));
@@ -65,6 +66,10 @@ async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait
         }
     };
     let Err(_) = timeout_at(Instant::now() + wait.duration(), done).await else { return Ok(()) };
+    if context.node.state().paused_since(vm).is_none() {
+        let ended = timed_out("the pause is over", "the VM was not free in time", wait);
+        return Err(ended.remedy("repeat the command with a longer --for"));
+    }
     let remedy = obstacle.remedy.unwrap_or_else(|| "repeat the command".to_owned());
     let remedy = format!("{remedy}; `landfall vm resume {vm}` ends the pause");
     Err(timed_out("replication is paused", &obstacle.message, wait).remedy(remedy))
