@@ -72,6 +72,11 @@ impl ToText for DryRun {
 
 impl ToText for SiteEstimate {
     fn text(&self, style: &Style) -> String {
+        let notes = Summary::of("").each("Note: ", &self.notes).text(style);
+        // Sums of zero would say that everything fits.
+        if self.vms.is_empty() {
+            return format!("\nThere is no estimate, because no VM is counted.\n{notes}");
+        }
         let mut vms = Table::new(["VM", "DATA", "WRITES A DAY", "OBSERVED"]);
         for vm in &self.vms {
             let source = if vm.is_measured { "of cycles" } else { "by QEMU" };
@@ -97,7 +102,6 @@ impl ToText for SiteEstimate {
                 (self.first_copy_bytes > 0).then(|| format!("{}; {first_copy}", bytes(self.first_copy_bytes))),
             );
         let heading = Summary::of("An estimate, without compression:").text(style);
-        let notes = Summary::of("").each("Note: ", &self.notes).text(style);
         format!("\n{heading}{}\n{}\n{}{notes}", vms.text(style), sums.text(style), hosts.text(style))
     }
 }
@@ -121,6 +125,14 @@ fn cells(host: &HostEstimate) -> [String; 5] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn without_a_counted_vm_there_are_notes_and_no_sums() {
+        let mut estimate = SiteEstimate::default();
+        estimate.notes.push("p1 does not answer".to_owned());
+        let text = estimate.text(&Style { width: None, zone: None });
+        assert!(text.contains("p1 does not answer") && !text.contains("0 B"), "{text}");
+    }
 
     #[test]
     fn a_line_is_read_as_people_write_it() {
