@@ -52,12 +52,15 @@ pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) ->
 /// Repeats `asked` at whichever host sends `vm`, until that succeeds.
 async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait: WaitSeconds) -> Result<(), Refusal> {
     let mut obstacle = Refusal::new(Class::Failed, codes::NO_SENDER, "no host that sends the VM has answered");
+    let is_paused = || context.node.state().paused_since(vm).is_some();
     let done = async {
         loop {
             match context.node.state().sending(vm).and_then(|sending| sending.sender) {
                 Some(host) => match ask_node(context, host, asked.clone(), wait.duration()).await {
                     Ok(_) => return,
-                    Err(refusal) => obstacle = refusal,
+                    Err(refusal) if is_paused() => obstacle = refusal,
+                    // The end of the pause must not hide what was in the way until then.
+                    Err(_) => {}
                 },
                 None if matches!(asked, MemberRequest::IsFree(..)) => return,
                 None => {}
@@ -66,11 +69,11 @@ async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait
         }
     };
     let Err(_) = timeout_at(Instant::now() + wait.duration(), done).await else { return Ok(()) };
-    if context.node.state().paused_since(vm).is_none() {
-        let ended = timed_out("the pause is over", "the VM was not free in time", wait);
-        return Err(ended.remedy("repeat the command with a longer --for"));
-    }
     let remedy = obstacle.remedy.unwrap_or_else(|| "repeat the command".to_owned());
+    if !is_paused() {
+        let remedy = format!("{remedy}; a longer --for leaves more time");
+        return Err(timed_out("the pause is over", &obstacle.message, wait).remedy(remedy));
+    }
     let remedy = format!("{remedy}; `landfall vm resume {vm}` ends the pause");
     Err(timed_out("replication is paused", &obstacle.message, wait).remedy(remedy))
 }
