@@ -153,6 +153,27 @@ fn a_bitmap_that_no_mark_names_is_dropped_for_a_revert_on_a_volume() {
 }
 
 #[test]
+fn after_a_revert_to_a_smaller_disk_the_advised_command_lets_the_points_go_on() {
+    let Some(site) = site("a revert to a smaller disk", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (machine, mut oracle) = small_vm(&site, host);
+    replicated(&r, &p);
+    snapshot(&machine, "small");
+    paused(p.first(), || host.virsh(&["blockresize", MAIL, "vda", "12M"]));
+    oracle.resize("vda", 12 * MIB);
+    let enlarged = oracle.present().1;
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a larger disk");
+
+    paused(p.first(), || host.virsh(&["snapshot-revert", MAIL, "small"]));
+    let shown = shows(p.first(), "the smaller disk", |shown| shown["fault"]["code"] == "disk_resized");
+    let advised = shown["fault"]["remedy"].as_str().unwrap().split('`').nth(1).unwrap().replace("VM", MAIL);
+    paused(p.first(), || host.virsh(&Vec::from_iter(advised.split_whitespace().skip(1))));
+    oracle.restored(enlarged);
+    oracle.arrives(&r, "the advice");
+}
+
+#[test]
 fn a_pause_that_ends_before_the_vm_is_free_says_so() {
     let Some(site) = site("a pause that ends too early", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
@@ -161,8 +182,11 @@ fn a_pause_that_ends_before_the_vm_is_free_says_so() {
     let trap = Trap::set(host, "backup-begin");
     oracle.write(&machine, "vda");
     let job = trap.sprung();
-    let failure = p.first().try_cli(["vm", "pause", MAIL, "--for", "1s", "--timeout", "10s"]).unwrap_err();
-    assert!(failure.message.contains("the pause is over"), "{failure}");
+    let failure = p.first().try_cli(["vm", "pause", MAIL, "--for", "3s", "--timeout", "10s"]).unwrap_err();
+    assert!(
+        failure.message.contains("the pause is over") && failure.message.contains("still reads the VM"),
+        "{failure}"
+    );
     drop(job);
     oracle.arrives(&r, "the pause");
 }

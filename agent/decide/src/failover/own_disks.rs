@@ -310,8 +310,9 @@ impl Survey {
             quoted(&image.path.to_string_lossy()),
             size(room.free_bytes)
         );
-        Err(Refusal::new(Class::Refused, codes::NO_ROOM, message)
-            .remedy(format!("free space there and repeat the restore, or {START_THERE}")))
+        Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(format!(
+            "free space there or delete the image's internal snapshots, and repeat the restore; or {START_THERE}"
+        )))
     }
 }
 

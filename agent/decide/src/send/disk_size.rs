@@ -51,7 +51,9 @@ pub fn check(target: &DiskTarget, replica: u64, disk: u64) -> Result<(), Refusal
         }
         std::cmp::Ordering::Less => {
             let message = format!("disk '{target}' has shrunk: it has {disk} bytes, and its replica has {replica}");
-            Refusal::new(Class::Refused, codes::DISK_RESIZED, message).remedy(SHRUNK_REMEDY)
+            // After a revert to a snapshot, "old size" alone could mean either.
+            let remedy = format!("with `virsh blockresize VM {target} {replica}B` or the like, {SHRUNK_REMEDY}");
+            Refusal::new(Class::Refused, codes::DISK_RESIZED, message).remedy(remedy)
         }
     };
     Err(refusal.field("disk"))
@@ -75,7 +77,7 @@ mod tests {
         );
         assert_eq!((shrunk.code.as_str(), shrunk.class), (codes::DISK_RESIZED, Class::Refused));
         assert!(shrunk.message.contains("4095") && shrunk.message.contains("4096"), "{shrunk}");
-        assert!(shrunk.remedy.unwrap().contains("old size"));
+        assert!(shrunk.remedy.unwrap().contains("vda 4096B` or the like, restore the disk's old size"));
     }
 
     proptest! {
