@@ -125,7 +125,7 @@ impl Spawn {
 async fn answers(socket: &Path) -> bool {
     match Remote::new(socket).probe().await {
         Ok(()) => true,
-        Err(refusal) => refusal.class != Class::Unreachable,
+        Err(refusal) => refusal.code != codes::VM_SERVICE_UNREACHABLE,
     }
 }
 

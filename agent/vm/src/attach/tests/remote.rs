@@ -12,10 +12,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
 use super::*;
-use crate::attach::{Remote, listen, serve, wire};
+use crate::attach::{Remote, Spawn, Spawned, listen, serve, wire};
 use crate::directory::tests::vm_id;
 use crate::service::{FreezeMethod, Image, ImageFormat, KnownImage, VmRole, VmState};
 use crate::standstill::Standstill;
+use crate::vm_path::service_socket;
 
 fn served(service: Arc<Scripted>, folder: &Path) -> Remote {
     let socket = folder.join("s.sock");
@@ -170,6 +171,18 @@ async fn a_refusal_comes_back_whole() {
         assert_eq!(remote.list().await.unwrap_err(), refusal);
         assert_eq!(remote.freeze(vm_id(7), Duration::from_secs(1)).await.unwrap_err(), refusal);
     }
+}
+
+#[tokio::test]
+async fn no_second_service_is_started_beside_one_that_cannot_reach_libvirt() {
+    let folder = tempfile::tempdir().unwrap();
+    let socket = service_socket(folder.path());
+    std::fs::create_dir(socket.parent().unwrap()).unwrap();
+    let service = Arc::new(scripted());
+    *service.refusal.lock().unwrap() = Some(Refusal::new(Class::Unreachable, "libvirt_unreachable", "it is down"));
+    tokio::spawn(serve(service, listen(&socket).unwrap(), std::future::pending()));
+    let spawn = Spawn { program: "/bin/false".into(), arguments: Vec::new(), path: folder.path().to_owned() };
+    assert_eq!(spawn.ensure().await, Ok(Spawned::Answers));
 }
 
 /// One request, by hand; the answer, once it has come to `end`.
