@@ -110,7 +110,7 @@ fn an_agent_that_starts_during_a_job_is_missed_and_the_remedy_brings_it_back() {
 }
 
 #[test]
-fn a_guest_runs_the_script_once_until_there_is_a_rule_and_an_empty_answer_replaces_nothing() {
+fn a_guest_is_left_alone_after_its_start_until_there_is_a_rule_and_an_empty_answer_replaces_nothing() {
     let test = "the script that reads addresses";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
@@ -130,7 +130,7 @@ echo >>/tmp/asked
         let first = cycles();
         eventually(LONG, "more cycles", || cycles() >= first + count);
     };
-    eventually(LONG, "the script to run", || asked() > 0);
+    eventually(LONG, "six answers", || asked() >= 6);
     // Until the other site has said that it has no rule, a guest is asked as if there were one.
     after_cycles(5);
     let settled = asked();

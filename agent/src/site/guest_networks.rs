@@ -6,27 +6,24 @@ use std::time::Duration;
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
-use landfall_proto::model::{GuestNetwork, Primary, Readdressing, SiteChange};
+use landfall_proto::model::{Primary, SiteChange};
 use landfall_vm::service::{VmReport, VmState};
 use tokio::time::Instant;
 
 use super::{commit, minutes};
+use crate::decide::failover::guest_answers::{Conclusion, GuestAnswers};
 use crate::node::Node;
 use crate::node::workers::Wake;
 
 /// How often it is looked for a guest that is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// After so many questions in a row without an answer, a guest has no agent. Before that it may boot, or be frozen.
-const SILENCES: u32 = 3;
 
 /// How a running guest was asked.
 struct Asked {
     due: Instant,
     /// Since the last answer that was news. It is asked ever more rarely, and at least hourly.
     count: u32,
-    silences: u32,
-    /// Whether it has told its addresses in this run.
-    has_told: bool,
+    answers: GuestAnswers,
 }
 
 /// Asks the guests of the VMs that this node sends.
@@ -48,10 +45,10 @@ async fn learn(node: &Node, asked: &mut BTreeMap<(VmId, u64), Asked>) {
     let mut before = std::mem::take(asked);
     for run in reports.iter().filter(is_asked).map(|report| (report.vm.id, report.run)) {
         let mut one =
-            before.remove(&run).unwrap_or(Asked { due: Instant::now(), count: 0, silences: 0, has_told: false });
-        // A rule may be set at night, so each guest is asked once.
+            before.remove(&run).unwrap_or(Asked { due: Instant::now(), count: 0, answers: GuestAnswers::default() });
+        // A rule may be set at night, so each guest is asked after its start.
         let has_no_rules = |primary: &Primary| state.site.has_rules.get(&primary.to) == Some(&false);
-        let is_settled = one.has_told && state.primaries.get(&run.0).is_some_and(has_no_rules);
+        let is_settled = one.answers.are_complete() && state.primaries.get(&run.0).is_some_and(has_no_rules);
         if one.due <= Instant::now() && !is_settled {
             ask(node, run.0, &mut one).await;
             one.due = Instant::now() + minutes(node, 1 << one.count.min(6));
@@ -64,23 +61,10 @@ async fn learn(node: &Node, asked: &mut BTreeMap<(VmId, u64), Asked>) {
 async fn ask(node: &Node, vm: VmId, asked: &mut Asked) -> Option<()> {
     let found = node.vms.service().ok()?.guest_network(vm).await.ok()??;
     let state = node.state();
-    let known = state.site.guest_networks.get(&vm);
-    asked.has_told |= !found.adapters.is_empty();
-    let is_silent =
-        found.adapters.is_empty() && matches!(found.readdressing, Readdressing::NoAgent | Readdressing::BySeed);
-    asked.silences = if is_silent { asked.silences.saturating_add(1) } else { 0 };
-    if (1..SILENCES).contains(&asked.silences) {
+    let conclusion = asked.answers.add(found, state.site.guest_networks.get(&vm));
+    if conclusion != Conclusion::Unchanged {
         asked.count = 0;
-        return None;
     }
-    // What it had stays until it has something else.
-    let found = match known.filter(|_| found.adapters.is_empty()) {
-        Some(known) => GuestNetwork { adapters: known.adapters.clone(), ..found },
-        None => found,
-    };
-    if known == Some(&found) {
-        return None;
-    }
-    asked.count = 0;
+    let Conclusion::Record(found) = conclusion else { return None };
     commit(node, SiteChange::GuestNetworks(Form, state.cap()?.clone(), vec![(vm, found)])).await.ok()
 }

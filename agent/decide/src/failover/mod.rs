@@ -1,6 +1,7 @@
 //! What a failover does next, and what it starts.
 
 pub mod admission;
+pub mod guest_answers;
 pub mod hosts;
 pub mod log_room;
 pub mod network;

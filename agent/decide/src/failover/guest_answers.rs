@@ -1,0 +1,131 @@
+//! Which of a guest's answers about its network are believed. A guest that boots or shuts down has only some of its addresses.
+
+use landfall_proto::model::{Addresses, GuestAdapter, GuestNetwork, Readdressing};
+
+/// An answer is steady once the guest has given it so many times in a row.
+const STEADY: u32 = 3;
+/// After so many, nothing more is expected. It is above [`STEADY`], so that a slow adapter is still found after its loss.
+const COMPLETE: u32 = 6;
+/// At most so many answers in a row are doubted, because some guests never give a steady one.
+const DOUBTS_MAX: u32 = 10;
+
+/// What follows from an answer.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Conclusion {
+    /// The site has recorded that already.
+    Unchanged,
+    /// Something is missing that may return.
+    AskAgain,
+    /// The site must record this.
+    Record(GuestNetwork),
+}
+
+/// The answers of a guest since its VM's start.
+#[derive(Debug, Default)]
+pub struct GuestAnswers {
+    last: Option<GuestNetwork>,
+    repetitions: u32,
+    doubts: u32,
+}
+
+impl GuestAnswers {
+    /// Takes the next `answer`. If that lacks anything of the `recorded` network, it is doubted until it is steady.
+    pub fn add(&mut self, answer: GuestNetwork, recorded: Option<&GuestNetwork>) -> Conclusion {
+        self.repetitions = if self.last.as_ref() == Some(&answer) { self.repetitions.saturating_add(1) } else { 1 };
+        self.last = Some(answer.clone());
+        let is_silent =
+            answer.adapters.is_empty() && matches!(answer.readdressing, Readdressing::NoAgent | Readdressing::BySeed);
+        let lacks_some = recorded.is_some_and(|recorded| !recorded.adapters.iter().all(|old| has_all_of(&answer, old)));
+        if (is_silent || lacks_some) && self.repetitions < STEADY && self.doubts < DOUBTS_MAX {
+            self.doubts += 1;
+            return Conclusion::AskAgain;
+        }
+        self.doubts = 0;
+        // Without any address, the former ones are still the best guess for a failover.
+        let network = match recorded.filter(|_| answer.adapters.is_empty()) {
+            Some(recorded) => GuestNetwork { adapters: recorded.adapters.clone(), ..answer },
+            None => answer,
+        };
+        if recorded == Some(&network) { Conclusion::Unchanged } else { Conclusion::Record(network) }
+    }
+
+    /// Whether the guest has addresses, and they have stopped changing.
+    pub fn are_complete(&self) -> bool {
+        self.repetitions >= COMPLETE && self.last.as_ref().is_some_and(|last| !last.adapters.is_empty())
+    }
+}
+
+fn has_all_of(answer: &GuestNetwork, old: &GuestAdapter) -> bool {
+    answer.adapter(&old.mac).is_some_and(|new| includes(&new.fixed, &old.fixed) && includes(&new.leased, &old.leased))
+}
+
+fn includes(new: &Addresses, old: &Addresses) -> bool {
+    old.addresses.iter().all(|address| new.addresses.contains(address))
+        && old.gateways.iter().all(|gateway| new.gateways.contains(gateway))
+        && old.dns.iter().all(|server| new.dns.contains(server))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Conclusion::{AskAgain, Record, Unchanged};
+    use super::*;
+
+    const SILENCE: GuestNetwork = GuestNetwork { readdressing: Readdressing::NoAgent, adapters: Vec::new() };
+
+    fn with_adapters(numbers: &[u8]) -> GuestNetwork {
+        let adapter = |number| GuestAdapter {
+            mac: format!("52:54:00:00:00:0{number}"),
+            fixed: Addresses {
+                addresses: vec![format!("10.{number}.0.5/24").parse().unwrap()],
+                gateways: vec![format!("10.{number}.0.1").parse().unwrap()],
+                dns: Vec::new(),
+            },
+            leased: Addresses::default(),
+        };
+        GuestNetwork { readdressing: Readdressing::ByAgent, adapters: numbers.iter().map(adapter).collect() }
+    }
+
+    #[test]
+    fn no_stage_of_a_boot_replaces_the_recorded_addresses() {
+        let booted = with_adapters(&[1, 2]);
+        let mut without_gateway = booted.clone();
+        without_gateway.adapters[0].fixed.gateways.clear();
+        let mut answers = GuestAnswers::default();
+        for stage in [SILENCE, with_adapters(&[]), with_adapters(&[2]), without_gateway] {
+            assert_eq!([stage.clone(), stage].map(|answer| answers.add(answer, Some(&booted))), [AskAgain, AskAgain]);
+        }
+        assert_eq!(answers.add(booted.clone(), Some(&booted)), Unchanged);
+    }
+
+    #[test]
+    fn a_new_address_counts_immediately_and_the_guest_is_asked_until_no_more_come() {
+        let [booting, booted] = [with_adapters(&[2]), with_adapters(&[1, 2])];
+        let mut answers = GuestAnswers::default();
+        assert_eq!(answers.add(booting.clone(), None), Record(booting.clone()));
+        assert_eq!(answers.add(booted.clone(), Some(&booting)), Record(booted.clone()));
+        for is_complete in [false, false, false, false, true] {
+            assert_eq!(answers.add(booted.clone(), Some(&booted)), Unchanged);
+            assert_eq!(answers.are_complete(), is_complete);
+        }
+    }
+
+    #[test]
+    fn answers_that_keep_changing_replace_the_record_in_the_end() {
+        let recorded = with_adapters(&[1]);
+        let mut answers = GuestAnswers::default();
+        let changing = [with_adapters(&[2]), with_adapters(&[2, 3])].into_iter().cycle().take(11);
+        let first = changing.map(|answer| answers.add(answer, Some(&recorded))).find(|found| *found != AskAgain);
+        assert_eq!(first, Some(Record(with_adapters(&[2]))));
+    }
+
+    #[test]
+    fn a_loss_counts_at_its_third_answer_and_silence_keeps_the_addresses() {
+        let recorded = with_adapters(&[1, 2]);
+        let third = |answer: GuestNetwork| {
+            let mut answers = GuestAnswers::default();
+            std::iter::repeat_n(answer, 3).fold(Unchanged, |_, answer| answers.add(answer, Some(&recorded)))
+        };
+        assert_eq!(third(with_adapters(&[2])), Record(with_adapters(&[2])));
+        assert_eq!(third(SILENCE), Record(GuestNetwork { adapters: recorded.adapters.clone(), ..SILENCE }));
+    }
+}
