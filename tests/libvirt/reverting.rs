@@ -192,6 +192,26 @@ fn a_pause_that_ends_before_the_vm_is_free_says_so() {
 }
 
 #[test]
+fn a_vm_is_not_free_while_its_job_outlives_libvirt() {
+    let Some(site) = site("a job outlives libvirt", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (machine, mut oracle) = small_vm(&site, host);
+    replicated(&r, &p);
+    let trap = Trap::set(host, "backup-begin");
+    oracle.write(&machine, "vda");
+    let job = trap.sprung();
+    host.kill_daemon();
+    drop(job);
+    eventually(LONG, "the wait to name libvirt", || {
+        let failure = p.first().try_cli(["vm", "pause", MAIL, "--timeout", "3s"]).unwrap_err();
+        failure.message.contains("libvirt").then_some(()).ok_or(failure.message)
+    });
+    host.start_daemon();
+    paused(p.first(), || host.virsh(&["snapshot-create-as", MAIL, "first"]));
+    oracle.arrives(&r, "libvirt's return");
+}
+
+#[test]
 fn a_transient_vm_that_was_restarted_twice_keeps_no_bitmap_after_vm_disable() {
     let Some(site) = site("a transient VM keeps no bitmap", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));

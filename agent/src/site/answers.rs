@@ -88,7 +88,7 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
         MemberRequest::TakesRounds(_, vm, disks) => {
             Box::pin(context.failover.check_rounds(vm, disks)).await.map(|()| done())?
         }
-        MemberRequest::IsFree(_, vm) => pauses::check_free(context, vm).map(|()| done())?,
+        MemberRequest::IsFree(_, vm) => pauses::check_free(context, vm).await.map(|()| done())?,
         MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| done())?,
         MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimating::usage_here(context, vm)).await?),
         _ => return Err(unknown_request()),

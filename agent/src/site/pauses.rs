@@ -79,11 +79,11 @@ async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait
 }
 
 /// Refuses until this node knows that `vm` is paused, and has ended its last reading of it.
-pub(super) fn check_free(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
+pub(super) async fn check_free(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
     let node = &context.node;
     let is_paused = node.state().paused_since(vm).is_some();
     if is_paused && context.senders.is_at_rest(vm) && !Standstill::is_open(node.vms.service()?, vm) {
-        return Ok(());
+        return node.vms.service()?.check_released(vm).await;
     }
     let why = if is_paused { "still reads the VM" } else { "does not have the VM as paused" };
     Err(Refusal::new(Class::Failed, codes::VM_FROZEN, format!("{} {why}", node.name)))
@@ -91,7 +91,7 @@ pub(super) fn check_free(context: &AgentContext, vm: VmId) -> Result<(), Refusal
 
 /// Removes the bitmaps of the paused `vm`. Refuses while any is left that would hinder a revert.
 pub(super) async fn drop_bitmaps(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
-    check_free(context, vm)?;
+    check_free(context, vm).await?;
     let service = context.node.vms.service()?;
     service.forget_marks(vm).await?;
     let notes = service.notes().await?;

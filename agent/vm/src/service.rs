@@ -171,6 +171,12 @@ pub trait VmService: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Refuses while an instant of `vm` keeps other programs from working on it. A service needs this only if that can
+    /// outlast the thaw.
+    async fn check_released(&self, _vm: VmId) -> Result<(), Refusal> {
+        Ok(())
+    }
+
     /// `None` if the VM does not run here. A service needs this only if its views are [direct](crate::instant::View::direct).
     async fn disk_waits(&self, _vm: VmId) -> Result<Option<crate::instant::DiskWaits>, Refusal> {
         Err(not_supported("say how long a guest waits", "VmService::disk_waits"))

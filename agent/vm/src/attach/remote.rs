@@ -205,6 +205,15 @@ impl VmService for Remote {
         }
     }
 
+    async fn check_released(&self, vm: VmId) -> Result<(), Refusal> {
+        match self.socket.call(Method::GET, &vm_route(wire::RELEASED, vm), NOTHING, LOOK_WAIT).await {
+            // A job outlasts its thaw while libvirt is down, and an older service can say that much.
+            Err(refusal) if is_older(&refusal) && self.runs_libvirt => self.probe().await,
+            Err(refusal) if is_older(&refusal) => Ok(()),
+            answer => answer,
+        }
+    }
+
     async fn disk_waits(&self, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
         self.socket.call(Method::GET, &vm_route(wire::DISK_WAITS, vm), NOTHING, LOOK_WAIT).await
     }

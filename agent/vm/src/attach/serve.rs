@@ -113,6 +113,7 @@ fn router() -> Router<Arc<dyn VmService>> {
         .route(wire::OBSTACLES, get(obstacles))
         .route(wire::DISK_WAITS, get(disk_waits))
         .route(wire::DISK_WRITES, get(disk_writes))
+        .route(wire::RELEASED, get(check_released))
         .route(wire::RESOURCES, get(async |State(service): Service| Answer(service.resources().await)))
         .route(wire::GUEST, post(guest))
         .route(wire::NETWORK, get(guest_network).post(give_addresses))
@@ -276,6 +277,10 @@ async fn disk_waits(State(service): Service, Segment(vm): Segment<String>) -> An
 
 async fn disk_writes(State(service): Service, Segment(vm): Segment<String>) -> Answer<Option<DiskWrites>> {
     Answer(async { service.disk_writes(vm.parse()?).await }.await)
+}
+
+async fn check_released(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
+    Answer(async { service.check_released(vm.parse()?).await }.await)
 }
 
 async fn obstacles(State(service): Service, Segment(vm): Segment<String>) -> Answer<NoteList> {

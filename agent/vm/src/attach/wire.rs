@@ -62,6 +62,8 @@ pub const OBSTACLES: &str = "/v1/vms/{vm}/obstacles";
 pub const DISK_WAITS: &str = "/v1/vms/{vm}/disk-waits";
 /// The VM service: GET gives [`DiskWrites`](crate::instant::DiskWrites), or null. An older one lacks the route.
 pub const DISK_WRITES: &str = "/v1/vms/{vm}/disk-writes";
+/// The VM service: GET is refused while an instant occupies the VM. An older one lacks the route.
+pub const RELEASED: &str = "/v1/vms/{vm}/released";
 /// The VM service: GET gives [`Resources`](crate::site::Resources). An older one lacks this route and the next three.
 pub const RESOURCES: &str = "/v1/resources";
 /// The VM service: POST of a [`GuestQuestion`](crate::site::GuestQuestion) gives a [`Guest`](crate::site::Guest).

@@ -276,6 +276,15 @@ impl VmService for Libvirt {
         self.inner.instants.forget_marks(vm).await
     }
 
+    async fn check_released(&self, vm: VmId) -> Result<(), Refusal> {
+        // The jobs of an earlier service are ended before the first poll.
+        if *self.inner.catalog.polls().borrow() > 0 && !self.inner.host.guard.has_job(vm) {
+            return Ok(());
+        }
+        self.probe().await?;
+        Err(Refusal::new(Class::Failed, codes::VM_FROZEN, "libvirt has yet to end Landfall's backup job"))
+    }
+
     async fn disk_waits(&self, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
         counters::waits(&self.inner.host.virsh, vm).await
     }

@@ -266,6 +266,7 @@ async fn a_service_of_an_older_version_can_do_what_it_could() {
     remote.can_run(vm_id(7), &["qemu".to_owned()]).await.unwrap();
     remote.can_run_with(vm_id(7), &[], &Default::default()).await.unwrap();
     remote.retain_formats(vm_id(7), &[]).await.unwrap();
+    remote.check_released(vm_id(7)).await.unwrap();
     assert_eq!(remote.abilities().await.unwrap(), Abilities::default());
     assert_eq!(remote.notes().await.unwrap(), Vec::new());
     assert_eq!(remote.start(vm_id(7)).await.unwrap_err().class, Class::NotFound);

@@ -192,6 +192,11 @@ impl Guard {
         self.state.lock().all.contains(open)
     }
 
+    /// Whether a job of `vm` was begun and has not ended.
+    pub(in crate::libvirt) fn has_job(&self, vm: VmId) -> bool {
+        self.state.lock().all.iter().any(|open| matches!(open, Armed::Job(its, _) if *its == vm))
+    }
+
     /// Begins the lease of the job of `vm` anew, if it has a job.
     pub(in crate::libvirt) fn renew(&self, vm: VmId) {
         let State { process: Some((_, pipe)), all } = &mut *self.state.lock() else { return };
