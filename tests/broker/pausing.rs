@@ -42,6 +42,7 @@ fn a_timed_pause_ends_without_its_script_and_shortens_no_other() {
     p1.cli(["vm", "pause", WORK]);
     let shown = p1.cli(["vm", "pause", WORK, "--for", "1s"]);
     assert!(!shown["notes"].to_string().contains("its pause ends at"), "{shown}");
+    assert!(shown["notes"].to_string().contains("--for does not end the pause"), "{shown}");
     quiet(&r);
     assert_eq!(p1.cli(["vm", "show", WORK])["state"], "suspended");
 }

@@ -182,7 +182,7 @@ fn a_pause_that_ends_before_the_vm_is_free_says_so() {
     let trap = Trap::set(host, "backup-begin");
     oracle.write(&machine, "vda");
     let job = trap.sprung();
-    let failure = p.first().try_cli(["vm", "pause", MAIL, "--for", "3s", "--timeout", "10s"]).unwrap_err();
+    let failure = p.first().try_cli(["vm", "pause", MAIL, "--for", "1s", "--timeout", "1h"]).unwrap_err();
     assert!(
         failure.message.contains("the pause is over") && failure.message.contains("still reads the VM"),
         "{failure}"
@@ -204,7 +204,9 @@ fn a_vm_is_not_free_while_its_job_outlives_libvirt() {
     drop(job);
     eventually(LONG, "the wait to name libvirt", || {
         let failure = p.first().try_cli(["vm", "pause", MAIL, "--timeout", "3s"]).unwrap_err();
-        failure.message.contains("libvirt").then_some(()).ok_or(failure.message)
+        (failure.message.contains("on p1: ") && failure.message.contains("libvirt"))
+            .then_some(())
+            .ok_or(failure.message)
     });
     host.start_daemon();
     paused(p.first(), || host.virsh(&["snapshot-create-as", MAIL, "first"]));

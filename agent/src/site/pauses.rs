@@ -11,7 +11,7 @@ use landfall_proto::message::site::MemberRequest;
 use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_vm::standstill::Standstill;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{sleep, timeout};
 
 use super::{ask_node, commit};
 use crate::codes;
@@ -46,36 +46,48 @@ pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) ->
             if request.drop_bitmaps { MemberRequest::DropBitmaps(Form, id) } else { MemberRequest::IsFree(Form, id) };
         until_done(context, id, asked, wait).await?;
     }
-    show(context, &id.into()).await
+    let mut shown = show(context, &id.into()).await?;
+    let state = context.node.state();
+    if request.for_seconds.is_some() && state.paused_since(id).is_some() && state.paused_until(id).is_none() {
+        shown.notes.insert(0, "it was paused without an end before, so --for does not end the pause".to_owned());
+    }
+    Ok(shown)
 }
 
-/// Repeats `asked` at whichever host sends `vm`, until that succeeds.
+/// Repeats `asked` at whichever host sends `vm`, until that succeeds or the pause ends.
 async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait: WaitSeconds) -> Result<(), Refusal> {
-    let mut obstacle = Refusal::new(Class::Failed, codes::NO_SENDER, "no host that sends the VM has answered");
+    let mut obstacle = None;
     let is_paused = || context.node.state().paused_since(vm).is_some();
-    let done = async {
+    let is_done = async {
         loop {
             match context.node.state().sending(vm).and_then(|sending| sending.sender) {
                 Some(host) => match ask_node(context, host, asked.clone(), wait.duration()).await {
-                    Ok(_) => return,
-                    Err(refusal) if is_paused() => obstacle = refusal,
+                    Ok(_) => return true,
+                    Err(refusal) if is_paused() || obstacle.is_none() => obstacle = Some(refusal),
                     // The end of the pause must not hide what was in the way until then.
                     Err(_) => {}
                 },
-                None if matches!(asked, MemberRequest::IsFree(..)) => return,
+                None if matches!(asked, MemberRequest::IsFree(..)) => return true,
                 None => {}
+            }
+            if !is_paused() {
+                return false;
             }
             sleep(ASK_INTERVAL).await;
         }
     };
-    let Err(_) = timeout_at(Instant::now() + wait.duration(), done).await else { return Ok(()) };
-    let remedy = obstacle.remedy.unwrap_or_else(|| "repeat the command".to_owned());
+    if timeout(wait.duration(), is_done).await == Ok(true) {
+        return Ok(());
+    }
+    let silence = || Refusal::new(Class::Failed, codes::NO_SENDER, "no host that sends the VM has answered");
+    let Refusal { message, remedy, .. } = obstacle.unwrap_or_else(silence);
+    let remedy = remedy.unwrap_or_else(|| "repeat the command".to_owned());
     if !is_paused() {
-        let remedy = format!("{remedy}; a longer --for leaves more time");
-        return Err(timed_out("the pause is over", &obstacle.message, wait).remedy(remedy));
+        let over = Refusal::new(Class::Failed, codes::TIMED_OUT, format!("the pause is over: {message}"));
+        return Err(over.remedy(format!("{remedy}; a pause ends after --for, and with anybody's `vm resume`")));
     }
     let remedy = format!("{remedy}; `landfall vm resume {vm}` ends the pause");
-    Err(timed_out("replication is paused", &obstacle.message, wait).remedy(remedy))
+    Err(timed_out("replication is paused", &message, wait).remedy(remedy))
 }
 
 /// Refuses until this node knows that `vm` is paused, and has ended its last reading of it.
@@ -83,10 +95,10 @@ pub(super) async fn check_free(context: &AgentContext, vm: VmId) -> Result<(), R
     let node = &context.node;
     let is_paused = node.state().paused_since(vm).is_some();
     if is_paused && context.senders.is_at_rest(vm) && !Standstill::is_open(node.vms.service()?, vm) {
-        return node.vms.service()?.check_released(vm).await;
+        let released = node.vms.service()?.check_released(vm).await;
+        return released.map_err(|why| Refusal { message: format!("on {}: {}", node.name, why.message), ..why });
     }
-    let why = if is_paused { "still reads the VM" } else { "does not have the VM as paused" };
-    Err(Refusal::new(Class::Failed, codes::VM_FROZEN, format!("{} {why}", node.name)))
+    Err(Refusal::new(Class::Failed, codes::VM_FROZEN, format!("{} still reads the VM", node.name)))
 }
 
 /// Removes the bitmaps of the paused `vm`. Refuses while any is left that would hinder a revert.
