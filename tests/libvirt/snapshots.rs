@@ -3,10 +3,11 @@
 use landfall_kit::process::{Node, eventually};
 
 use crate::job::Job;
+use crate::life::small_vm;
 use crate::machine::{Disk, Machine, image, path};
 use crate::site;
 use crate::site_histories::files::blank;
-use crate::stage::{LONG, MAIL, paused, replicated};
+use crate::stage::{LONG, MAIL, now, paused, replicated};
 use crate::whole_site::sites;
 
 fn typed(node: &Node, line: &str) -> String {
@@ -67,4 +68,37 @@ fn snapshots_and_checkpoints_return_with_their_images_or_are_named() {
         p1.call(["doctor", "-o", "json"]).stdout.contains("snapshots_left_behind")
     });
     assert_eq!(home.virsh(&["snapshot-list", MAIL, "--name"]), "");
+}
+
+#[test]
+fn plans_name_the_snapshots_of_a_failed_over_vm() {
+    let Some(site) = site("plans name the snapshots of a failed-over VM", &["p1", "r1"]) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let (r, p) = sites(&site, "interval_ms = 1000");
+    let r1 = r.first();
+    small_vm(&site, home);
+    replicated(&r, &p);
+    let restore = format!("vm restore mail --before {} --dry-run -o json", now());
+    p.first().lose();
+    home.kill_qemu(MAIL);
+    typed(r1, "failover unplanned mail --yes --wait");
+    let warning = "ends the snapshots that were taken since its failover";
+    assert!(!typed(r1, &restore).contains(warning));
+
+    let warns = |line: &str| {
+        eventually(LONG, "the plan to name the snapshot", || {
+            let plan = r1.call(line.split(' '));
+            plan.stdout.contains(warning).then_some(()).ok_or(plan.to_string())
+        });
+    };
+    eventually(LONG, "a snapshot", || away.try_virsh(&["snapshot-create-as", MAIL, "away"]));
+    warns(&restore);
+    p.first().start();
+    warns("site failback --dry-run -o json");
+
+    for step in ["complete mail", "resolve mail --keep here --yes --wait", "reverse mail --wait"] {
+        eventually(LONG, step, || r1.try_cli(format!("failover {step}").split(' ')));
+    }
+    warns("site failback --dry-run -o json");
+    warns("failover planned mail --dry-run -o json");
 }

@@ -32,6 +32,7 @@ use crate::vms::actions::old_copy::Prospect;
 use crate::vms::actions::{failover, planned};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
+use crate::vms::status::notes;
 
 /// How long the other site may take for its plan: it asks its nodes, and perhaps this site.
 pub(super) const DEADLINE: Duration = Duration::from_secs(20);
@@ -128,6 +129,7 @@ pub(super) async fn leave(
     plan.warnings.extend(sightings::silence(&context.node).await);
     plan.warnings.extend(admission::peer::too_old(&state, &peer));
     plan.notes.extend(stopped_with_them(context, &state, &run).await);
+    plan.notes.extend(ending_snapshots(context, &run).await);
     if run.goal == Goal::Failback {
         plan.warnings.extend(homeward::offer(context, &run).await);
     }
@@ -150,6 +152,11 @@ async fn stopped_with_them(context: &AgentContext, state: &State, run: &SiteRun)
     };
     let transient = run.taking_part().filter(|row| state.site.transient.contains(&row.vm));
     in_turns(transient.filter_map(|row| state.primaries.get(&row.vm)).map(of_vm).collect()).await.concat()
+}
+
+async fn ending_snapshots(context: &AgentContext, run: &SiteRun) -> Vec<(VmId, String)> {
+    let of_vm = async |vm: VmId| Some((vm, notes::ending_snapshots(&context.node, vm).await?));
+    in_turns(run.taking_part().map(|row| of_vm(row.vm)).collect()).await.into_iter().flatten().collect()
 }
 
 fn refuse_too_many(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {

@@ -159,7 +159,7 @@ async fn from_here(
     let rewind = history::rewind(context, vm, point.sequence, false).await?;
     let node = Some(name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
-    let mut notes = rewinding::dropped_disks(context, vm, point.sequence).await?;
+    let mut notes = rewinding::left_behind(context, vm, point.sequence).await?;
     notes.extend(state.third_destination(vm).map(|to| {
         format!("its first copy to {to} stops; afterwards `landfall site protect --to {to}` goes on with it")
     }));

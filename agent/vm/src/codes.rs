@@ -94,6 +94,7 @@ landfall_proto::declare_codes! {
     SECRET_MISSING = "secret_missing", Stays, "This host lacks a secret of libvirt that the VM needs.";
     SETTINGS_MISFIT = "settings_misfit", Passes, "A change of settings cannot be applied.";
     SETTINGS_NOT_APPLIED = "settings_not_applied", Stays, "A VM service cannot write the settings into its folder.";
+    SNAPSHOTS_END_WITH_MOVE = "snapshots_end_with_move", Stays, "A failed-over VM has internal snapshots, which a move or a restore ends.";
     SNAPSHOTS_SET_ASIDE = "snapshots_set_aside", Stays, "A VM's snapshots can return only with the images that it had here.";
     START_FAILED = "start_failed", Stays, "The VM did not start.";
     STAYS_BEHIND = "stays_behind", Stays, "A device of the host will be missing after a failover.";

@@ -102,6 +102,7 @@ pub fn compare_hosts(verdict: &mut Verdict, present: &[Note]) {
     let is_needed =
         |note: &mut Note| [codes::ADAPTER_UNCONNECTED, codes::UEFI_VARIABLES_LEFT_OUT].contains(&&*note.code);
     verdict.missing.extend(verdict.notes.extract_if(.., is_needed));
+    verdict.notes.extend(present.iter().filter(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).cloned());
 }
 
 /// Whether `fault` says that a host does not admit a VM. No waiting mends that.
@@ -173,6 +174,16 @@ mod tests {
         verdict.notes.push(landfall_vm::admission::untried(Note::HOST, "old"));
         let admission = together.admit("r1", verdict);
         assert!(warnings(&admission)[0].contains("could not try") && require(admission).is_ok());
+    }
+
+    #[test]
+    fn a_change_of_hosts_warns_of_the_snapshots_that_it_ends() {
+        let code = codes::SNAPSHOTS_END_WITH_MOVE.to_owned();
+        let note = Note { vm: Note::HOST, code, message: "snapshots end".to_owned(), remedy: String::new() };
+        let mut verdict = Verdict::default();
+        compare_hosts(&mut verdict, &[note]);
+        let admission = Together::new(false).admit("r2", verdict);
+        assert!(warnings(&admission)[0].contains("snapshots end") && require(admission).is_ok());
     }
 
     #[test]

@@ -16,6 +16,7 @@ use crate::node::{notes, question, sightings};
 use crate::send::left_out;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
+use crate::vms::status::notes::ending_snapshots;
 use crate::vms::status::reports::if_down;
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest};
 use landfall_vm::instant::Note;
@@ -112,6 +113,7 @@ pub(super) async fn admit(context: &AgentContext, request: &FailoverRequest, pla
     let Some(primary) = vm.primary.filter(|_| is_planned) else { return Vec::new() };
     let admitted = peer::ask(&context.node, &state, primary, request.force).await;
     plan.warnings.extend(admission::warnings(&admitted));
+    plan.warnings.extend(ending_snapshots(&context.node, vm.id).await);
     admitted.obstacles
 }
 

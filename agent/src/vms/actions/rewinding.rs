@@ -28,7 +28,7 @@ use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::census;
 use crate::vms::status::census::resolve;
-use crate::vms::status::history;
+use crate::vms::status::{history, notes};
 
 /// How long a node may take for a plan: its VM service looks at every VM.
 const PLAN_DEADLINE: Duration = Duration::from_secs(60);
@@ -192,18 +192,20 @@ pub(crate) async fn made_here(context: &AgentContext, vm: VmId, which: Which) ->
     Ok(rewind::made(which, |asked| ask(context, member, vm, asked)).await?.0)
 }
 
-/// What a plan says of the disks that `vm` has now, and would lack if it started from the point `number` of this site.
-pub(crate) async fn dropped_disks(context: &AgentContext, vm: VmId, number: u64) -> Result<Vec<String>, Refusal> {
+/// What a plan says of the disks and snapshots that `vm` has now, and would lack if it started from the point `number` of this site.
+pub(crate) async fn left_behind(context: &AgentContext, vm: VmId, number: u64) -> Result<Vec<String>, Refusal> {
     let (member, _) = keeper(context, vm).await?;
     let (_, then) = rewind::made(Which::Number(number), |asked| ask(context, member, vm, asked)).await?;
     // Its host also knows the disks that are not sent.
     let seen = census(&context.node).await.local.remove(&vm).map(|(_, local)| local.vm);
     let now = seen.or_else(|| Some(context.node.state().sending(vm)?.vm)).map(|spec| spec.disks).unwrap_or_default();
+    let snapshots = notes::ending_snapshots(&context.node, vm).await;
     let is_dropped =
         |disk: &DiskTarget| is_disk_of_guest(disk.as_str()) && then.iter().all(|(kept, _)| kept.target != *disk);
     let dropped = now.into_iter().map(|disk| disk.target).filter(is_dropped);
     Ok(dropped
         .map(|disk| format!("it starts without its disk {disk}, which that point lacks; the image stays"))
+        .chain(snapshots)
         .collect())
 }
 

@@ -20,6 +20,8 @@ use crate::node::notes;
 
 /// How long a node may take.
 const DEADLINE: Duration = Duration::from_millis(1_500);
+/// The same for a plan, on which somebody decides.
+const PLAN_DEADLINE: Duration = Duration::from_secs(5);
 
 /// About how many VMs the other sites are asked at a time.
 const ASKED_AT_A_TIME: usize = 16;
@@ -37,6 +39,15 @@ pub(crate) async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Not
 pub(crate) async fn of(node: &Node, vm: VmId) -> Vec<String> {
     let notes = collect(node, Some(vm)).await.into_iter();
     notes.map(|(at, note)| format!("on {at}: {}; {}", note.message, note.remedy)).collect()
+}
+
+/// What a plan says of the snapshots of `vm`, which is to leave its present disks.
+pub(crate) async fn ending_snapshots(node: &Node, vm: VmId) -> Option<String> {
+    let state = node.state();
+    let record = state.vm(vm);
+    let host = record.promotion.map(|promotion| promotion.holder).or_else(|| record.primary?.sender)?;
+    let notes = notes::of_member(node, host, Some(vm), PLAN_DEADLINE).await;
+    notes.into_iter().find(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).map(|note| note.message)
 }
 
 /// The notes on which somebody should act, and what the other sites lack to start this one's VMs.

@@ -5,6 +5,7 @@ use landfall_replica::image::indirect::{network_name, stored_in};
 
 use super::catalog::Entry;
 use super::disks::image::untracked;
+use super::replicas::origin::is_of_a_failover;
 use crate::codes;
 use crate::instant::Note;
 use crate::service::VmRole;
@@ -14,7 +15,7 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
     let domain = &known.domain;
     match domain.role {
         VmRole::Primary => {}
-        VmRole::FailedOver => return of_snapshots(known).collect(),
+        VmRole::FailedOver => return of_snapshots(known).chain(ending_snapshots(known)).collect(),
         VmRole::Replica | VmRole::Test => return Vec::new(),
     }
     let note =
@@ -52,7 +53,21 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
                        controller then damages its directory";
         note(codes::NO_GENERATION_ID, message.to_owned(), format!("add <genid/> with `virsh edit {}`, and start it anew", domain.id))
     });
-    bound.chain(absent).chain(generation).chain(of_snapshots(known)).chain(whole).chain(resting).collect()
+    let snapshots = of_snapshots(known).chain(ending_snapshots(known));
+    bound.chain(absent).chain(generation).chain(snapshots).chain(whole).chain(resting).collect()
+}
+
+/// Snapshots in the overlays of a failover end when the VM leaves those overlays, even if the failover is final.
+fn ending_snapshots(known: &Entry) -> Option<Note> {
+    let vm = known.domain.id;
+    let mut with_snapshots = known.images.iter().flatten().filter(|found| found.snapshots > 0);
+    with_snapshots.any(|found| is_of_a_failover(&found.image.path.to_string_lossy())).then(|| Note {
+        vm,
+        code: codes::SNAPSHOTS_END_WITH_MOVE.to_owned(),
+        message: "a move, a failback or a restore from this site ends the snapshots that were taken since its failover"
+            .to_owned(),
+        remedy: format!("`virsh snapshot-list {vm}` shows them. They do not affect the VM's present data"),
+    })
 }
 
 /// What internal snapshots cost, or what keeps the VM from being reverted to them.

@@ -64,7 +64,7 @@ pub(super) async fn prepare(
         return Err(Refusal::new(Class::Refused, codes::RUNS_HERE, message).field("force").remedy(remedy));
     }
     if request.action == FailoverAction::Unplanned {
-        prepared.plan.warnings.extend(Box::pin(rewinding::dropped_disks(context, vm, number)).await?);
+        prepared.plan.warnings.extend(Box::pin(rewinding::left_behind(context, vm, number)).await?);
     }
     judge(state, &replica, point, request, prepared);
     prepared.older = Some(replica);

@@ -71,7 +71,8 @@ impl Origin {
         let now = plain(&machine.xml)?;
         let Some(Record { original, print, .. }) = self.read()? else {
             // Version 0.1.0 has derived it, or another node from which it has migrated.
-            machine.is_original = !now.all("devices/disk/source").into_iter().any(is_of_a_failover);
+            let mut files = now.all("devices/disk/source").into_iter().filter_map(|source| source.get("file"));
+            machine.is_original = !files.any(is_of_a_failover);
             machine.xml = now.to_string();
             return Ok(());
         };
@@ -97,7 +98,7 @@ impl Origin {
 }
 
 /// Whether a disk's file is `run-ID/images/FILE`.
-fn is_of_a_failover(source: &Element) -> bool {
-    let mut folders = source.get("file").unwrap_or_default().rsplit('/').skip(1);
+pub(in crate::libvirt) fn is_of_a_failover(file: &str) -> bool {
+    let mut folders = file.rsplit('/').skip(1);
     folders.next() == Some("images") && folders.next().is_some_and(|run| run.starts_with("run-"))
 }
