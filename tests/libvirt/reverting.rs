@@ -7,7 +7,7 @@ use crate::life::small_vm;
 use crate::machine::{Machine, image, path};
 use crate::oracle::{MIB, Oracle};
 use crate::site;
-use crate::stage::{LANDFALL, LONG, MAIL, P_CAP, R_CAP, cluster, clusters, node, paused, replicated, shows};
+use crate::stage::{LANDFALL, LONG, MAIL, P_CAP, R_CAP, cluster, clusters, node, paused, replicated, sent_by, shows};
 use crate::trap::{Failing, Trap};
 use crate::volumes::block;
 
@@ -171,6 +171,29 @@ fn after_a_revert_to_a_smaller_disk_the_advised_command_lets_the_points_go_on() 
     paused(p.first(), || host.virsh(&Vec::from_iter(advised.split_whitespace().skip(1))));
     oracle.restored(enlarged);
     oracle.arrives(&r, "the advice");
+}
+
+#[test]
+fn a_definition_that_a_migration_has_left_behind_says_nothing_of_snapshots() {
+    let Some(site) = site("a definition left behind", &["p1", "p2", "r1"]) else { return };
+    let [former, present, _] = site.hosts() else { panic!("three hosts") };
+    let (r, p) = clusters(&site);
+    let (mut machine, _) = small_vm(&site, former);
+    replicated(&r, &p);
+    let there = format!("qemu+unix:///system?socket={}/run/libvirt/libvirt-sock", present.folder().display());
+    paused(p.first(), || former.virsh(&["migrate", "--live", "--persistent", "--unsafe", MAIL, &there]));
+    machine.host = present;
+    present.virsh(&["resume", MAIL]);
+    sent_by(p.first(), "p2");
+    snapshot(&machine, "first");
+
+    let socket = landfall_vm::attach::service_socket(&site.shared("vms-p1"));
+    eventually(LONG, "the former host to see the snapshot", || {
+        let notes = former.run("curl", &["-sS", "--unix-socket", path(&socket), "http://localhost/v1/notes"]);
+        notes.contains("has internal snapshots")
+    });
+    let shown = shows(p.first(), "its cost", |shown| shown["notes"].to_string().contains("on p2: disk"));
+    assert!(!shown["notes"].to_string().contains("on p1: disk"), "{shown}");
 }
 
 #[test]

@@ -7,6 +7,7 @@ use landfall_vm::instant::Note;
 use tokio::time::timeout;
 
 use super::{Node, question};
+use crate::codes;
 
 /// The notes of `member` on `vm`, or its findings if no VM is given. Empty if it is gone or does not answer in time.
 pub async fn of_member(node: &Node, member: MemberId, vm: Option<VmId>, deadline: Duration) -> Vec<Note> {
@@ -22,5 +23,13 @@ pub async fn of_member(node: &Node, member: MemberId, vm: Option<VmId>, deadline
 /// The same of this node.
 pub async fn here(node: &Node, vm: Option<VmId>) -> Vec<Note> {
     let of_workers = if vm.is_none() { node.supervisor.notes() } else { Vec::new() };
-    [of_workers, node.vms.notes(vm).await].concat()
+    let mut notes = [of_workers, node.vms.notes(vm).await].concat();
+    notes.retain(|note| !is_outdated(node, note));
+    notes
+}
+
+/// A definition that a migration has left behind still names the bitmaps of that time.
+fn is_outdated(node: &Node, note: &Note) -> bool {
+    [codes::INTERNAL_SNAPSHOTS, codes::READ_FOR_SNAPSHOTS].contains(&note.code.as_str())
+        && node.state().sending(note.vm).and_then(|sending| sending.sender).is_some_and(|sender| sender != node.me)
 }

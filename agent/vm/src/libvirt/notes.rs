@@ -82,7 +82,7 @@ fn of_snapshots(known: &Entry) -> impl Iterator<Item = Note> {
         let is_left = domain.run.is_none() && found.stored().iter().any(|(_, is_complete)| !is_complete);
         if !(is_stored && (found.tracked || is_left)) {
             let message = format!(
-                "{has}, so Landfall stores no bitmap in it: it is read whole after each start, migration and revert"
+                "{has}, so Landfall stores no bitmap in it: unless excluded, it is read whole after each start, migration and revert"
             );
             let remedy = "deleting its last snapshot ends that".to_owned();
             let cost = Note { vm, code: codes::READ_FOR_SNAPSHOTS.to_owned(), message, remedy };
