@@ -96,7 +96,9 @@ impl Node {
         text += &format!("[vm_service]\nkind = \"{kind}\"\npath = {}\n", place("vms"));
         text += &format!("[[storage]]\nname = \"default\"\npath = {}\n", place("replicas"));
         // The demo is shorter than an hour: every change set becomes a point.
-        text += "[testing]\npoint_interval_ms = 0\nminute_ms = 2000\nday_ms = 288000\n";
+        text += "[testing]\npoint_interval_ms = 0\nday_ms = 288000\n";
+        // A run waits some minutes for a guest, and an emulated guest on a busy machine needs a real one to boot.
+        text += if part.host.is_some() { "minute_ms = 15000\n" } else { "minute_ms = 2000\n" };
         if let Some(interval) = part.interval_ms {
             text += &format!("interval_ms = {interval}\n");
         }
