@@ -3,8 +3,8 @@
 //! The folder gets a name beside its own that nothing else looks at, in one durable step; then it is emptied. A crash
 //! between leaves only that name, which [`clear`] finds. The same holds for copies that broke off. Everything blocks.
 
-use std::fs;
-use std::io::ErrorKind;
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -51,37 +51,34 @@ pub fn set_aside(folder: &Path, vm: VmId, judged: &Manifest) -> Result<Option<Pa
     Ok(Some(aside))
 }
 
-/// Removes a folder with its files, and returns the bytes that were freed; no error where there is none.
+/// Removes a folder with its files, and returns the bytes that were freed. No error where there is none, or where
+/// somebody else removes it at the same time.
 pub fn remove(folder: &Path) -> Result<u64, Refusal> {
-    let entries = match fs::read_dir(folder) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(0),
-        Err(error) => return Err(fault("list", folder, &error)),
-    };
+    let Some(entries) = unless_gone("list", folder, fs::read_dir(folder))? else { return Ok(0) };
     let mut freed = 0;
     for entry in entries {
-        let entry = entry.map_err(|error| fault("list", folder, &error))?;
-        let meta = entry.metadata().map_err(|error| fault("inspect", &entry.path(), &error))?;
-        if meta.is_file() {
+        let Some(entry) = unless_gone("list", folder, entry)? else { break };
+        if let Some(file) = unless_gone("inspect", &entry.path(), entry.metadata())?.filter(Metadata::is_file) {
             durable::remove(&entry.path())?;
-            freed += meta.blocks() * STAT_BLOCK;
+            freed += file.blocks() * STAT_BLOCK;
         }
     }
-    durable::step("remove folder")
-        .and_then(|()| fs::remove_dir_all(folder))
-        .map_err(|error| fault("remove", folder, &error))?;
+    unless_gone("remove", folder, durable::step("remove folder").and_then(|()| fs::remove_dir_all(folder)))?;
     durable::sync_folder(durable::folder_of(folder))?;
     Ok(freed)
+}
+
+fn unless_gone<T>(doing: &str, path: &Path, outcome: io::Result<T>) -> Result<Option<T>, Refusal> {
+    match outcome {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        outcome => outcome.map(Some).map_err(|error| fault(doing, path, &error)),
+    }
 }
 
 /// Removes every folder at a storage location whose name is a VM's with that end; the bytes that were freed. No error
 /// where the location is not there.
 pub fn clear(location: &Path, end: &str) -> Result<u64, Refusal> {
-    let entries = match fs::read_dir(location) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(0),
-        Err(error) => return Err(fault("list", location, &error)),
-    };
+    let Some(entries) = unless_gone("list", location, fs::read_dir(location))? else { return Ok(0) };
     let mut freed = 0;
     for entry in entries {
         let entry = entry.map_err(|error| fault("list", location, &error))?;

@@ -11,7 +11,7 @@ use landfall_proto::id::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::tick::{RECORD_BYTES, Tick};
-use super::{Trail, record_cut};
+use super::{Trail, record_cut, write_cut};
 use crate::folder::chains::chain;
 use crate::folder::leftover;
 use crate::image::change_set::ChangeSetReader;
@@ -37,11 +37,18 @@ pub(super) fn base_of(name: &str) -> Option<u64> {
 }
 
 /// Removes the files of a leg. Its records go first: without them the rest is only left over.
-pub(super) fn remove(folder: &Path, base: u64) -> Result<(), Refusal> {
+fn remove(folder: &Path, base: u64) -> Result<(), Refusal> {
     durable::remove(&folder.join(name(base, TICKS)))?;
     durable::sync_folder(folder)?;
     durable::remove(&folder.join(name(base, DAMAGED)))?;
     leftover::remove(&folder.join(name(base, LOGS))).map(drop)
+}
+
+/// Removes the files of a leg that is of no use any more. After a failure, the next change set tries again.
+pub(super) fn clear_remains(folder: &Path, base: u64) {
+    if let Err(refusal) = remove(folder, base) {
+        tracing::warn!(%refusal, "the rest of a trail is not removed yet");
+    }
 }
 
 /// A listed point, and the ticks that follow it.
@@ -172,9 +179,16 @@ impl Leg {
         remove(&self.folder, self.base)
     }
 
-    /// Removes it before its time, which is recorded.
+    /// Removes it before its time, which is recorded. After a refusal it is still whole.
     pub fn give_way(&self, now: UnixMillis) -> Result<(), Refusal> {
-        self.remove().inspect(|()| record_cut(&self.folder, now))
+        // First, so that a crash hides no loss. A full storage has the room for that only afterwards.
+        let is_recorded = write_cut(&self.folder, now).is_ok();
+        durable::remove(&self.path(TICKS))?;
+        clear_remains(&self.folder, self.base);
+        if !is_recorded {
+            record_cut(&self.folder, now);
+        }
+        Ok(())
     }
 }
 

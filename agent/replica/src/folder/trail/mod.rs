@@ -19,7 +19,8 @@ mod recording;
 mod replay;
 mod tick;
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
@@ -81,9 +82,15 @@ impl Trail {
     }
 }
 
+/// In place and at one width: the store, which works beside this, would clear a temporary file away.
+fn write_cut(folder: &Path, now: UnixMillis) -> io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(false).open(folder.join(CUT))?;
+    file.write_all(format!("{:020}", now.0).as_bytes())
+}
+
 fn record_cut(folder: &Path, now: UnixMillis) {
-    if let Err(refusal) = durable::replace_lightly(&folder.join(CUT), now.0.to_string().as_bytes()) {
-        tracing::warn!(%refusal, "the shortening of a trail could not be recorded");
+    if let Err(error) = write_cut(folder, now) {
+        tracing::warn!(folder = %folder.display(), %error, "the shortening of a trail could not be recorded");
     }
 }
 

@@ -124,8 +124,6 @@ impl ReplicaStore {
         let (bases, lost): (Vec<u64>, _) =
             legs.iter().map(|leg| leg.base).partition(|base| self.manifest.point(*base).is_some());
         self.shared.set_trail_bases(bases);
-        if let Err(refusal) = lost.iter().chain(&remains).try_for_each(|base| leg::remove(self.folder(), *base)) {
-            tracing::warn!(vm = %self.manifest.vm, %refusal, "the rest of a trail is not removed yet");
-        }
+        lost.iter().chain(&remains).for_each(|base| leg::clear_remains(self.folder(), *base));
     }
 }

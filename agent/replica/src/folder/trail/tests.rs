@@ -126,7 +126,7 @@ impl Holder {
     fn spoil(&self, file: &str, from_end: u64) {
         let path = self.store.folder().join(file);
         durable::set_read_only(&path, false).unwrap();
-        let file = fs::File::options().write(true).open(path).unwrap();
+        let file = File::options().write(true).open(path).unwrap();
         file.write_all_at(b"rot", file.metadata().unwrap().len() - from_end).unwrap();
     }
 
@@ -265,6 +265,49 @@ fn a_tick_in_use_outlasts_its_trail_and_harms_no_later_point() {
     let oldest = &holder.store.manifest().points[0];
     assert_eq!((oldest.sequence, chain::chain(holder.store.layout(), &oldest.disks[0].file).unwrap().len()), (6, 1));
     holder.check([8]);
+}
+
+#[test]
+fn whichever_step_fails_no_leg_gives_way_in_silence() {
+    for step in 0.. {
+        let mut holder = Holder::new(3600, 6);
+        holder.cycles(3);
+        let leg = holder.store.trail().legs.remove(0);
+        faults::fail_from(Some(step), rustix::io::Errno::IO.raw_os_error());
+        let outcome = leg.give_way(UnixMillis(7));
+        let has_failed = faults::taken() > step;
+        faults::fail_from(None, 0);
+        let trail = holder.store.trail();
+        assert_eq!(outcome.is_ok(), trail.legs.is_empty(), "step {step}: {outcome:?}");
+        assert!(outcome.is_err() || trail.cut_at() == Some(UnixMillis(7)), "step {step}");
+        holder.cycles(2);
+        assert_eq!(leg.path(leg::LOGS).exists(), outcome.is_err(), "step {step}");
+        holder.check([5]);
+        if !has_failed {
+            break;
+        }
+    }
+}
+
+#[test]
+fn a_leg_gives_way_while_its_store_clears_away_the_same_files() {
+    let mut holder = Holder::new(3600, 6);
+    // The clock goes back, so that a shorter date replaces a longer one.
+    for now in (5..25).rev().map(UnixMillis) {
+        holder.cycles(2);
+        let leg = holder.store.trail().legs.remove(0);
+        let logs = leg.path(leg::LOGS);
+        (1000..1200).for_each(|tick| fs::write(logs.join(tick.to_string()), "").unwrap());
+        std::thread::scope(|scope| {
+            let giving_way = scope.spawn(|| leg.give_way(now).map(|()| logs.exists()));
+            while !giving_way.is_finished() {
+                holder.store.reconcile_trail();
+                holder.store.collect().unwrap();
+            }
+            assert_eq!(giving_way.join().unwrap(), Ok(false), "the room is free when the call returns");
+        });
+        assert_eq!(holder.store.trail().cut_at(), Some(now));
+    }
 }
 
 #[test]
