@@ -134,8 +134,13 @@ impl Meter {
             self.replicas.check_reserve(replica, bytes)?;
             self.replicas.before_reserve(&self.replicas.node.state(), replica)
         } else {
-            self.replicas.give_way(replica, |_| bytes);
-            self.replicas.room(self.vm, None)
+            match self.replicas.room(self.vm, None) {
+                Some(room) if room.bytes < bytes => {
+                    self.replicas.give_way(replica, |_| bytes);
+                    self.replicas.room(self.vm, None)
+                }
+                enough => enough,
+            }
         };
         match room {
             Some(room) if room.bytes < bytes && !self.is_copy => {

@@ -32,6 +32,8 @@ pub(super) struct Shares {
     /// For quotas, which the account of a file system does not know.
     pub(super) reserved: Arc<Mutex<BTreeMap<VmId, u64>>>,
     waiting: Arc<Mutex<BTreeMap<VmId, Lack>>>,
+    /// Held while trails give way. Whoever measured meanwhile would count logs that are going, and remove more.
+    shortening: Arc<Mutex<()>>,
 }
 
 #[derive(Clone, Debug)]
@@ -123,6 +125,7 @@ impl Replicas {
         if state.rewind_span().is_none() {
             return;
         }
+        let _turn = self.shares.shortening.lock();
         let yield_to = |limit: Limit, room: u64, overdrawn: u64| {
             if let lack @ 1.. = wanted(&limit).saturating_sub(room) {
                 self.shorten_trails(replica, &limit, lack.saturating_add(overdrawn));
