@@ -19,8 +19,7 @@ fn a_mark_is_found_again_at_the_host_to_which_the_vm_moved() {
     from.virsh(&["metadata", "moved", MARKS, "--key", "landfall", "--set", marks, "--live", "--config"]);
     // QEMU 7.2 loads the bitmaps of a VM that moved while it was paused only when it goes on.
     from.virsh(&["resume", "moved"]);
-    let there = format!("qemu+unix:///system?socket={}", to.folder().join("run/libvirt/libvirt-sock").display());
-    from.virsh(&["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", "moved", &there]);
+    from.virsh(&["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", "moved", &to.uri()]);
     from.refuses(&["domstate", "moved"], "failed to get domain");
 
     assert!(to.virsh(&["metadata", "moved", MARKS]).contains("checkpoint=\"m1\""));

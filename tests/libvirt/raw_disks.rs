@@ -180,8 +180,7 @@ impl<'a> History<'a> {
             }
             Step::Migrate => {
                 let to = self.site.hosts()[..2].iter().find(|other| other.name() != host.name()).unwrap();
-                let there = format!("qemu+unix:///system?socket={}/run/libvirt/libvirt-sock", to.folder().display());
-                self.virsh("migrate", &[&there, "--live", "--persistent", "--undefinesource", "--unsafe"]);
+                self.virsh("migrate", &[&to.uri(), "--live", "--persistent", "--undefinesource", "--unsafe"]);
                 self.machine.host = to;
                 ["resume", "suspend"].into_iter().for_each(|verb| self.virsh(verb, &[]));
                 sent_by(self.p.first(), to.name());

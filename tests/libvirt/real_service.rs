@@ -10,7 +10,7 @@ use landfall_vm::attach::{Remote, service_socket};
 use landfall_vm::service::VmService;
 
 use crate::contract::{self, FIRST, Hosts, OldDefinition, SECOND, Vm};
-use crate::machine::{Disk, Machine, path, uuid};
+use crate::machine::{Disk, Machine, uuid};
 use crate::site::{Host, Site, Users};
 use crate::site_histories::files::{BLOCK, blank};
 use crate::stage::{LANDFALL, LONG, P_CAP, node};
@@ -105,8 +105,7 @@ impl Hosts for Real<'_> {
     }
 
     fn migrate(&self, from: usize, to: usize, vm: &Vm, old: OldDefinition) -> Result<(), String> {
-        let socket = self.host(to).folder().join("run/libvirt/libvirt-sock");
-        let there = format!("qemu+unix:///system?socket={}", path(&socket));
+        let there = self.host(to).uri();
         let id = vm.id.to_string();
         let mut words = vec!["migrate", "--live", "--persistent", "--unsafe", &id, &there];
         words.extend((old == OldDefinition::Goes).then_some("--undefinesource"));

@@ -180,8 +180,7 @@ fn a_definition_that_a_migration_has_left_behind_says_nothing_of_snapshots() {
     let (r, p) = clusters(&site);
     let (mut machine, _) = small_vm(&site, former);
     replicated(&r, &p);
-    let there = format!("qemu+unix:///system?socket={}/run/libvirt/libvirt-sock", present.folder().display());
-    paused(p.first(), || former.virsh(&["migrate", "--live", "--persistent", "--unsafe", MAIL, &there]));
+    paused(p.first(), || former.virsh(&["migrate", "--live", "--persistent", "--unsafe", MAIL, &present.uri()]));
     machine.host = present;
     present.virsh(&["resume", MAIL]);
     sent_by(p.first(), "p2");

@@ -140,6 +140,11 @@ impl Host {
         &self.folder
     }
 
+    /// The URI by which another host reaches its libvirt.
+    pub fn uri(&self) -> String {
+        format!("qemu+unix:///system?socket={}/run/libvirt/libvirt-sock", self.folder.display())
+    }
+
     /// The path by which the files of its mount namespace are reached from outside.
     pub fn root(&self) -> PathBuf {
         format!("/proc/{}/root", self.holder.id()).into()

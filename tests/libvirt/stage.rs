@@ -195,8 +195,7 @@ pub fn reading(shown: &Value, disk: &str) -> Option<(bool, u64)> {
 
 /// Migrates the VM live.
 pub fn migrate(from: &Host, to: &Host) {
-    let there = format!("qemu+unix:///system?socket={}", to.folder().join("run/libvirt/libvirt-sock").display());
-    from.virsh(&["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", MAIL, &there]);
+    from.virsh(&["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", MAIL, &to.uri()]);
 }
 
 /// Lets the primary's cluster keep the replica after a failover.
