@@ -13,7 +13,7 @@ use landfall_kit::{rounds, seed};
 use landfall_proto::id::UnixMillis;
 use serde_json::{Value, json};
 
-use crate::site::{findings, sites, until};
+use crate::site::{findings, make, sites, until};
 use crate::stage::{LONG, P_CAP, R_CAP, WORK, goes_on, guests, points, records, run_images, runs, twice, workload};
 
 /// Where the table lies on the first disk, beside what the guest writes.
@@ -263,7 +263,40 @@ fn a_trail_gives_way_to_a_quota_and_to_the_reserve_which_is_a_finding() {
     assert!(typed(r1, "vm show VM").contains("removed early") && ticks(r1, &first)["rows"] == json!([]));
     assert!(r1.events().iter().all(|event| event["kind"] != "replica_waits"));
 
+    // The last write may have cost the whole trail, and the reserve needs one to remove.
+    typed(r1, &format!("authorization add {P_CAP} --quota unlimited"));
+    (21..=22).for_each(|version| drop(story.write(version)));
     typed(r1, "settings set failover_reserve=100000");
     until(r1, &["point", "list", WORK, "--from", "1h"], "the trail to go", |trail| trail["ticks"].as_u64() < Some(2));
     story.exports(r1, &format!("--point {labelled}"), 0);
+}
+
+#[test]
+fn changes_that_wait_for_room_spare_a_trail_that_is_too_small_to_help() {
+    let story = Story::new(&["r1"], "minute_ms = 3000", "");
+    let (r1, p1) = (story.r.first(), story.p.first());
+    let count = |kind: &str| r1.events().iter().filter(|event| event["kind"] == kind).count();
+    typed(r1, &format!("authorization add {P_CAP} --quota 30M"));
+    typed(p1, "vm pause VM --wait");
+    let disk = fs::File::options().write(true).open(story.folder.join("vda.raw")).unwrap();
+    disk.write_all_at(&random_bytes(12 << 20, 1), 4 << 20).unwrap();
+    drop(disk);
+    typed(p1, "vm resume VM");
+    eventually(LONG, "the changes to wait", || count("replica_waits") > 0);
+    typed(p1, "vm pause VM --wait");
+
+    make(p1, ("small", "20006"), &[]);
+    eventually(LONG, "its replication", || p1.try_cli(["vm", "enable", "small", "--to", R_CAP, "--wait"]));
+    let list = ["point", "list", "small", "--from", "1h"];
+    let has_logs = |trail: &Value| trail["rows"].as_array().unwrap().iter().skip(1).any(|row| row["bytes"] != 0);
+    let oldest = until(r1, &list, "its trail", has_logs)["rows"][0].clone();
+    typed(p1, "vm pause small --wait");
+
+    let cuts = count("trail_short");
+    // The next refusal names this size.
+    typed(r1, &format!("authorization add {P_CAP} --quota 29M"));
+    typed(p1, "vm resume VM");
+    until(p1, &["vm", "show", WORK], "the next refusal", |vm| vm.to_string().contains("quota of 29.0 MiB"));
+    assert_eq!(r1.cli(list)["rows"][0], oldest);
+    assert_eq!(count("trail_short"), cuts);
 }

@@ -14,6 +14,7 @@ use landfall_store::State;
 use tokio::time::{sleep, timeout};
 
 use super::Replicas;
+use super::trails::IfTooSmall;
 use crate::decide::keep::reserve;
 use crate::decide::keep::share::size;
 use crate::node::blocking::blocking;
@@ -91,7 +92,7 @@ impl Replicas {
     fn give_points_up(&self, replica: &Replica, store: &mut ReplicaStore, own: OwnPoints) -> Result<bool, Refusal> {
         let vm = replica.vm.id;
         // Trails go first, and then parts.
-        self.give_way(replica, |_| 1);
+        self.give_way(replica, IfTooSmall::Remove, |_| 1);
         if self.missed_room(replica).is_some() {
             store.drop_parts()?;
         }

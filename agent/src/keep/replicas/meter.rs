@@ -11,6 +11,7 @@ use landfall_replica::image::extent::data_length;
 use landfall_replica::image::room::{self, Reservation};
 
 use super::Replicas;
+use super::trails::IfTooSmall;
 use crate::decide::keep::reserve;
 use crate::decide::keep::share::Room;
 
@@ -136,7 +137,7 @@ impl Meter {
         } else {
             match self.replicas.room(self.vm, None) {
                 Some(room) if room.bytes < bytes => {
-                    self.replicas.give_way(replica, |_| bytes);
+                    self.replicas.give_way(replica, IfTooSmall::Remove, |_| bytes);
                     self.replicas.room(self.vm, None)
                 }
                 enough => enough,

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use super::Replicas;
 use super::meter::{STEP_MOST, STEP_PART};
 use super::stored::size_of;
+use super::trails::IfTooSmall;
 use crate::decide::keep::reserve;
 use crate::decide::keep::share::{self, Limit, Room};
 use landfall_api::events::Happening;
@@ -63,7 +64,8 @@ impl Replicas {
         let Some(lack) = self.shares.waiting.lock().get(&vm).cloned() else { return Ok(()) };
         let state = self.node.state();
         if let Some(replica) = state.replicas.get(&vm).filter(|_| lack.gave_way.is_none()) {
-            self.give_way(replica, |_| lack.needed);
+            // The trails of that time have gone. Those that other VMs have made since must not go in vain at each retry.
+            self.give_way(replica, IfTooSmall::Spare, |_| lack.needed);
         }
         let is_fresh = match lack.gave_way {
             Some(number) => state.fork_of(vm).is_some_and(|fork| fork.number == number),
@@ -120,7 +122,7 @@ impl Replicas {
     }
 
     /// Shortens trails by what `replica` lacks of the room that is `wanted` below each of its limits.
-    pub(super) fn give_way(&self, replica: &Replica, wanted: impl Fn(&Limit) -> u64) {
+    pub(super) fn give_way(&self, replica: &Replica, if_too_small: IfTooSmall, wanted: impl Fn(&Limit) -> u64) {
         let state = self.node.state();
         if state.rewind_span().is_none() {
             return;
@@ -128,7 +130,7 @@ impl Replicas {
         let _turn = self.shares.shortening.lock();
         let yield_to = |limit: Limit, room: u64, overdrawn: u64| {
             if let lack @ 1.. = wanted(&limit).saturating_sub(room) {
-                self.shorten_trails(replica, &limit, lack.saturating_add(overdrawn));
+                self.shorten_trails(replica, &limit, lack.saturating_add(overdrawn), if_too_small);
             }
         };
         let of_primary = Some(replica).filter(|_| !state.makes_own_points(replica.vm.id));
@@ -164,7 +166,7 @@ impl Replicas {
         if lack().is_none() {
             return Ok(());
         }
-        self.give_way(replica, |limit| if matches!(limit, Limit::Reserve(_)) { bytes } else { 0 });
+        self.give_way(replica, IfTooSmall::Remove, |limit| if matches!(limit, Limit::Reserve(_)) { bytes } else { 0 });
         lack().map_or(Ok(()), |room| Err(self.no_room(replica.vm.id, bytes, &room)))
     }
 

@@ -29,6 +29,14 @@ const PAUSE_INTERVALS: u64 = 3;
 /// Trails leave this part of a quota free: a holder cannot shorten those of other nodes when it needs the room.
 const QUOTA_PART: u64 = 20;
 
+/// What becomes of trails whose logs are smaller than the room that is lacking.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum IfTooSmall {
+    /// Their bases may free the rest.
+    Remove,
+    Spare,
+}
+
 fn sound(points: &[Point]) -> Vec<Tip> {
     let listed = points.iter().filter(|point| point.state == PointState::Listed);
     listed.map(|point| Tip { sequence: point.sequence, root: point.root }).collect()
@@ -100,7 +108,7 @@ impl Replicas {
     }
 
     /// Removes the oldest legs that count against `limit`, until `replica` has got `bytes`. Blocks.
-    pub(super) fn shorten_trails(&self, replica: &Replica, limit: &Limit, mut bytes: u64) {
+    pub(super) fn shorten_trails(&self, replica: &Replica, limit: &Limit, mut bytes: u64, if_too_small: IfTooSmall) {
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
         let counts = |vm: VmId| {
             let is_of_primary = state.replicas.get(&vm).is_some_and(|one| one.primary == replica.primary);
@@ -112,12 +120,14 @@ impl Replicas {
         let trails = self.trails(|storage| *storage == replica.storage || matches!(limit, Limit::Quota(_)));
         let legs = trails.iter().filter(|(vm, _)| counts(*vm));
         let mut legs: Vec<(VmId, &Leg)> =
-            legs.flat_map(|(vm, trail)| trail.legs.iter().map(|leg| (*vm, leg))).collect();
-        legs.retain(|(_, leg)| leg.stored_bytes() > 0);
+            legs.flat_map(|(vm, trail)| trail.legs_that_take_room().iter().map(|leg| (*vm, leg))).collect();
         // The ticks from before a failover may be the clean history, so those of the failed-over VM give way first.
         let is_own = |vm: VmId, leg: &Leg| state.is_own_point(vm, leg.base);
         if state.makes_own_points(replica.vm.id) {
             legs.retain(|(vm, leg)| is_own(*vm, leg) || !state.vm(*vm).is_failed_over());
+        }
+        if if_too_small == IfTooSmall::Spare && legs.iter().map(|(_, leg)| leg.stored_bytes()).sum::<u64>() < bytes {
+            return;
         }
         legs.sort_by_key(|(vm, leg)| (!is_own(*vm, leg), leg.first.at));
         // By their sizes: some file systems show freed room only later.
@@ -165,7 +175,9 @@ impl Replicas {
         let (mut shares, mut notes) = (BTreeSet::new(), Vec::new());
         for replica in state.replicas.values().filter(|replica| replica.is_kept_at(self.node.me)) {
             if shares.insert((&replica.primary, &replica.storage)) {
-                self.give_way(replica, |limit| if let Limit::Quota(quota) = limit { quota / QUOTA_PART } else { 1 });
+                self.give_way(replica, IfTooSmall::Remove, |limit| {
+                    if let Limit::Quota(quota) = limit { quota / QUOTA_PART } else { 1 }
+                });
             }
             let Ok(folder) = self.folder(&replica.storage, replica.vm.id) else { continue };
             let trail = Trail::of(&folder);

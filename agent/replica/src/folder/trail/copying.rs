@@ -10,7 +10,7 @@ use landfall_proto::Refusal;
 
 use super::leg::{self, LOGS, TICKS};
 use super::tick::RECORD_BYTES;
-use super::{Leg, Tick, Trail};
+use super::{CUT, Leg, Tick, Trail};
 use crate::folder::copying::import::Import;
 use crate::image::durable;
 
@@ -32,9 +32,9 @@ pub(in crate::folder) fn is_log(name: &str) -> bool {
     name.split_once('/').is_some_and(is_one)
 }
 
-/// Whether `name` is that of the records of a leg.
+/// Whether `name` is that of the records of a leg, or of the last cut.
 pub(in crate::folder) fn is_records(name: &str) -> bool {
-    leg::base_of(name).is_some()
+    name == CUT || leg::base_of(name).is_some()
 }
 
 /// Fills `piece` from a file of a trail, as far as that can be read.
@@ -47,7 +47,9 @@ pub(in crate::folder) fn read(path: &Path, offset: u64, piece: &mut [u8]) {
 impl Trail {
     /// The files of its records, with their lengths.
     pub(in crate::folder) fn files(&self) -> impl Iterator<Item = (String, u64)> {
-        self.legs.iter().map(|leg| (leg::name(leg.base, TICKS), leg.records * RECORD_BYTES as u64))
+        let cut = self.cut_at().and_then(|_| fs::metadata(self.folder.join(CUT)).ok());
+        let legs = self.legs.iter().map(|leg| (leg::name(leg.base, TICKS), leg.records * RECORD_BYTES as u64));
+        legs.chain(cut.map(|file| (CUT.to_owned(), file.len())))
     }
 }
 

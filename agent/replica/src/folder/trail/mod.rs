@@ -70,6 +70,14 @@ impl Trail {
         Some(Leg::read(folder.parent()?, base).ok()??.last.stored)
     }
 
+    /// The legs that take room. One that has ended does so even without logs: its base keeps what was overwritten since.
+    pub fn legs_that_take_room(&self) -> &[Leg] {
+        match self.legs.split_last() {
+            Some((newest, ended)) if newest.stored_bytes() == 0 => ended,
+            _ => &self.legs,
+        }
+    }
+
     /// When it last gave way, or could not be written.
     pub fn cut_at(&self) -> Option<UnixMillis> {
         fs::read_to_string(self.folder.join(CUT)).ok()?.parse().ok().map(UnixMillis)
@@ -84,8 +92,12 @@ impl Trail {
 
 /// In place and at one width: the store, which works beside this, would clear a temporary file away.
 fn write_cut(folder: &Path, now: UnixMillis) -> io::Result<()> {
-    let mut file = File::options().write(true).create(true).truncate(false).open(folder.join(CUT))?;
-    file.write_all(format!("{:020}", now.0).as_bytes())
+    let path = folder.join(CUT);
+    // It is read-only if it has come with a copy, and missing before the first cut.
+    _ = durable::set_read_only(&path, false);
+    let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+    file.write_all(format!("{:020}", now.0).as_bytes())?;
+    file.sync_data()
 }
 
 fn record_cut(folder: &Path, now: UnixMillis) {

@@ -311,6 +311,34 @@ fn a_leg_gives_way_while_its_store_clears_away_the_same_files() {
 }
 
 #[test]
+fn a_trail_that_has_moved_still_says_when_it_gave_way() {
+    let mut holder = Holder::new(3600, 6);
+    for now in [7, 8, 9].map(UnixMillis) {
+        holder.cycles(3);
+        holder.store.trail().legs[0].give_way(now).unwrap();
+        holder.move_away(2);
+        assert_eq!(holder.store.trail().cut_at(), Some(now));
+    }
+}
+
+#[test]
+fn a_leg_without_logs_takes_room_once_it_has_ended() {
+    let mut holder = Holder::new(3600, 6);
+    holder.cycles(1);
+    holder.send().unwrap();
+    assert!(holder.store.trail().legs_that_take_room().is_empty());
+    // A long pause ends the leg.
+    holder.now += 7_200_000;
+    holder.cycles(1);
+    assert_eq!(listed(&holder.store), [1, 3]);
+    holder.store.trail().legs_that_take_room().iter().for_each(|leg| leg.give_way(UnixMillis(holder.now)).unwrap());
+    // Each session begins with this, also one that is then refused for lack of room.
+    holder.store.set_recovery_points(0).unwrap();
+    assert_eq!(listed(&holder.store), [3]);
+    assert_eq!(holder.ticks(), [3]);
+}
+
+#[test]
 fn a_tick_displaces_no_point_and_a_final_failover_keeps_the_later_ticks() {
     let mut holder = Holder::new(3600, 7);
     holder.store.set_recovery_points(2).unwrap();
