@@ -4,7 +4,6 @@
 //! between leaves only that name, which [`clear`] finds. The same holds for copies that broke off. Everything blocks.
 
 use std::fs::{self, Metadata};
-use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -14,7 +13,7 @@ use landfall_proto::id::VmId;
 use super::layout::{Layout, MANIFEST};
 use super::manifest::Manifest;
 use super::pins::FolderLock;
-use crate::image::durable::{self, fault};
+use crate::image::durable::{self, fault, unless_gone};
 
 /// The end of the name of a folder that is being removed.
 pub const REMOVED: &str = ".removed";
@@ -66,13 +65,6 @@ pub fn remove(folder: &Path) -> Result<u64, Refusal> {
     unless_gone("remove", folder, durable::step("remove folder").and_then(|()| fs::remove_dir_all(folder)))?;
     durable::sync_folder(durable::folder_of(folder))?;
     Ok(freed)
-}
-
-fn unless_gone<T>(doing: &str, path: &Path, outcome: io::Result<T>) -> Result<Option<T>, Refusal> {
-    match outcome {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        outcome => outcome.map(Some).map_err(|error| fault(doing, path, &error)),
-    }
 }
 
 /// Removes every folder at a storage location whose name is a VM's with that end; the bytes that were freed. No error

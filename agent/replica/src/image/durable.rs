@@ -118,13 +118,17 @@ pub fn create(path: &Path) -> Result<File, Refusal> {
         .map_err(|error| fault("create", path, &error))
 }
 
+/// The `outcome` of `doing` something to `path`; `None` where that is missing.
+pub(crate) fn unless_gone<T>(doing: &str, path: &Path, outcome: io::Result<T>) -> Result<Option<T>, Refusal> {
+    match outcome {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        outcome => outcome.map(Some).map_err(|error| fault(doing, path, &error)),
+    }
+}
+
 /// Opens `path` for reading; `None` where it is missing.
 pub fn open_if_there(path: &Path) -> Result<Option<File>, Refusal> {
-    match File::open(path) {
-        Ok(file) => Ok(Some(file)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(fault("open", path, &error)),
-    }
+    unless_gone("open", path, File::open(path))
 }
 
 /// Syncs the file that `path` names.
@@ -187,10 +191,7 @@ pub fn rename(from: &Path, to: &Path) -> Result<(), Refusal> {
 
 /// Removes a file; no error where there is none.
 pub fn remove(path: &Path) -> Result<(), Refusal> {
-    match step_of("remove", path).and_then(|()| fs::remove_file(path)) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(fault("remove", path, &error)),
-        _ => Ok(()),
-    }
+    unless_gone("remove", path, step_of("remove", path).and_then(|()| fs::remove_file(path))).map(drop)
 }
 
 /// Replaces a file without a sync: a power cut may leave the old content, or none.

@@ -26,7 +26,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::Root;
 use landfall_proto::message::data::COMPARE_MAX;
 
-use super::durable::{self, fault};
+use super::durable::{self, fault, unless_gone};
 use super::entry::{IndexForm, LEAF_ENTRY_BYTES};
 pub use super::hashes::Hashes;
 pub use super::index_writer::IndexWriter;
@@ -103,11 +103,9 @@ impl HashIndex {
 
     /// Opens the index at `path` for patching; `None` as for [`HashIndex::open`].
     pub fn open_writable(path: &Path) -> Result<Option<Self>, Refusal> {
-        match File::options().read(true).write(true).open(path) {
-            Ok(file) => Self::from_file(file, path),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(fault("open", path, &error)),
-        }
+        let opened = File::options().read(true).write(true).open(path);
+        let Some(file) = unless_gone("open", path, opened)? else { return Ok(None) };
+        Self::from_file(file, path)
     }
 
     fn from_file(file: File, path: &Path) -> Result<Option<Self>, Refusal> {

@@ -33,6 +33,7 @@ use crate::folder::chains::chain;
 use crate::folder::damage::proofs::{Damage, Proofs};
 use crate::folder::failovers::branch::{branches_in, kept_name, refuse_named};
 use crate::folder::failovers::old_images;
+use crate::folder::failovers::run::remove_folder;
 use crate::folder::layout::{FILES_MAX, Layout, MANIFEST, is_plain};
 use crate::folder::leftover;
 use crate::folder::manifest::{self, Manifest, POINTS_MAX, PointEntry};
@@ -334,13 +335,6 @@ fn check_list(CopyListing { files, damaged }: &CopyListing) -> Result<(), Refusa
         }
     }
     Ok(())
-}
-
-fn remove_folder(folder: &Path) -> Result<(), Refusal> {
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(fault("remove", folder, &error)),
-        _ => Ok(()),
-    }
 }
 
 fn bad_list(what: &str) -> Refusal {

@@ -37,7 +37,7 @@ use crate::folder::overwritten::marked_in;
 use crate::folder::pins::{Pin, Shared};
 use crate::folder::reading::export::PinnedPoint;
 use crate::folder::store::{ReplicaStore, list};
-use crate::image::durable::{self, fault};
+use crate::image::durable::{self, fault, unless_gone};
 use crate::image::links;
 
 /// What the name of a test's folder begins with, and that of a failover's. Only the former is ever a leftover.
@@ -119,10 +119,7 @@ pub fn below_runs(folder: &Path) -> Vec<PathBuf> {
 /// Every file in `folder` and below it.
 pub(super) fn files_in(folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
     let failed = |error| fault("list", folder, &error);
-    let entries = match fs::read_dir(folder) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(failed)?,
-    };
+    let Some(entries) = unless_gone("list", folder, fs::read_dir(folder))? else { return Ok(Vec::new()) };
     let mut files = Vec::new();
     for entry in entries {
         let entry = entry.map_err(failed)?;
@@ -184,14 +181,9 @@ pub struct NetworkPlaces {
 /// The point that the images in a folder are based on, if they are.
 pub(in crate::folder) fn needed(folder: &Path) -> Result<Option<u64>, Refusal> {
     let needs = folder.join(NEEDS);
-    match fs::read_to_string(&needs) {
-        Ok(text) => {
-            let damaged = |_| fault("read", &needs, &std::io::Error::other("it does not name a recovery point"));
-            text.trim().parse().map(Some).map_err(damaged)
-        }
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(fault("read", &needs, &error)),
-    }
+    let Some(text) = unless_gone("read", &needs, fs::read_to_string(&needs))? else { return Ok(None) };
+    let damaged = |_| fault("read", &needs, &std::io::Error::other("it does not name a recovery point"));
+    text.trim().parse().map(Some).map_err(damaged)
 }
 
 /// A run whose images are to be made, or are there.
@@ -425,8 +417,5 @@ fn image_in(folder: &Path, target: &DiskTarget, raw: bool) -> PathBuf {
 }
 
 pub(in crate::folder) fn remove_folder(folder: &Path) -> Result<(), Refusal> {
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(fault("remove", folder, &error)),
-        _ => Ok(()),
-    }
+    unless_gone("remove", folder, fs::remove_dir_all(folder)).map(drop)
 }
