@@ -192,17 +192,23 @@ impl VmSide {
 
     /// Waits until the reports show that a VM is on, or off. Not for long: it may have changed again.
     pub async fn until_reported(&self, vm: VmId, on: bool) {
-        self.until_shown(|report| report.vm.id == vm && (report.state == VmState::Running) == on).await;
+        let shows = |report: &VmReport| report.vm.id == vm && (report.state == VmState::Running) == on;
+        self.until_shown(|reports| reports.iter().any(shows)).await;
     }
 
     /// The same until `vm` is reported as this host's own.
     pub async fn until_own(&self, vm: VmId) {
-        self.until_shown(|report| report.vm.id == vm && report.role == VmRole::Primary).await;
+        self.until_shown(|reports| has_own(reports, vm)).await;
     }
 
-    async fn until_shown(&self, shows: impl Fn(&VmReport) -> bool + Copy) {
+    /// The same until `vm` is no longer reported as this host's own.
+    pub(crate) async fn until_set_aside(&self, vm: VmId) {
+        self.until_shown(|reports| !has_own(reports, vm)).await;
+    }
+
+    async fn until_shown(&self, shows: impl Fn(&[VmReport]) -> bool) {
         let mut reports = self.watch();
-        _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|reported| reported.vms.iter().any(shows))).await;
+        _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|reported| shows(&reported.vms))).await;
     }
 
     /// Records a report.
@@ -322,6 +328,10 @@ impl VmSide {
         let at = reported.at?;
         (self.clock.now().since(at) < STATUS_LIFETIME).then_some(reported)
     }
+}
+
+fn has_own(reports: &[VmReport], vm: VmId) -> bool {
+    reports.iter().any(|report| report.vm.id == vm && report.role == VmRole::Primary)
 }
 
 fn local(report: &VmReport) -> LocalVm {

@@ -88,6 +88,8 @@ impl Failover {
         })
         .await?;
         self.close_failovers(&replica, end, uses(&self.node, vm).await).await?;
+        // From the commit on `vm show` calls the VM a replica, and must not name its old disks as in use.
+        self.node.vms.until_set_aside(vm).await;
         match taken {
             Some(taken) => {
                 _ = self.node.proposer.commit(command_of(vm, HistoryStep::TakenIn(Form, back.id, taken))).await?
