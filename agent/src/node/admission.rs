@@ -10,6 +10,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
+use crate::decide::failover::own_points::next_destination;
 use crate::node::Node;
 
 /// The roles of `caller` for a request about `vm`, by the committed state.
@@ -44,14 +45,16 @@ pub fn parties(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Party> {
 /// Refuses `caller` what it may not ask for.
 pub fn admit(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Result<(), Refusal> {
     let state = node.state();
-    // After a second failover the VM runs at a site that its old copy has never replicated to.
-    let is_third_site = |(vm, cap)| match verb {
+    let is_concerned = |(vm, cap)| match verb {
+        // After a second failover the VM runs at a site that its old copy has never replicated to.
         Verb::Branch => state.may_have_branch(vm, cap) || state.may_claim_branch(vm, cap),
         Verb::Return => state.may_claim_branch(vm, cap),
+        // That site receives points before the reversal makes it the keeper.
+        Verb::Resumed => next_destination(&state, vm) == Some(cap),
         _ => false,
     };
     let site = if let Caller::PeerNode { cap, .. } = caller { Some(cap) } else { None };
-    if verb.is_allowed(&parties(&state, caller, vm)) || vm.zip(site).is_some_and(is_third_site) {
+    if verb.is_allowed(&parties(&state, caller, vm)) || vm.zip(site).is_some_and(is_concerned) {
         return Ok(());
     }
     let refusal = not_allowed(caller, verb).remedy("only hosts of this site, or of that VM's sites, may request it");

@@ -323,8 +323,11 @@ impl Senders {
         }
     }
 
-    /// Wakes the sender when a peer resumes a paused replica, so that it need not wait for its next try.
+    /// Wakes the sender when a peer resumes a paused replica or has taken the old disks in, before its next try is due.
     pub fn resumed(&self, from: &Fqdn, vm: VmId) {
+        if let Some(sender) = self.ahead.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
+            sender.nudge.notify_one();
+        }
         if let Some(sender) = self.running.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
             sender.nudge.notify_one();
             let message =
