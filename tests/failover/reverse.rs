@@ -56,6 +56,7 @@ fn a_planned_failover_is_reversed_and_comes_home_by_delta() {
     assert!(wire < DISKS_BYTES / 5, "{wire}");
     assert!(folder.join("vda.raw").exists() && !folder.join("vm.toml").exists(), "set aside, and nothing removed");
     assert_eq!(status(r1)["right_to_run"], true);
+    assert!(!r1.log().contains("request_refused"), "the notice that the old disks are taken in is welcome");
 
     // Home, as planned, and the original direction again.
     failover(r1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
@@ -86,11 +87,13 @@ fn the_old_disks_become_a_point_of_the_time_at_which_the_vm_left() {
     runs(p1);
     enable(&p, &["--timeout", "55s"]);
     goes_on(r1);
-    let newest = || r1.cli(["point", "list", WORK]).as_array().unwrap().last().unwrap().clone();
-    let before = newest();
+    let listed = || r1.cli(["point", "list", WORK]).as_array().unwrap().clone();
+    let before = listed().pop().unwrap();
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
-    at_step(r1, "running");
-    let left = newest();
+    let started = at_step(r1, "running");
+    // The failed-over VM gets points of its own, so the one that it started from is not the newest.
+    goes_on(r1);
+    let left = listed().into_iter().find(|point| point["point"] == started["point"]).unwrap();
     failover(r1, &["reverse", WORK, "--timeout", "55s"]).unwrap();
     is(p1, "replica");
     goes_on(p1);
