@@ -50,11 +50,12 @@ fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabl
     assert_eq!((points(r1).unwrap(), &r1.cli(["vm", "show", WORK])["connection_point"]), (kept, &Q_CAP.into()));
     r1.cli(["vm", "resume", WORK]);
     goes_on(r1);
-    let told = eventually(LONG, "the first one to be told", || {
+    // Until its sender tries again, it is critical because of the pause.
+    eventually(LONG, "the first one to be told", || {
         let shown = p1.cli(["vm", "show", WORK]);
-        if shown["health"] == "critical" { Ok(shown["health_reasons"].to_string()) } else { Err(shown.to_string()) }
+        let is_told = shown["health"] == "critical" && shown["health_reasons"].to_string().contains(Q_CAP);
+        if is_told { Ok(()) } else { Err(shown.to_string()) }
     });
-    assert!(told.contains(Q_CAP), "{told}");
 
     q.first().cli(["vm", "set", WORK, "--recovery-points", "0"]);
     eventually(LONG, "the first one's last point to stay alone beside the newest", || match points(r1) {
