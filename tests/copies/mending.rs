@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::PathBuf;
 
 use landfall_kit::process::{Node, eventually};
+use landfall_replica::folder::Manifest;
 use serde_json::{Value, json};
 
 use crate::pair::{held_by, in_sync, other, reasons, replicated};
@@ -118,7 +119,9 @@ fn a_flipped_bit_is_repaired_out_of_the_other_copy_and_where_both_have_one_the_p
 fn spoil(node: &Node, head: u64) -> PathBuf {
     let shown = node.cli(["vm", "show", WORK]);
     let folder = node.storage_path().join(shown["uuid"].as_str().unwrap());
-    let file = folder.join(format!("vda-{head:020}.qcow2"));
+    // A point for which the guest wrote nothing has the file of an earlier one.
+    let manifest = Manifest::load(&folder.join("manifest")).unwrap().unwrap();
+    let file = folder.join(&manifest.point(head).unwrap().disks[0].file);
     let before = fs::metadata(&file).unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
     let open = File::options().write(true).open(&file).unwrap();
@@ -179,7 +182,8 @@ fn a_point_that_is_damaged_beyond_repair_keeps_its_replica_neither_from_moving_n
     to.cli(["vm", "move", WORK, "--to", to.name(), "--timeout", "120s"]);
     held_by(to, to.name());
     assert!(states(to).iter().all(|state| state == "damaged"), "{:?}", states(to));
-    assert!(events(to).contains("point_damaged"), "{}", events(to));
+    // The move ends with its commit, and the event follows the old holder's answer.
+    eventually(LONG, "the damage to be told", || events(to).contains("point_damaged"));
     let failure = to.try_cli(["failover", "test", WORK]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "damaged"), "{failure}");
 
