@@ -51,7 +51,8 @@ fn a_holder_that_dies_within_the_initial_copy_is_replaced_at_once() {
         let receives = events.iter().any(|event| event["kind"] == "replica_receiving");
         if receives { Ok(()) } else { Err(format!("{events:?}")) }
     });
-    let epoch = number(&left.cli(["vm", "locate", WORK])["epoch"]);
+    // The witness makes a majority, so this host may apply the placement later.
+    let epoch = number(&eventually(SOON, "the placement", || left.try_cli(["vm", "locate", WORK]))["epoch"]);
     assert_eq!(left.cli(["point", "list", WORK]), Value::Array(Vec::new()));
     lost.lose();
     p.first().cli(["vm", "set", WORK, "--limit", "unlimited"]);
@@ -79,6 +80,10 @@ fn holder_dies(p: &Cluster, r: &Cluster) {
     let epoch = number(&left.cli(["vm", "locate", WORK])["epoch"]);
     let known = left.cli(["point", "list", WORK]);
     let known = number(&known.as_array().unwrap().last().unwrap()["point"]);
+    // A point is listed before it is acknowledged, and until then its number may be used again.
+    eventually(SOON, "the primary to know that point", || {
+        p.first().cli(["vm", "show", WORK])["durable_point"]["point"].as_u64() >= Some(known)
+    });
     lost.lose();
 
     let at = eventually(LONG, "the replica to get a new home", || {

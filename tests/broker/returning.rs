@@ -172,8 +172,10 @@ fn a_chosen_node_that_dies_before_the_primary_connects_is_not_waited_for() {
     let before = r.first().cli(["vm", "locate", vm.name()]);
     let lost = r.node(&text(&before["node"]));
     assert!(lost.events().iter().all(|event| event["kind"] != "replica_receiving"), "{:?}", lost.events());
-    lost.lose();
     let left = r.data_nodes().find(|node| node.name() != lost.name()).unwrap();
+    // The witness makes a majority, so this host may apply the placement later.
+    eventually(SOON, "the placement", || left.try_cli(["vm", "locate", vm.name()]));
+    lost.lose();
     assert_eq!(left.cli(["vm", "locate", vm.name()]), before, "nobody has connected, and nothing has moved");
     p1.cli(["vm", "resume", vm.name()]);
     let after = eventually(LONG, "the primary to be given another host", || {

@@ -24,7 +24,8 @@ fn a_founder_without_its_store_founds_nothing_and_joins_anew_as_it_is_told() {
     let told = ends(founder, "store_missing");
     assert!(told.contains(&*store.to_string_lossy()), "{told}");
     assert!(!store.exists(), "nothing is made in its place");
-    assert_ne!(owner(other), founder.name());
+    // A hand-over to the third host does not wait for this one.
+    eventually(SOON, "another owner", || owner(other) != founder.name());
 
     fs::rename(&away, &store).unwrap();
     founder.start();
