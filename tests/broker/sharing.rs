@@ -42,7 +42,7 @@ fn a_primary_over_its_quota_waits_alone_and_goes_on_with_a_larger_one() {
     eventually(LONG, "the first point", || newest(r1, BIG));
 
     let content = random_bytes(8 << 20, 6);
-    q1.cli(["vm", "pause", BIG]);
+    q1.cli(["vm", "pause", BIG, "--wait"]);
     std::fs::File::options().write(true).open(&disk).unwrap().write_all_at(&content, 0).unwrap();
     q1.cli(["vm", "resume", BIG]);
     says_over_quota(q1, "9.0 MiB");

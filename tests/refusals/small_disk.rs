@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 
 use landfall_kit::content::random_bytes;
-use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair};
+use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair};
 use landfall_kit::say_skipped;
 use landfall_replica::folder::Manifest;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
@@ -153,7 +153,7 @@ fn the_primary_that_takes_most_leaves_the_last_room_to_the_other() {
         File::options().write(true).open(disk).unwrap().write_all(&random_bytes(bytes, 7)).unwrap();
     };
     let fault = || q.first().cli(["vm", "show", "big"])["fault"].clone();
-    q.first().cli(["vm", "pause", "big"]);
+    q.first().cli(["vm", "pause", "big", "--wait"]);
     rewrite(&big, 8 << 20);
     q.first().cli(["vm", "resume", "big"]);
     eventually(LONG, "the larger one to wait", || fault()["code"] == "room_kept");
@@ -174,7 +174,10 @@ fn points_leave_room_for_the_night_and_can_be_removed() {
         return;
     };
     start(&r);
-    let p = cluster("P", &["p1"]).start();
+    // Idle cycles make points too: at 300 ms they can push the written ones out before the storage is full.
+    let mut slower = NodeSpec::new("p1");
+    slower.config.insert("testing".to_owned(), toml::toml! { interval_ms = 1000 }.into());
+    let p = cluster("P", &[]).spec(slower).start();
     let p1 = p.first();
     pair(&p, &r);
     r1.cli(["settings", "set", "replication_enabled=true", "keep_days=7d"]);
