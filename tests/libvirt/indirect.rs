@@ -80,9 +80,11 @@ fn a_helper_that_libvirt_starts_too_late_is_ended() {
     listed(p.first());
     let name = "landfall-helper-1";
     let late = xml(name, &[], "").replace(&uuid(name), "1a9dfa11-0001-4000-8000-000000000001");
-    host.virsh(&["create", path(&machine.file("late.xml", &late)), "--paused"]);
+    let late = machine.file("late.xml", &late);
+    // libvirt lists it while it starts, and the start fails if the VM service ends it that early.
+    eventually(LONG, "the helper to start", || host.try_virsh(&["create", path(&late), "--paused"]));
     eventually(LONG, "no helper", || helpers(host).is_empty());
-    assert_eq!(host.virsh(&["list", "--name"]), MAIL);
+    assert_eq!(host.domains(&["--name"]), [MAIL]);
 }
 
 #[derive(Clone, Copy, Debug)]
