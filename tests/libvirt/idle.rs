@@ -44,7 +44,10 @@ fn idle_cycles_start_no_job_and_lose_no_write() {
 
     // The weekly check reads the disk of an idle VM too.
     let sender = p1.data_dir().join("senders").join(uuid(MAIL));
-    fs::write(sender.join("tracking-checked"), "1").unwrap();
+    // By a rename: a cycle that finds the file empty begins a new week.
+    let overdue = p1.data_dir().join("overdue");
+    fs::write(&overdue, "1").unwrap();
+    fs::rename(overdue, sender.join("tracking-checked")).unwrap();
     shows(p1, "the weekly check", |shown| shown["reading"]["read_whole"]["code"] == "weekly_check");
 
     goes_on(r.first());
