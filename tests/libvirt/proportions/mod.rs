@@ -168,6 +168,11 @@ impl Story<'_> {
             story.type_for_each("vm resume VM");
             story.type_for_each("failover planned VM --yes");
         });
+        // The later points may all be home's, from before the handover.
+        for vm in VMS {
+            let runs = || self.away.host.try_virsh(&["domstate", vm]).is_ok_and(|state| state == "running");
+            eventually(LONG, "it to run at the other site", runs);
+        }
         self.guests.iter_mut().for_each(|guest| guest.machine.host = self.away.host);
         self.measure("night of an outage", 2 * NIGHT, 0, |story| {
             story.guests.iter_mut().for_each(|guest| guest.write(NIGHT))
