@@ -1,6 +1,9 @@
 //! How large the demo's disks are, and how short its intervals.
 
 use std::path::PathBuf;
+use std::time::Duration;
+
+use landfall_vm::guest::RECORD;
 
 use crate::hooks::Demo;
 
@@ -34,5 +37,10 @@ impl Scale {
             return Self { disk, image_bytes: 24 * MIB, guest_bytes: 4 * MIB, pause_us: 50_000, interval_ms: 250 };
         }
         Self { disk, image_bytes: 52 * MIB, guest_bytes: 6 * MIB, pause_us: 40_000, interval_ms: 400 }
+    }
+
+    /// The most bytes that the guest writes in `time`.
+    pub fn written_in(&self, time: Duration) -> u64 {
+        time.as_micros() as u64 / self.pause_us * RECORD as u64
     }
 }

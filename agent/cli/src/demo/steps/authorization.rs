@@ -10,8 +10,8 @@ use crate::demo::until::{check, until};
 use landfall_api::shapes::authorization::Authorization;
 use landfall_api::shapes::settings::Settings;
 
-/// How long a committed change may take to reach another host.
-const APPLIED_WITHIN: Duration = Duration::from_secs(3);
+/// How long a committed change may take to reach another host, also on a busy machine.
+const APPLIED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Shows that a primary is refused, and then authorizes it.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {

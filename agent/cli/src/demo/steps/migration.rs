@@ -11,7 +11,6 @@ use crate::demo::scenario::{Scenario, doing, short};
 use crate::demo::until::{check, io, until};
 use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::authorization::Authorization;
-use landfall_vm::guest::RECORD;
 
 /// How long a migration and the first point after it may take.
 const MIGRATED_WITHIN: Duration = Duration::from_secs(40);
@@ -68,7 +67,7 @@ async fn migrate(scenario: &Scenario, from: &str, to: &str) -> Result<(), Refusa
         bytes(total),
         sent as f64 * 100.0 / total as f64
     ));
-    let written = began.elapsed().as_micros() as u64 / scenario.scale.pause_us * RECORD as u64;
+    let written = scenario.scale.written_in(began.elapsed());
     check(sent < total / PART + written, || format!("{to} sent {sent} of {total} bytes; {written} were written"))?;
     let (still, same) = (scenario.locate("r1").await?, table(scenario, "r1").await?);
     check(still == at && same == entries, || format!("Cluster-R has changed: {still:?} instead of {at:?}, {same:?}"))?;

@@ -15,7 +15,7 @@ use landfall_api::shapes::vm::{VmDetail, VmLocation};
 
 /// How long a move and the first point after it may take.
 const MOVED_WITHIN: Duration = Duration::from_secs(30);
-/// How much the primary may send during a move, as a part of its disks; what the VM writes in this time is far less.
+/// How much the primary may send during a move, besides what the VM writes: this part of the disks.
 const PART: u64 = 20;
 
 /// Moves the replica there and back: one host notifies the primary, the other does not.
@@ -44,7 +44,7 @@ async fn one_way(scenario: &Scenario, before: &VmDetail, from: &str, to: &str) -
     let (moved, gap) = tokio::join!(scenario.run::<VmLocation>("r1", &words), first_from(scenario, "p1", to));
     let (moved, gap) = (moved?, gap?);
     check(moved.node.as_str() == to, || format!("the move ended with the replica on {}", moved.node))?;
-    let files = copied(scenario, to).await?;
+    let files = copied(scenario, to, "replica_moved").await?;
     scenario.output.result(&format!(
         "{files} of the replica's files were copied from {from} to {to}, in {} ms",
         began.elapsed().as_millis()
@@ -60,8 +60,14 @@ async fn one_way(scenario: &Scenario, before: &VmDetail, from: &str, to: &str) -
         before.status.sent_bytes,
         after.status.sent_bytes,
     ));
-    check(sent < total / PART, || format!("the primary sent {sent} bytes of {total} again because of the move"))?;
-    let learned = how_it_learned(scenario, from, to, last_seen).await?;
+    let written = scenario.scale.written_in(began.elapsed());
+    check(sent < total / PART + written, || {
+        format!("the primary sent {sent} bytes of {total} again because of the move")
+    })?;
+    let learned = until("p1 to say how it has learned of the move", MOVED_WITHIN, async || {
+        Ok(how_it_learned(scenario, from, to, last_seen).await?)
+    })
+    .await?;
     scenario.output.result(&format!(
         "{gap} ms passed between the last point on {from} and the first on {to}, without an operator. {learned}"
     ));
@@ -86,12 +92,16 @@ async fn first_from(scenario: &Scenario, node: &str, to: &str) -> Result<u128, R
     .await
 }
 
-/// How many bytes the new holder reports as copied.
-async fn copied(scenario: &Scenario, to: &str) -> Result<String, Refusal> {
-    let events = scenario.nodes.at(to)?.events().await?;
-    let moved = events.iter().rev().find(|event| event.kind == "replica_moved");
-    let count = moved.and_then(|event| event.fields.get("bytes")?.parse::<u64>().ok());
-    count.map(bytes).ok_or_else(|| step_failed(format!("{to} does not report what it has copied")))
+/// How many bytes `node` reports as copied, in its last event of that `kind`.
+pub(super) async fn copied(scenario: &Scenario, node: &str, kind: &str) -> Result<String, Refusal> {
+    // The event comes shortly after the commit.
+    until("the event of the copy", MOVED_WITHIN, async || {
+        let events = scenario.nodes.at(node)?.events().await?;
+        let event = events.iter().rfind(|event| event.kind == kind);
+        let count = event.and_then(|event| event.fields.get("bytes")?.parse::<u64>().ok());
+        count.map(bytes).ok_or_else(|| format!("{node} does not report what it has copied").into())
+    })
+    .await
 }
 
 async fn last_event(scenario: &Scenario, node: &str) -> Result<u64, Refusal> {

@@ -7,6 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::message::control::PointState;
 
 use super::clusters;
+use super::replica_move::copied;
 use crate::demo::output::bytes;
 use crate::demo::scenario::{Scenario, doing};
 use crate::demo::until::{check, until};
@@ -35,7 +36,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.result(&format!(
         "{} ms later, {left} is in the in-sync set. It copied {} from {dead}; p4 still sends everything only once",
         began.elapsed().as_millis(),
-        copied(scenario, left).await?
+        copied(scenario, left, "copy_joined").await?
     ));
     let before = until("a point that is on both", COPIED_WITHIN, async || {
         let vm = scenario.show("p4").await?;
@@ -70,18 +71,6 @@ async fn both(scenario: &Scenario, node: &str) -> Result<(), Refusal> {
         let vm = scenario.show(node).await?;
         let names: Vec<&str> = vm.status.in_sync.iter().map(|node| node.as_str()).collect();
         if names.len() == 2 { Ok(()) } else { Err(names.join(" ").into()) }
-    })
-    .await
-}
-
-/// How many bytes `node` reports as copied.
-async fn copied(scenario: &Scenario, node: &str) -> Result<String, Refusal> {
-    // The event comes shortly after the commit.
-    until("the event of the copy", COPIED_WITHIN, async || {
-        let events = scenario.nodes.at(node)?.events().await?;
-        let joined = events.iter().rev().find(|event| event.kind == "copy_joined");
-        let count = joined.and_then(|event| event.fields.get("bytes")?.parse::<u64>().ok());
-        count.map(bytes).ok_or_else(|| format!("{node} does not report what it has copied").into())
     })
     .await
 }
@@ -124,7 +113,7 @@ async fn returned(scenario: &Scenario, dead: &str, left: &str) -> Result<(), Ref
     node.answers().await?;
     clusters::seen(scenario, left, 3, 2).await?;
     both(scenario, left).await?;
-    let lacked = copied(scenario, dead).await?;
+    let lacked = copied(scenario, dead, "copy_joined").await?;
     scenario.output.command(left, &format!("vm show {WORKLOAD}"));
     scenario.output.result(&format!("r1 and r2 are in sync again; only what {dead} lacked was copied, {lacked}"));
     Ok(())
