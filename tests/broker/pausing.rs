@@ -34,7 +34,7 @@ fn a_vm_paused_at_either_side_sends_nothing_through_restarts_and_moves_and_then_
 fn a_timed_pause_ends_without_its_script_and_shortens_no_other() {
     let (p, r) = one_to_one();
     let p1 = p.first();
-    let shown = p1.cli(["vm", "pause", WORK, "--for", "3s", "--wait"]);
+    let shown = p1.cli(["vm", "pause", WORK, "--for", "10s", "--wait"]);
     assert!(shown["notes"].to_string().contains("its pause ends at"), "{shown}");
     p1.restart_agent();
     goes_on(r.first(), WORK);
@@ -45,6 +45,24 @@ fn a_timed_pause_ends_without_its_script_and_shortens_no_other() {
     assert!(shown["notes"].to_string().contains("--for does not end the pause"), "{shown}");
     quiet(&r);
     assert_eq!(p1.cli(["vm", "show", WORK])["state"], "suspended");
+}
+
+#[test]
+fn a_refusal_that_is_over_is_not_shown_during_the_long_copy_that_follows() {
+    let r = replicas().node("r1").start();
+    let p = primaries(&["p1"]).start();
+    join_up(&p, &r);
+    let (p1, r1) = (p.first(), r.first());
+    put(&workload(WORK), p1);
+    // At 0.1 Mbit/s the copy outlasts the test.
+    p1.cli(["vm", "enable", WORK, "--to", R_CAP, "--limit", "0.1", "--start", "+1h"]);
+    r1.cli(["vm", "pause", WORK]);
+    p1.cli(["vm", "resume", WORK]);
+    let fault = || p1.cli(["vm", "show", WORK])["fault"].clone();
+    eventually(LONG, "the refusal", || fault()["code"] == "paused_at_replica");
+    r1.cli(["vm", "resume", WORK]);
+    eventually(LONG, "the refusal to be forgotten", || fault().is_null());
+    assert_eq!(r1.cli(["point", "list", WORK]), Value::Array(Vec::new()));
 }
 
 #[test]

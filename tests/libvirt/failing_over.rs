@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use landfall_kit::process::eventually;
+use landfall_kit::process::{as_soon_as, eventually};
 
 use crate::guest::System;
 use crate::machine::{Disk, Machine, path, xml};
@@ -173,16 +173,17 @@ fn the_uefi_variables_that_libvirt_has_made_arrive_at_the_other_site() {
     assert!(fs::read(there).unwrap() == variables);
     drop(trap);
     allow_return(&p);
-    let (trap, returning) = (Trap::set(away, "backup-begin"), Trap::set(home, "undefine"));
+    let returning = Trap::set(home, "undefine");
     eventually(LONG, "the reversal", || r.first().try_cli(["failover", "reverse", MAIL]));
     let returning = returning.sprung();
     let listed = p.first().call_within(Duration::from_secs(15), ["vm", "list"]).stdout;
     assert!(listed.contains("replica"), "it answers while the old disks are taken in: {listed}");
     drop(returning);
-    let _comparing = trap.sprung();
-    let shown = r.first().cli(["vm", "show", MAIL]);
-    assert!(shown["fault"].is_null(), "the wait for the other site is over: {shown}");
+    as_soon_as(LONG, "the old disks to be a point", || p.first().log().contains("failover_returned"));
+    assert_eq!(p.first().cli(["vm", "show", MAIL])["stale_disks"][0], path(&machine.folder.join("vda.qcow2")));
+    shows(r.first(), "the wait for the other site to end", |shown| {
+        shown["role"] == "primary" && shown["fault"].is_null()
+    });
     assert_eq!(away.virsh(&["domstate", MAIL]), "running");
     assert!(file.exists(), "the old copy keeps its own");
-    assert_eq!(p.first().cli(["vm", "show", MAIL])["stale_disks"][0], path(&machine.folder.join("vda.qcow2")));
 }

@@ -88,7 +88,7 @@ impl Failover {
         })
         .await?;
         self.close_failovers(&replica, end, uses(&self.node, vm).await).await?;
-        // From the commit on `vm show` calls the VM a replica, and must not name its old disks as in use.
+        // `vm show` goes by the reports, and must not name the old disks as in use once they are a point.
         self.node.vms.until_set_aside(vm).await;
         match taken {
             Some(taken) => {
