@@ -91,10 +91,11 @@ fn a_large_volume_is_compared_after_a_start_without_a_job() {
         trap.sprung()
     };
     let trap = restart(1);
-    has_no_job(host);
+    // Before anything slow: the reader waits only seconds for a silent libvirt.
     let agent = format!("/proc/{}/fd", p.first().agent_id().unwrap());
     let mut open = fs::read_dir(agent).unwrap().flatten().filter_map(|file| fs::read_link(file.path()).ok());
     assert!(open.all(|file| path(&file) != volume.device), "a reader that waits holds the volume");
+    has_no_job(host);
     host.virsh(&["destroy", MAIL, "--graceful"]);
     machine.start();
     drop(trap);
