@@ -113,13 +113,20 @@ impl Drop for Clones {
 }
 
 impl Freeze {
-    /// Notes that the VM is about to be stopped; refused where that cannot be told to the next life of the service.
-    pub(super) fn stopping(&self, session: Session, now: Time) -> Result<(), Refusal> {
+    /// Stops the VM; refused where that cannot be told to the next life of the service.
+    pub(super) fn stop(&self, session: Session, clock: &dyn Clock) -> Result<(), Refusal> {
+        let now = clock.now();
         let mut state = self.state.lock();
         self.mark.set()?;
         state.session = Some(session);
         state.since = Some(now);
-        Ok(())
+        drop(state);
+        let stopped = session.stand_still(clock, self.until.since(clock.now()));
+        // It has ended meanwhile, and may have let the VM go on before the last signal stopped it.
+        if self.state.lock().since.is_none() {
+            session.go_on();
+        }
+        stopped
     }
 
     /// Notes that the VM stood still before: somebody else stopped it, and the thaw does not let it go on.

@@ -55,9 +55,7 @@ pub(super) fn take(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refusal> {
             if session.is_still() {
                 freeze.found_still(session);
             } else {
-                freeze.stopping(session, inner.options.clock.now())?;
-                let left = freeze.until.since(inner.options.clock.now());
-                session.stand_still(&*inner.options.clock, left)?;
+                freeze.stop(session, &*inner.options.clock)?;
             }
             running(inner, &mut core, freeze, &files, clones)
         }

@@ -139,7 +139,7 @@ impl Vm {
                 locker = locker.or_else(|| found().map(|holder| foreign::locked(&disk.path, &holder.name)));
             }
         }
-        if writer.is_some() && core.group.is_none() {
+        if is_written && core.group.is_none() {
             core.renumber(inner);
         }
         let mut fault = core.fault().or(image_fault).or(locker);

@@ -68,6 +68,53 @@ async fn a_frozen_vm_writes_no_byte_until_it_is_thawed() {
     service.stop(vm_id(1)).await.unwrap();
 }
 
+/// Ends a freeze whenever it is read, as its timer can at any moment.
+struct Ending(Arc<freeze::Freeze>);
+
+impl std::fmt::Debug for Ending {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Ending")
+    }
+}
+
+impl Clock for Ending {
+    fn now(&self) -> Time {
+        self.0.end(&*TestClock::shared());
+        Time::default()
+    }
+
+    fn wall(&self) -> UnixMillis {
+        UnixMillis(0)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_freeze_that_ends_while_it_stops_the_vm_lets_it_go_on() {
+    let path = tempfile::tempdir().unwrap();
+    let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
+    let vm = service.find(vm_id(1)).unwrap();
+    let session = vm.core.lock().group.as_ref().unwrap().session;
+    let freeze = service.inner.freezes.open(FreezeId(1), &vm, Time(LONG), Mark::of(path.path(), vm.id)).unwrap();
+    freeze.stop(session, &Ending(freeze.clone())).unwrap();
+    progress(&folder).await;
+    service.stop(vm_id(1)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_dead_guest_of_a_vm_is_no_stranger_who_writes() {
+    let path = tempfile::tempdir().unwrap();
+    let (service, _) = service_with_guest(path.path(), options("p1", path.path())).await;
+    let vm = service.find(vm_id(1)).unwrap();
+    let writers = foreign::writers(&vm.core.lock().prints.iter().flatten().map(|print| print.file).collect());
+    assert!(!writers.is_empty());
+    service.stop(vm_id(1)).await.unwrap();
+    service.inner.scan().await.unwrap();
+    let _no_scan = service.inner.scans.lock().await;
+    let run = vm.shown().run;
+    vm.check(&service.inner, &vm::MachineView { writers, ..Default::default() });
+    assert_eq!(vm.shown().run, run);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_freeze_that_nobody_thaws_ends_by_itself_and_has_not_held() {
     let path = tempfile::tempdir().unwrap();
