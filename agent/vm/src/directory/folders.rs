@@ -25,6 +25,12 @@ pub(super) struct Found {
 
 /// Every folder of `path` with a `vm.toml`. Those that are `known` are read however many there are.
 pub(super) fn read_all(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, Found>, Refusal> {
+    let found = read_once(path, known)?;
+    // A folder that is renamed meanwhile is found under neither name, and its VM would be ended.
+    if known.iter().all(|folder| found.contains_key(folder)) { Ok(found) } else { read_once(path, known) }
+}
+
+fn read_once(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, Found>, Refusal> {
     let unusable = |error: &std::io::Error| unreadable(&path.display().to_string(), error);
     let mut found = BTreeMap::new();
     let mut room = FOLDERS_MAX.saturating_sub(known.len());

@@ -44,6 +44,21 @@ async fn a_folder_that_is_renamed_within_its_path_goes_on_running() {
     service.stop(vm_id(1)).await.unwrap();
 }
 
+#[test]
+fn a_folder_that_is_renamed_while_all_are_read_is_found() {
+    let path = tempfile::tempdir().unwrap();
+    let folder = |number: u128| path.path().join(number.to_string());
+    (1..=30).for_each(|number| write_vm(&folder(number), number, &[]));
+    for first in 1..=60 {
+        let known = (first..first + 30).map(folder).collect();
+        let found = std::thread::scope(|scope| {
+            scope.spawn(|| fs::rename(folder(first), folder(first + 30)).unwrap());
+            crate::directory::folders::read_all(path.path(), &known).unwrap()
+        });
+        assert!(found.contains_key(&folder(first)) || found.contains_key(&folder(first + 30)), "round {first}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn one_identity_in_two_folders_is_told_of_both_and_the_second_never_starts() {
     let path = tempfile::tempdir().unwrap();
