@@ -102,10 +102,13 @@ impl Inner {
         for replica in replicas {
             let folder = replica.core.lock().folder.clone();
             let failed = |error: std::io::Error| unreadable(&folder.display().to_string(), &error);
-            match std::fs::remove_file(folder.join(vm_file::VM_FILE)) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
-                _ => durable::sync_folder(&folder).map_err(failed)?,
-            }
+            // A VM stays listed for a moment after an earlier call has removed its folder.
+            let unless_gone = |done: std::io::Result<()>| match done {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(failed(error)),
+                _ => Ok(()),
+            };
+            unless_gone(std::fs::remove_file(folder.join(vm_file::VM_FILE)))?;
+            unless_gone(durable::sync_folder(&folder))?;
             if replica.shown().role != VmRole::Replica {
                 for log in launch::LOGS {
                     _ = std::fs::remove_file(folder.join(log));
