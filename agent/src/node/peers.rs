@@ -228,6 +228,14 @@ pub async fn announce_moved(node: &Node, state: &State, primary: &Fqdn, notice: 
     }
 }
 
+/// Tells the primary of `vm`, if this site has its replica, that it may send. Any of its hosts may be the sender.
+pub(crate) fn announce_resumed(node: &Node, vm: VmId) {
+    let state = node.state();
+    let Some(primary) = state.replicas.get(&vm).map(|replica| replica.primary.clone()) else { return };
+    let from = node.clone();
+    node.tasks.spawn(async move { announce_moved(&from, &state, &primary, question::resumed(vm)).await });
+}
+
 /// A peer's node is waited for alone for one such part of its deadline; then the next one is asked as well.
 const PEER_PATIENCE_PARTS: u32 = 6;
 

@@ -330,8 +330,7 @@ impl Senders {
         }
         if let Some(sender) = self.running.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
             sender.nudge.notify_one();
-            let message =
-                format!("{from} has resumed the replication of {}, which was paused there", sender.primary.vm.name);
+            let message = format!("{from} is ready to receive {} now", sender.primary.vm.name);
             self.node.events.record(Happening::info("replica_resumed", message).vm(vm).node(&self.node.name));
         }
     }

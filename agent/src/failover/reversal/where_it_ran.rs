@@ -28,7 +28,7 @@ use crate::keep::replicas::files::allocated;
 use crate::keep::replicas::identity::seen_disks;
 use crate::node::blocking::blocking;
 use crate::node::peers;
-use crate::node::{assignment, question, sightings};
+use crate::node::{assignment, sightings};
 use crate::send::capture::image_of;
 use crate::send::record::Record;
 use landfall_api::events::Happening;
@@ -102,9 +102,8 @@ impl Failover {
         );
         self.node.events.record(Happening::info("failover_returned", message).vm(vm).node(&self.node.name));
         // The sender waits only for this. A lost notice is harmless: the sender retries automatically.
-        let state = self.node.state();
-        if let Some(peer) = state.peers.get(&replica.primary).filter(|_| state.rewound_under(vm).is_none()) {
-            drop(peers::first_answer(&self.node, peer, &question::resumed(vm)).await);
+        if self.node.state().rewound_under(vm).is_none() {
+            peers::announce_resumed(&self.node, vm);
         }
         Ok(())
     }

@@ -29,11 +29,7 @@ pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
     let node = &context.node;
     node.proposer.commit(Command::Resume(id)).await?;
     record_event(context, id, "replication_resumed", "is resumed on this side");
-    let state = node.state();
-    if let Some(primary) = state.replicas.get(&id).map(|replica| replica.primary.clone()) {
-        let (tasks, node) = (node.tasks.clone(), node.clone());
-        tasks.spawn(async move { peers::announce_moved(&node, &state, &primary, question::resumed(id)).await });
-    }
+    peers::announce_resumed(node, id);
     show(context, &id.into()).await
 }
 
