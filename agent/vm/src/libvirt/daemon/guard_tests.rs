@@ -1,13 +1,22 @@
 //! The guard ends what is left open, and reads its own lines.
 
+use std::io::Read;
+use std::os::unix::process::ExitStatusExt;
+
 use super::*;
+
+/// A process that waits for input that never comes. The kernel shows its `arguments` only once it runs.
+fn waiting(arguments: &[&str]) -> Child {
+    let mut command = Command::new("sh");
+    command.args(["-c", "echo; read line"]).args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    child
+}
 
 #[tokio::test]
 async fn what_is_still_open_when_the_pipe_ends_is_ended() {
-    // Waits for input that never comes, under the name of a socket.
-    let spawn =
-        |socket: &str| Command::new("sh").args(["-c", "read line", socket]).stdin(Stdio::piped()).spawn().unwrap();
-    let [mut left, mut ended, mut other] = ["lf-a", "lf-b", "lf-c"].map(spawn);
+    let [mut left, mut ended, mut other] = ["lf-a", "lf-b", "lf-c"].map(|socket| waiting(&[socket]));
     let pid = |child: &Child| child.id() as i32;
     let input = format!(
         "open server {} lf-a\nopen server {} lf-b\nnonsense\nended server {1} lf-b\nopen server {} lf-x\n",
@@ -18,7 +27,7 @@ async fn what_is_still_open_when_the_pipe_ends_is_ended() {
     let (sender, lines) = mpsc::channel(8);
     input.lines().for_each(move |line| sender.try_send(line.to_owned()).unwrap());
     end_all(&Virsh::new("qemu:///system"), left_open(lines, async |_| ()).await).await;
-    assert!(!left.wait().unwrap().success());
+    assert_eq!(left.wait().unwrap().signal(), Some(Signal::TERM.as_raw()));
     for still in [&mut ended, &mut other] {
         assert_eq!(still.try_wait().unwrap(), None, "it was ended before, or is another program");
         still.kill().unwrap();
@@ -29,8 +38,7 @@ async fn what_is_still_open_when_the_pipe_ends_is_ended() {
 #[tokio::test]
 async fn without_libvirt_it_ends_when_the_qemu_has() {
     let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0f7".parse().unwrap();
-    let words = ["-c", "read line", "qemu", "-uuid", &vm.to_string()];
-    let mut qemu = Command::new("sh").args(words).stdin(Stdio::piped()).spawn().unwrap();
+    let mut qemu = waiting(&["qemu", "-uuid", &vm.to_string()]);
     let (virsh, job) = (Virsh::new("qemu:///system?socket=/nowhere"), Armed::Job(vm, "lf-1".to_owned()));
     let mut ending = Box::pin(end(&virsh, &job));
     assert!(tokio::time::timeout(2 * AGAIN, &mut ending).await.is_err());
