@@ -46,11 +46,11 @@ fn no_cycle_meets_a_guest_that_shuts_down_and_a_failed_try_is_forgotten_once_it_
     let trap = Trap::set(host, "shutdown");
     p1.cli(["failover", "planned", MAIL, "--yes"]);
     let trap = trap.sprung();
+    let second_try = Trap::set(host, "shutdown");
+    Victim::Service.kill(trap, p1, host);
     // Counted now: a cycle logs its wait once, perhaps before the second try has asked the guest.
     let waits = || p1.log().matches("waits for its shutdown").count();
     let before = waits();
-    let second_try = Trap::set(host, "shutdown");
-    Victim::Service.kill(trap, p1, host);
     drop(second_try.sprung());
     until(p1, &status, |shown| !shown["fault"].is_null());
     oracle.write(&machine, "vda");

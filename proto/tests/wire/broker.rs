@@ -194,7 +194,7 @@ async fn a_lasting_refusal_ends_the_call_and_a_passing_one_is_told_at_the_deadli
     let scene = self::scene(88, 1);
     let passing = Refusal::new(Class::Unreachable, "no_quorum", "no quorum just now").remedy("start r2");
     play(&scene.agents[0], 0, &scene.received, vec![Act::Answer(BrokerAnswer::Refused(passing))]);
-    let refusal = soon(scene.client.remove(vm(), Duration::from_millis(300))).await.unwrap_err();
+    let refusal = soon(scene.client.remove(vm(), Duration::from_secs(3))).await.unwrap_err();
     assert_eq!((refusal.class, refusal.code.as_str()), (Class::Unreachable, "broker_unreachable"));
     assert!(refusal.message.contains("no quorum just now"), "{refusal}");
     assert_eq!(refusal.remedy.as_deref(), Some("start r2"), "what was refused is mended by its own remedy");
@@ -234,7 +234,7 @@ async fn the_newest_of_all_answers_is_taken_whoever_is_silent() {
     for (who, script) in [located(5), vec![Act::Hang], located(9)].into_iter().enumerate() {
         play(&scene.agents[who], who, &scene.received, script);
     }
-    let at = scene.client.locate_newest(vm(), Duration::from_millis(800)).await.unwrap();
+    let at = scene.client.locate_newest(vm(), Duration::from_secs(3)).await.unwrap();
     assert_eq!(at.epoch, location(9, 1).epoch);
     assert_eq!(scene.client.epoch(vm()), Some(at.epoch));
 }

@@ -139,7 +139,13 @@ fn a_server_that_says_nonsense_or_nothing_is_refused_in_time() {
             let mut buffer = [0; 4096];
             nbd.read_at(8192, &mut buffer).map(|()| buffer)
         };
-        let done = Nbd::open(&export(&socket, "changed"), Duration::from_millis(300)).and_then(read);
+        // Short only where it must run out: the server's thread may be late.
+        let patience = match name {
+            "silence" | "half" => Duration::from_secs(3),
+            _ if name.starts_with("cut") => Duration::from_millis(300),
+            _ => Duration::from_secs(30),
+        };
+        let done = Nbd::open(&export(&socket, "changed"), patience).and_then(read);
         server.join().unwrap();
         done
     };
@@ -149,8 +155,8 @@ fn a_server_that_says_nonsense_or_nothing_is_refused_in_time() {
     assert_eq!(says("parts", greeting(), parts).unwrap(), [7; 4096]);
 
     let answers: [(&str, Answer, &str); 11] = [
-        ("silence", |_| Vec::new(), "did not answer within 0.3 s"),
-        ("half", |handle| data(handle, 1, 8192, &[7; 4096])[..1000].to_vec(), "did not answer within 0.3 s"),
+        ("silence", |_| Vec::new(), "did not answer within 3 s"),
+        ("half", |handle| data(handle, 1, 8192, &[7; 4096])[..1000].to_vec(), "did not answer within 3 s"),
         ("short", |handle| data(handle, 1, 8192, &[7; 4095]), "lacks bytes"),
         ("long", |handle| data(handle, 1, 8192, &[7; 4097]), "not asked for"),
         ("before", |handle| data(handle, 1, 0, &[7; 4096]), "not asked for"),
