@@ -25,7 +25,7 @@ impl Level {
     pub const FIRST: Self = Self(1);
 
     /// What this version speaks. Raise it with the first new form after a release.
-    pub const OWN: Self = Self(7);
+    pub const OWN: Self = Self(8);
 
     /// Every level that this version speaks, the highest first.
     pub fn all() -> impl Iterator<Item = Self> {
