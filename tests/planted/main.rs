@@ -4,7 +4,7 @@
 //! test finds it, and with which words. That test is run in a process of its own that has the bug. It must fail, by itself
 //! and as foreseen: neither a crash elsewhere nor a run that never ends counts. A bug that survives fails this suite.
 //!
-//! `LANDFALL_PLANTED=NoVoteHold cargo test --workspace --lib -- a_returning_voter` runs a test with a bug by hand.
+//! `LANDFALL_PLANTED=NoVoteHold ./test --lib a_returning_voter` runs a test with a bug by hand.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod child;

@@ -1,6 +1,6 @@
 //! Golden bytes: what each message and each stored value looks like, for ever or until the format version rises.
 //!
-//! `LANDFALL_WRITE_GOLDEN=1 cargo test -p landfall-proto golden` writes the files anew. A difference in review is a
+//! `LANDFALL_WRITE_GOLDEN=1 ./test --test wire golden` writes the files anew. A difference in review is a
 //! format change: agents of both versions meet in every upgrade.
 
 use std::collections::{BTreeMap, BTreeSet};
