@@ -198,7 +198,7 @@ impl SimNet {
     }
 
     /// A hash of what was sent so far.
-    pub fn digest(&self) -> blake3::Hash {
+    pub fn digest(&self) -> u64 {
         self.lock().trace.digest()
     }
 

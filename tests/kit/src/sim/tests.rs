@@ -199,7 +199,7 @@ fn the_same_seed_gives_the_same_bytes_and_another_seed_others() {
         let (two, _) = story(seed);
         assert_eq!(one.first_difference(&two), None, "seed {seed} did not replay");
         assert_eq!(one.digest(), two.digest(), "seed {seed}");
-        digests.insert(*one.digest().as_bytes());
+        digests.insert(one.digest());
         lost += one.fates(|fate| fate == Fate::Lost);
         twice += one.fates(|fate| matches!(fate, Fate::Again(_)));
         cut += one.fates(|fate| fate == Fate::Cut);

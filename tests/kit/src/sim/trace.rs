@@ -1,6 +1,7 @@
 //! What went over a simulated network, in order, so that two runs can be compared.
 
 use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use std::time::Duration;
 const KEPT_MAX: usize = 1 << 20;
 
 /// What happened to a datagram.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fate {
     /// It arrives after this delay.
     Arrives(Duration),
@@ -29,7 +30,7 @@ pub enum Fate {
 }
 
 /// One datagram.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Datagram {
     /// When it was sent, since the network was made.
     pub at: Duration,
@@ -57,14 +58,13 @@ pub struct Trace {
     kept: Vec<Datagram>,
     count: u64,
     bytes: u64,
-    hasher: blake3::Hasher,
+    hasher: DefaultHasher,
 }
 
 impl Trace {
     pub(super) fn record(&mut self, mut datagram: Datagram, contents: &[u8]) {
         datagram.contents.copy_from_slice(&blake3::hash(contents).as_bytes()[..8]);
-        // The text form is the canonical one: it has every field, and equal text means equal fields.
-        self.hasher.update(datagram.to_string().as_bytes()).update(contents);
+        datagram.hash(&mut self.hasher);
         self.count += 1;
         self.bytes += contents.len() as u64;
         if self.kept.len() < KEPT_MAX {
@@ -72,9 +72,9 @@ impl Trace {
         }
     }
 
-    /// A hash of every byte sent, with its time, its way and its fate.
-    pub fn digest(&self) -> blake3::Hash {
-        self.hasher.finalize()
+    /// A hash of every byte sent, with its time, its way and its fate. Only one build's digests are comparable.
+    pub fn digest(&self) -> u64 {
+        self.hasher.finish()
     }
 
     /// How many datagrams were sent.
