@@ -47,7 +47,6 @@ use crate::keep::receive::Receiver;
 use crate::keep::replicas::Replicas;
 use crate::keep::replicas::leftovers;
 use crate::keep::transfer;
-use crate::node::Node;
 use crate::node::confirm::Confirmed;
 use crate::node::exclusion::Exclusion;
 use crate::node::gate::Gate;
@@ -58,6 +57,7 @@ use crate::node::propose::Proposer;
 use crate::node::tasks::TaskSet;
 use crate::node::vm_side::VmSide;
 use crate::node::workers::Supervisor;
+use crate::node::{Handles, Node};
 use crate::send::senders::Senders;
 use crate::serve::{self, Services};
 use crate::vms::context::AgentContext;
@@ -179,7 +179,7 @@ impl Membership {
         let hears = (down.subscribe(), seen.clone());
         let proposer = Proposer::new(me, consensus.clone(), owner.clone(), calls.clone(), &outside, hears.0, hears.1);
         let (twins, tasks) = (watch::Sender::new(Vec::new()), TaskSet::default());
-        let node = Node {
+        let node = Node::from(Handles {
             me,
             name: enrolment.node.clone(),
             config,
@@ -210,7 +210,7 @@ impl Membership {
             tasks: tasks.tasks(),
             supervisor: setup.supervisor,
             since: Instant::now(),
-        };
+        });
         renewal::know_the_time(&node);
         let control = context_of(&node, &identity_files);
         let membership =

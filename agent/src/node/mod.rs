@@ -73,9 +73,26 @@ use crate::node::vm_side::VmSide;
 use landfall_api::events::Events;
 use landfall_vm::config::NodeConfig;
 
-/// This node as a member of its cluster.
+/// This node as a member of its cluster. Nearly every task and request clones it, so it is one pointer.
 #[derive(Clone)]
-pub struct Node {
+pub struct Node(Arc<Handles>);
+
+impl From<Handles> for Node {
+    fn from(handles: Handles) -> Self {
+        Self(Arc::new(handles))
+    }
+}
+
+impl std::ops::Deref for Node {
+    type Target = Handles;
+
+    fn deref(&self) -> &Handles {
+        &self.0
+    }
+}
+
+/// What the clones of a [`Node`] share.
+pub struct Handles {
     /// Its identity.
     pub me: MemberId,
     /// Its name.
