@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_store::State;
+use landfall_vm::service::VmReport;
 use tokio::sync::watch;
 use tokio::time::Interval;
 
@@ -25,6 +26,8 @@ pub struct Changes {
     seen: Arc<State>,
     state: watch::Receiver<Arc<State>>,
     reported: watch::Receiver<Arc<Reported>>,
+    /// The VMs in the last report that caused a wake-up.
+    listed: Option<Arc<[VmReport]>>,
     follows_reports: bool,
 }
 
@@ -32,7 +35,14 @@ impl Changes {
     /// The changes at `node`, with a timeout of `every`.
     pub fn at(node: &Node, every: Duration) -> Self {
         let (look, reported) = (node.interval(every), node.vms.watch());
-        Self { look, seen: Arc::default(), state: node.consensus.watch_state(), reported, follows_reports: true }
+        Self {
+            look,
+            seen: Arc::default(),
+            state: node.consensus.watch_state(),
+            reported,
+            listed: None,
+            follows_reports: true,
+        }
     }
 
     /// The same, except for the reports of the VM service.
@@ -42,9 +52,20 @@ impl Changes {
 
     /// Waits for the next one; `None` if nothing can change any more, since the node is being stopped.
     pub async fn next(&mut self) -> Option<Changed> {
+        // The service reports at least once a second, mostly without a change.
+        let new_list = async {
+            loop {
+                self.reported.changed().await.ok()?;
+                let vms = Some(Arc::clone(&self.reported.borrow_and_update().vms));
+                if vms != self.listed {
+                    self.listed = vms;
+                    return Some(Changed::Anything);
+                }
+            }
+        };
         tokio::select! {
             _ = self.look.tick() => Some(Changed::Anything),
-            changed = self.reported.changed(), if self.follows_reports => changed.ok().map(|()| Changed::Anything),
+            changed = new_list, if self.follows_reports => changed,
             changed = self.state.changed() => {
                 changed.ok()?;
                 let now = Arc::clone(&self.state.borrow_and_update());

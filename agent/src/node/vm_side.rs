@@ -39,7 +39,7 @@ const LIST_PATIENCE: Duration = Duration::from_millis(500);
 pub struct Reported {
     at: Option<Time>,
     degraded: Option<String>,
-    vms: Arc<[VmReport]>,
+    pub(super) vms: Arc<[VmReport]>,
     storage: Vec<StorageReport>,
     first_seen: BTreeMap<VmId, Time>,
     /// The revision that it has acknowledged.

@@ -155,7 +155,7 @@ pub async fn fetch(node: &Node, identity_files: &IdentityFiles) -> Result<Option
 
 /// Has the owner end a rotation once everybody has followed, or has had the time to.
 pub fn start(node: &Node) {
-    let wake = Wake::every(CHECK_INTERVAL).while_owner();
+    let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| state.ca.rotation.is_some());
     node.start_worker("ca-rotation", wake, node, |node, ()| Box::pin(end_when_followed(node)));
 }
 

@@ -35,7 +35,7 @@ struct Memory {
 
 /// Has the owner empty the drained nodes.
 pub fn start(node: &Node) {
-    let wake = Wake::every(CHECK_INTERVAL).while_owner();
+    let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| !state.drained.is_empty());
     node.start_worker("draining", wake, node, |node, memory| Box::pin(empty_drained(node, memory)));
 }
 

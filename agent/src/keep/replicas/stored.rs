@@ -39,6 +39,9 @@ pub(super) const STAT_BLOCK: u64 = 512;
 /// How often a name that is already written is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How often a name is tried again while its replica has no files yet.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The files of one replica.
 #[derive(Clone, Debug)]
 pub struct Stored {
@@ -110,9 +113,10 @@ fn name_in(folder: &Path) -> Option<String> {
 
 /// Keeps the name of each VM beside the files of its replica here.
 pub fn start(replicas: &Replicas) {
-    replicas.node().start_worker("replica-names", Wake::on_change(CHECK_INTERVAL), replicas, |replicas, written| {
-        Box::pin(write_names(replicas, written))
-    });
+    let wake = Wake::on_commit(RETRY_INTERVAL).only_if(|state| !state.replicas.is_empty());
+    replicas
+        .node()
+        .start_worker("replica-names", wake, replicas, |replicas, written| Box::pin(write_names(replicas, written)));
 }
 
 async fn write_names(replicas: &Replicas, written: &mut BTreeMap<VmId, (String, Instant)>) {

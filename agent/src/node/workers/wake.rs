@@ -53,7 +53,7 @@ impl Wake {
         Self::new(Trigger::Commit, interval)
     }
 
-    /// The same, and at each report of the VM service.
+    /// The same, and whenever the VM service reports a change of its VMs.
     pub fn on_change(interval: Duration) -> Self {
         Self::new(Trigger::Change, interval)
     }
