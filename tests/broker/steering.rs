@@ -23,10 +23,7 @@ fn the_cap_moves_at_once_and_only_to_whom_can_own_it() {
         let (old, status) = (owner(at), at.cli(["broker", "status"]));
         let next = r.data_nodes().find(|node| node.name() != old).unwrap();
         // At any agent: the witness, too.
-        let asked = &r.nodes()[round % 3];
-        // The last move did not need the witness, which may hear of it later.
-        eventually(SOON, "the asked host to know the owner", || owner(asked) == old);
-        let moved = asked.cli(["broker", "move", next.name()]);
+        let moved = r.nodes()[round % 3].cli(["broker", "move", next.name()]);
         assert_eq!(moved["owner"], next.name());
         assert!(number(&moved["term"]) > number(&status["term"]), "{moved} {status}");
         gaps.push(number(&moved["gap_ms"]));

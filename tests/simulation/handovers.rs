@@ -65,6 +65,29 @@ fn the_cap_is_given_at_once() {
     each_seed("handovers::the_cap_is_given_at_once", 8, moves);
 }
 
+/// A node misses one move, and is needed for the next: it receives the command, or it is the target.
+async fn move_with_lagging_node(seed: u64) -> String {
+    let world = World::founded(seed, Weather::CALM).await;
+    world.pass(SETTLED).await;
+    let first = world.owner().expect("somebody owns the CAP");
+    let [second, lagging] = [1, 2].map(|offset| (first + offset) % NODES);
+    world.deafen(lagging);
+    asked(&world, first, second).await.unwrap().unwrap();
+    let (at, target) = if seed.is_multiple_of(2) { (lagging, first) } else { (second, lagging) };
+    let moved = asked(&world, at, target);
+    world.pass(Duration::from_millis(200)).await;
+    world.heal(&[]);
+    moved.await.unwrap().unwrap();
+    assert_eq!(world.owner(), Some(target));
+    world.check();
+    world.trace()
+}
+
+#[test]
+fn a_move_waits_for_a_node_that_has_missed_the_previous_one() {
+    each_seed("handovers::a_move_waits_for_a_node_that_has_missed_the_previous_one", 4, move_with_lagging_node);
+}
+
 /// Asks the owner to give the CAP to `next`, and goes on.
 fn asked(world: &World, owner: usize, next: usize) -> JoinHandle<Result<BrokerMoved, Refusal>> {
     let request = BrokerMove { to: world.node(next).name.clone() };

@@ -6,16 +6,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::Refusal;
 use landfall_proto::seam::{Clock, Time};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::node::Node;
+use crate::node::no_quorum::no_quorum;
+use crate::node::propose::COMMIT_DEADLINE;
 use crate::node::question;
 use crate::node::workers::Wake;
 
 /// How long the owner may take to answer.
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(1);
+
+/// The pause between the attempts of [`catch_up`].
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// When this node's state was last confirmed.
 #[derive(Clone)]
@@ -69,6 +75,17 @@ impl Confirmed {
 /// Whether everything that was committed when this was called is applied here now.
 pub async fn is_current(node: &Node) -> bool {
     ask(node).await.is_some()
+}
+
+/// Waits until this node knows the acting owner and has applied everything that is committed. A change of owner needs
+/// only a majority, so the other nodes learn of it later.
+pub async fn catch_up(node: &Node) -> Result<(), Refusal> {
+    let caught_up = async {
+        while !is_current(node).await {
+            sleep(RETRY_PAUSE).await;
+        }
+    };
+    timeout(COMMIT_DEADLINE, caught_up).await.map_err(|_| no_quorum())
 }
 
 /// Asks the owner; the time of asking, once everything committed by then is applied here.

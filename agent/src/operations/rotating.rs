@@ -11,6 +11,7 @@ use landfall_store::state::ROTATION_MOST;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::membership::rotation;
+use crate::node::confirm;
 use crate::node::no_quorum::no_quorum;
 use crate::node::propose::COMMIT_DEADLINE;
 use crate::node::question;
@@ -43,6 +44,7 @@ pub async fn rotate(context: &AgentContext, request: ClusterRotateCa) -> Result<
 /// Has the owner, whichever node it is, begin a rotation.
 async fn begin(context: &AgentContext, dry_run: bool) -> Result<(Vec<NodeName>, Position), Refusal> {
     let node = &context.node;
+    confirm::catch_up(node).await?;
     if node.owner.acting().is_some() {
         return rotation::begin(node, &context.identity_files, dry_run).await;
     }

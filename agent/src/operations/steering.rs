@@ -8,6 +8,7 @@ use landfall_proto::id::{MemberId, Term};
 use super::clusters::find;
 use crate::cluster::owner;
 use crate::node::Node;
+use crate::node::confirm;
 use crate::node::no_quorum::no_quorum;
 use crate::node::question;
 use landfall_api::shapes::broker::{BrokerMove, BrokerMoved};
@@ -29,6 +30,7 @@ pub async fn broker_move(node: &Node, request: BrokerMove) -> Result<BrokerMoved
 /// Has the owner hand the CAP over. Returns the new owner, its term, and the gap in milliseconds.
 pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId, Term, u64), Refusal> {
     let gap_ms = |gap: Duration| u64::try_from(gap.as_millis()).unwrap_or(u64::MAX);
+    confirm::catch_up(node).await?;
     if node.owner.acting().is_some() {
         let done = owner::order(node, to).await?;
         return Ok((done.owner, done.term, gap_ms(done.gap)));

@@ -15,7 +15,7 @@ use landfall_proto::id::{MemberId, Term};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::codes;
 use crate::decide::cluster::succession::{self, Heir};
@@ -34,6 +34,9 @@ const ACTS_DEADLINE: Duration = Duration::from_secs(2);
 /// The pause between two questions whether the next owner acts.
 const ACTS_INTERVAL: Duration = Duration::from_millis(10);
 
+/// How long the next owner may take to receive the entries that it lacks.
+const CATCH_UP_DEADLINE: Duration = Duration::from_secs(3);
+
 /// A completed owner change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerChanged {
@@ -48,6 +51,9 @@ pub struct OwnerChanged {
 /// Gives the CAP, which this node owns, to `to` or else to the best node. Refuses without a change if an operator
 /// should not give it to that node.
 pub async fn order(node: &Node, to: Option<MemberId>) -> Result<OwnerChanged, Refusal> {
+    if let Some(to) = to {
+        wait_while_behind(node, to).await;
+    }
     let own = node.owner.acting().ok_or_else(no_quorum)?;
     if to == Some(node.me) {
         return Ok(OwnerChanged { owner: node.me, term: own, gap: Duration::ZERO });
@@ -63,6 +69,18 @@ pub async fn order(node: &Node, to: Option<MemberId>) -> Result<OwnerChanged, Re
         None => succession::best(&heirs).ok_or_else(nobody)?,
     };
     give(node, heir, &heirs).await
+}
+
+/// Gives `member` time to receive the log entries that it lacks, for example those of the previous change of owner.
+async fn wait_while_behind(node: &Node, member: MemberId) {
+    let is_behind = |heir: &Heir| {
+        heir.member == member && succession::check_able(heir).is_err_and(|refusal| refusal.code == codes::NODE_BEHIND)
+    };
+    let mut status = node.consensus.watch_status();
+    let caught_up = async {
+        while node.owner.acting().is_some() && heirs(node).iter().any(is_behind) && status.changed().await.is_ok() {}
+    };
+    _ = timeout(CATCH_UP_DEADLINE, caught_up).await;
 }
 
 /// Hands the CAP, which this node owns, to `heir` of `heirs`; refused, with nothing changed, if that node cannot own
