@@ -94,7 +94,7 @@ fn a_failed_over_guest_is_told_its_addresses_once_and_again_at_the_next_failover
     ];
     holds(&test, &told);
     failover(r1, &["test", WORK, "--stop", "--timeout", "50s"]).unwrap();
-    eventually(LONG, "the test's images to be gone", || run_images(r1, "test").is_empty());
+    assert!(run_images(r1, "test").is_empty());
     assert!(!r1.vm_path().join(&test_uuid).exists());
 
     // For real.

@@ -110,8 +110,7 @@ fn every_verb_reaches_a_tick_also_after_a_move_and_the_holders_death() {
     let holder = story.r.node(listed["node"].as_str().unwrap());
     has_table(&run_images(holder, "test")[0], 2);
     typed(r1, "failover test VM --stop --wait");
-    // They go after their VM, and would be taken for the drill's.
-    eventually(LONG, "the test's images to be gone", || run_images(holder, "test").is_empty());
+    assert!(run_images(holder, "test").is_empty());
     typed(r1, &format!("site drill --before {} --keep --no-wait", times[3]));
     let drills = |node: &&Node| guests(node) == 1;
     has_table(&run_images(eventually(LONG, "the drill", || story.r.nodes().iter().find(drills)), "test")[0], 4);

@@ -1,9 +1,7 @@
 //! Test failover.
 
-use landfall_kit::process::eventually;
-
 use crate::stage::{
-    LONG, R_CAP, WORK, failover, goes_on, guests, node_of, paired, records, records_of_newest, refused, replicated,
+    R_CAP, WORK, failover, goes_on, guests, node_of, paired, records, records_of_newest, refused, replicated,
     run_images, runs, status, workload,
 };
 
@@ -45,7 +43,7 @@ fn a_test_runs_from_its_point_while_replication_goes_on_and_leaves_nothing() {
     assert_eq!(r1.kill_with_argument("write"), 1);
     assert!(records(r1, &images[0]) >= before, "it begins with what the point has");
     failover(r1, &["test", WORK, "--stop", "--wait"]).unwrap();
-    eventually(LONG, "the test's images to be gone", || run_images(r1, "test").is_empty());
+    assert!(run_images(r1, "test").is_empty());
     assert_eq!((status(r1)["step"].as_str(), guests(r1)), (Some("none"), 0));
     let listed = r1.cli(["vm", "list"]);
     assert_eq!(listed.as_array().unwrap().len(), 1, "{listed}");

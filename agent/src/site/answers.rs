@@ -91,6 +91,9 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
         MemberRequest::IsFree(_, vm) => pauses::check_free(context, vm).await.map(|()| done())?,
         MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| done())?,
         MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimating::usage_here(context, vm)).await?),
+        MemberRequest::HasTestFiles(_, vm, id) => {
+            MemberAnswer::HasTestFiles(Form, context.failover.has_test_files(vm, id).await?)
+        }
         _ => return Err(unknown_request()),
     }))
 }

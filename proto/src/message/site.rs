@@ -172,6 +172,8 @@ pub enum MemberRequest {
     DropBitmaps(Form<7>, VmId),
     /// What does this VM hold and write?
     Usage(Form<7>, VmId),
+    /// Do you still have files of this test failover of this VM?
+    HasTestFiles(Form<8>, VmId, PromotionId),
 }
 
 /// An export or a seed that is under way.
@@ -364,6 +366,8 @@ pub enum MemberAnswer {
     Verdict(Form<7>, Box<Verdict>),
     /// To Usage.
     Usage(Form<7>, VmUsage),
+    /// To HasTestFiles.
+    HasTestFiles(Form<8>, bool),
 }
 
 // The names under which these were released.

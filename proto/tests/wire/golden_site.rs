@@ -268,7 +268,7 @@ fn site_answers() -> [SiteAnswer; 6] {
     ]
 }
 
-fn job_requests() -> [MemberRequest; 28] {
+fn job_requests() -> [MemberRequest; 29] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         MemberRequest::Signs(vec![vm()]),
@@ -299,10 +299,11 @@ fn job_requests() -> [MemberRequest; 28] {
         MemberRequest::IsFree(Form, vm()),
         MemberRequest::DropBitmaps(Form, vm()),
         MemberRequest::Usage(Form, vm()),
+        MemberRequest::HasTestFiles(Form, vm(), promotion_id()),
     ]
 }
 
-fn job_answers() -> [MemberAnswer; 19] {
+fn job_answers() -> [MemberAnswer; 20] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -348,6 +349,7 @@ fn job_answers() -> [MemberAnswer; 19] {
             }],
         ),
         MemberAnswer::Usage(Form, usage()),
+        MemberAnswer::HasTestFiles(Form, true),
     ]
 }
 

@@ -20,6 +20,7 @@ use crate::node::changes::{Changed, Changes};
 use landfall_api::events::Happening;
 use landfall_replica::folder::closing::End;
 use landfall_replica::folder::run::tests_in;
+use landfall_replica::internal::has_test_files;
 use landfall_vm::service::VmRole;
 
 /// How long a folder counts as free of tests. A test in a storage that was unavailable is found that much later.
@@ -70,8 +71,16 @@ impl Failover {
             let looked: Vec<VmId> = folders.iter().map(|(vm, _)| *vm).collect();
             let Ok(found) = blocking(move || Ok(with_tests(&folders))).await else { continue };
             clean.found(looked, &found);
+            // A test that has no images yet can create them and end before the next search.
+            clean.vms.retain(|vm| state.vm(*vm).test.is_none());
             self.end_images(&state, found);
         }
+    }
+
+    /// Whether this node still has files of the test failover `id`.
+    pub(crate) async fn has_test_files(&self, vm: VmId, id: PromotionId) -> Result<bool, Refusal> {
+        let folders = self.replicas.test_folders(&self.node.state(), |other| other == vm);
+        blocking(move || Ok(folders.iter().any(|(_, folder)| has_test_files(folder, id)))).await
     }
 
     fn end_test_vms(&self, state: &State) {

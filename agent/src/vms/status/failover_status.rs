@@ -4,15 +4,17 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::message::control::{Point, RunFigures};
-use landfall_proto::model::{FailoverKind, Replica, Rival};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use landfall_proto::model::{FailoverKind, PromotionId, Replica, Rival};
 use landfall_store::State;
 
 use super::census::{self, name, resolve};
 use crate::decide::vms::next_step::without_host;
 use crate::decide::vms::view;
 use crate::failover::test_vm;
-use crate::node::vm_list;
+use crate::node::{question, vm_list};
 use crate::vms::actions::proofs::percent_behind;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
@@ -172,20 +174,30 @@ async fn figures(
     })
 }
 
-/// Whether any node that answers still has the VM of a test.
-pub(crate) async fn lists(context: &AgentContext, state: &State, vm: VmId) -> bool {
+/// Describes what is left of the test failover `id`, which has ended. Unreachable nodes are skipped, and nodes below
+/// level 8 report only the test VM.
+pub(crate) async fn remains_of_test(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    id: PromotionId,
+) -> Option<String> {
+    let node = &context.node;
     for member in state.members.values().filter(|member| !member.witness) {
-        let listed = if member.id == context.node.me {
-            context.node.vms.local()
+        let (listed, has_files) = if member.id == node.me {
+            (node.vms.local(), context.failover.has_test_files(vm, id).await == Ok(true))
         } else {
-            match vm_list::of_member(&context.node, member.id, FIGURES_DEADLINE).await {
-                Some(listed) => listed,
-                None => continue,
-            }
+            let Some(listed) = vm_list::of_member(node, member.id, FIGURES_DEADLINE).await else { continue };
+            let question = question::member(MemberRequest::HasTestFiles(Form, vm, id));
+            let answer = question.answer_of(node, member.id, FIGURES_DEADLINE).await;
+            (listed, matches!(answer, Some(MemberAnswer::HasTestFiles(_, true))))
         };
-        if listed.iter().any(|local| local.vm.id == vm) {
-            return true;
+        if listed.iter().any(|local| local.vm.id == test_vm(id)) {
+            return Some(format!("{} has not removed the test VM yet", member.node));
+        }
+        if has_files {
+            return Some(format!("{} has not deleted the test's images yet", member.node));
         }
     }
-    false
+    None
 }

@@ -79,6 +79,11 @@ fn runs_in(folder: &Path) -> Vec<(PromotionId, bool)> {
     runs.filter(|(id, _)| !branches_in(folder).contains(id)).collect()
 }
 
+/// The name of a run's folder while it is being created or deleted.
+pub(crate) fn partial_name(id: PromotionId, test: bool) -> String {
+    format!("{}{BEGUN}", run_name(id, test))
+}
+
 /// The tests whose images are in the folder of a replica, which need not be open.
 pub fn tests_in(folder: &Path) -> Vec<PromotionId> {
     runs_in(folder).into_iter().filter(|(_, test)| *test).map(|(id, _)| id).collect()
@@ -142,7 +147,7 @@ pub(super) fn is_record(folder: &Path, file: &Path) -> bool {
 pub(super) fn remove_run(folder: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
     files_in(folder)?.iter().try_for_each(|file| evidence.require(file))?;
     // By one rename first: a crash must not leave half of it under its name.
-    let going = folder.with_file_name(format!("{}{BEGUN}", run_name(id, false)));
+    let going = folder.with_file_name(partial_name(id, false));
     remove_folder(&going)?;
     if folder.exists() {
         durable::rename(folder, &going)?;
@@ -225,7 +230,7 @@ impl ReplicaStore {
         let folder = layout.path(&run_name(id, test));
         let known = self.runs.contains_key(&id);
         if !known {
-            let begun = layout.path(&format!("{}{BEGUN}", run_name(id, test)));
+            let begun = layout.path(&partial_name(id, test));
             remove_folder(&begun)?;
             fs::create_dir(&begun).map_err(|error| fault("create", &begun, &error))?;
             durable::replace(&begun.join(NEEDS), sequence.to_string().as_bytes())?;

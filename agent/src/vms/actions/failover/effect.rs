@@ -16,7 +16,7 @@ use crate::node::peers::first_answer;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
-use crate::vms::status::failover_status::{lists, status_of};
+use crate::vms::status::failover_status::{remains_of_test, status_of};
 use crate::vms::status::of_replicated;
 use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::next::Need;
@@ -61,7 +61,10 @@ pub(super) async fn wait(
             FailoverStep::Test { .. } | FailoverStep::Promote { .. } => {
                 at == Some(if runnable { Step::Running } else { Step::Stopped })
             }
-            FailoverStep::EndTest { id } => !lists(context, &state, test_vm(*id)).await,
+            FailoverStep::EndTest { id } => {
+                missing = remains_of_test(context, &state, vm, *id).await;
+                missing.is_none()
+            }
             FailoverStep::Depart { id } => {
                 missing = runs_there(context, &state, vm, *id).await?;
                 missing.is_none()

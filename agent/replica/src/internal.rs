@@ -1,0 +1,14 @@
+//! Items for Landfall's other crates. They are not part of the public API, and can change in any release.
+
+use std::path::Path;
+
+use landfall_proto::model::PromotionId;
+
+use crate::folder::run::{partial_name, tests_in};
+
+/// Whether a replica's `folder` has files of the test failover `id`, including files that are being created or deleted.
+pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {
+    // The folder is renamed twice. Checking its names in the order of the renames cannot miss it.
+    let is_partial = |test| folder.join(partial_name(id, test)).exists();
+    is_partial(true) || tests_in(folder).contains(&id) || is_partial(false)
+}
