@@ -4,7 +4,6 @@ use std::process::Command;
 
 use landfall_kit::process::{Node, eventually};
 
-use crate::site::until;
 use crate::stage::{LONG, P_CAP, R_CAP, WORK, authorize, clusters, enable, failover, goes_on, points, status};
 
 const HOLD: &str = "hold_read_back = true\n";
@@ -36,8 +35,6 @@ fn a_vm_starts_before_it_is_verified_and_nothing_is_given_up_until_it_is() {
     authorize(r1, P_CAP);
     authorize(p1, R_CAP);
     restart_with(r1, |text| text.replace("[testing]\n", &format!("[testing]\n{HOLD}")));
-    // No replica is placed on a host whose VM service has not found the new agent yet.
-    until(r1, &["node", "list"], "its VM service", |nodes| nodes[0]["vm_service"] == "running");
     enable(&p, &["--timeout", "55s"]);
     goes_on(r1);
     p1.cli(["vm", "pause", WORK]);

@@ -256,7 +256,6 @@ impl Operations for Agent {
 
     async fn vm_enable(&self, vm: VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
         let context = self.context()?;
-        reaching::check_data_ports(&context, &vm, &request.to).await?;
         match relationships::enable(&context, &vm, request).await {
             Err(refusal) => Err(reaching::with_remedy(&context, &vm, refusal).await),
             enabled => enabled,

@@ -207,7 +207,7 @@ async fn enable_all(context: &AgentContext, rule: &Protection, census: &Census, 
     let node = &context.node;
     let is_here = |vm: VmId| census.local.get(&vm).is_some_and(|(host, _)| *host == node.name);
     let ports = match vms.iter().find(|vm| is_due(vm) && is_here(vm.uuid)) {
-        Some(vm) => reaching::check_data_ports(context, &vm.uuid.into(), &rule.to).await,
+        Some(vm) => reaching::check_data_ports(&context.node, vm.uuid, &rule.to).await,
         None => Ok(()),
     };
     let one = async |vm: VmId| {
@@ -231,7 +231,7 @@ async fn enable_all(context: &AgentContext, rule: &Protection, census: &Census, 
 }
 
 pub(super) async fn enable_one(context: &AgentContext, rule: &Protection, vm: VmId) -> Result<(), Refusal> {
-    reaching::check_data_ports(context, &vm.into(), &rule.to).await?;
+    reaching::check_data_ports(&context.node, vm, &rule.to).await?;
     Box::pin(enable(context, rule, vm, None)).await
 }
 

@@ -7,7 +7,7 @@ use futures_util::stream::{self, StreamExt};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::DialError;
-use landfall_proto::id::Fqdn;
+use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::Member;
 use landfall_proto::routes::Route;
 use landfall_proto::{Class, Refusal};
@@ -16,7 +16,6 @@ use crate::codes;
 use crate::node::Node;
 use crate::node::reach::Way;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::resolve;
 use crate::vms::status::show;
 use landfall_api::shapes::vm::VmSelector;
 
@@ -25,9 +24,7 @@ const AT_ONCE: usize = 16;
 
 /// Refuses to replicate a VM of this node to `to` if that cluster answers but none of its data ports does. A VM of
 /// another node is not checked, because that node has its own routes.
-pub(crate) async fn check_data_ports(context: &AgentContext, vm: &VmSelector, to: &Fqdn) -> Result<(), Refusal> {
-    let node = &context.node;
-    let id = resolve(node, vm).await?;
+pub(crate) async fn check_data_ports(node: &Node, id: VmId, to: &Fqdn) -> Result<(), Refusal> {
     let state = node.state();
     let Some(peer) = state.peers.get(to).filter(|_| !state.primaries.contains(&id) && node.vms.vm(id).is_some()) else {
         return Ok(());
@@ -39,6 +36,8 @@ pub(crate) async fn check_data_ports(context: &AgentContext, vm: &VmSelector, to
     match answering(node, &peer.list.cap, &hosts, Alpn::Control).await {
         // A site behind NAT opens the way to its data port itself, some seconds after pairing.
         None | Some(Route::Heard) => Ok(()),
+        // The host may have been restarting during the first attempt.
+        Some(_) if answering(node, &peer.list.cap, &hosts, Alpn::Data).await.is_some() => Ok(()),
         Some(_) => Err(closed(node.name.as_str(), to, &hosts)),
     }
 }

@@ -19,12 +19,12 @@ use crate::decide::cluster::farewell::PeerNotice;
 use crate::decide::keep::placement;
 use crate::decide::send::disk_size::needs_a_person;
 use crate::node::Node;
-use crate::node::assignment;
 use crate::node::levels::check_frequency;
 use crate::node::peers;
 use crate::node::sight;
+use crate::node::{assignment, confirm};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{census, committed_names, resolve};
+use crate::vms::status::census::{census, committed_names, resolve, resolve_unprotected};
 use crate::vms::status::places;
 use crate::vms::status::{primary_status, show};
 use landfall_api::events::Happening;
@@ -62,7 +62,10 @@ pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocatio
 /// Replicates a VM of this cluster: places the replica first, so that a refusal there leaves nothing behind here.
 pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnable) -> Result<VmDetail, Refusal> {
     let node = &context.node;
-    let id = resolve(node, vm).await?;
+    // A restarted agent knows its site's hosts and peers only once it has applied the log again.
+    confirm::catch_up(node).await?;
+    let id = resolve_unprotected(node, vm).await?;
+    super::reaching::check_data_ports(node, id, &request.to).await?;
     let state = node.state();
     if let Some(primary) = state.primaries.get(&id) {
         return Err(Refusal::new(

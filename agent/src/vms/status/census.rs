@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_proto::Refusal;
 use landfall_proto::calls::CallError;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Figures, HolderFigures, LocalVm, Point, PointState};
 use landfall_proto::model::{Member, Replica};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::gossip::programs;
 use crate::node::Node;
@@ -26,11 +26,17 @@ use landfall_api::shapes::vm::{AMBIGUOUS_NAME, VmSelector};
 const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
 /// The same for a command that cannot do without it, while the node is seen to be up.
 const POINTS_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a restarted host may take to list its VMs. Its VM service must reconnect, and gossip must notice the host.
+const RECONNECT_DEADLINE: Duration = Duration::from_secs(6);
+/// The pause between two questions to such a host.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// All VMs: replicated ones, and those that only run here.
 pub(crate) struct Census {
     /// By VM: the node that has it, and the VM.
     pub(crate) local: BTreeMap<VmId, (NodeName, LocalVm)>,
+    /// The hosts that have not listed their VMs.
+    unlisted: Vec<NodeName>,
 }
 
 /// The VMs of one node; `None` if it or its VM service does not answer. A node that is seen to be gone is not awaited,
@@ -77,9 +83,16 @@ pub(crate) async fn census(node: &Node) -> Census {
         .members
         .values()
         .filter(|member| !member.witness)
-        .map(|member| async { (member.node.clone(), of_node(node, member).await.unwrap_or_default()) });
+        .map(|member| async { (member.node.clone(), of_node(node, member).await) });
     let mut local = BTreeMap::new();
+    let mut unlisted = Vec::new();
+    // A service that cannot list its VMs yet reports none, and a fault.
+    let has_fault = node.vms.state().fault().is_some();
     for (name, vms) in join_all(asked).await {
+        let Some(vms) = vms.filter(|vms| !(vms.is_empty() && has_fault && name == node.name)) else {
+            unlisted.push(name);
+            continue;
+        };
         for vm in vms.into_iter().filter(|vm| !vm.replica) {
             // A migration may leave a definition behind.
             if vm.running || !local.contains_key(&vm.vm.id) {
@@ -87,7 +100,7 @@ pub(crate) async fn census(node: &Node) -> Census {
             }
         }
     }
-    Census { local }
+    Census { local, unlisted }
 }
 
 /// Those of `vms` that no node has; `None` unless every node and its VM service answer.
@@ -108,13 +121,16 @@ pub(crate) async fn absent(node: &Node, vms: &[VmId]) -> Option<Vec<VmId>> {
 /// differs from the replicated one, and Landfall does not guess which is meant.
 pub(crate) async fn resolve(node: &Node, vm: &VmSelector) -> Result<VmId, Refusal> {
     let state = node.state();
-    let committed = committed_names(&state);
     if let Ok(id) = vm.to_string().parse::<VmId>()
-        && committed.contains_key(&id)
+        && (state.replicas.contains(&id) || state.primaries.contains(&id))
     {
         return Ok(id);
     }
-    let census = census(node).await;
+    find(&state, &census(node).await, vm)
+}
+
+fn find(state: &State, census: &Census, vm: &VmSelector) -> Result<VmId, Refusal> {
+    let committed = committed_names(state);
     let local = census.local.iter().map(|(id, (_, vm))| (*id, vm.vm.name.as_str()));
     let all = committed.iter().map(|(id, name)| (*id, name.as_str())).chain(local);
     vm.resolve(all.clone()).map_err(|refusal| {
@@ -122,10 +138,29 @@ pub(crate) async fn resolve(node: &Node, vm: &VmSelector) -> Result<VmId, Refusa
             return refusal;
         }
         let same: BTreeSet<VmId> = all.filter(|(_, name)| *name == vm.to_string()).map(|(id, _)| id).collect();
-        let choices: Vec<String> =
-            same.iter().take(TOLD_APART_MAX).map(|id| told_apart(&state, &census, *id)).collect();
+        let choices: Vec<String> = same.iter().take(TOLD_APART_MAX).map(|id| told_apart(state, census, *id)).collect();
         refusal.remedy(format!("give the VM's UUID instead of its name: {}", choices.join("; ")))
     })
+}
+
+/// Like [`resolve`], for a VM that only its host knows. A restarted agent answers before its VM service has reconnected,
+/// so this waits briefly for hosts that cannot list their VMs.
+pub(crate) async fn resolve_unprotected(node: &Node, vm: &VmSelector) -> Result<VmId, Refusal> {
+    let deadline = Instant::now() + RECONNECT_DEADLINE;
+    loop {
+        let census = census(node).await;
+        match (find(&node.state(), &census, vm), census.unlisted.first()) {
+            (Err(refusal), Some(host)) if refusal.class == Class::NotFound => {
+                if Instant::now() >= deadline {
+                    let message = format!("{}, unless it is on {host}, which does not list its VMs", refusal.message);
+                    let remedy = format!("check the name, and the state of {host} in `landfall node list`");
+                    return Err(Refusal { message, ..refusal }.remedy(remedy));
+                }
+            }
+            (found, _) => return found,
+        }
+        sleep(RETRY_PAUSE).await;
+    }
 }
 
 /// How many VMs of one name a refusal tells apart; `vm list` shows all of them.

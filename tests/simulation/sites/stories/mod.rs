@@ -7,6 +7,7 @@ mod outages;
 mod parts;
 mod rounds;
 mod runs;
+mod scripts;
 mod stopping;
 mod three_sites;
 
