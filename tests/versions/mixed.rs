@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_proto::level::Level;
 
 use crate::stage::{
-    LEVEL, LONG, NEW, WORK, at_level, before_level_4, change, earlier, goes_on, partners, partners_of_lower_level,
-    quick, replicate,
+    LEVEL, LONG, NEW, WORK, at_level, before_level_4, change, earlier, goes_on, partners, partners_below, quick,
+    replicate,
 };
 
 fn one(program: &Path, cluster: &str, cap: &str, node: &str) -> Cluster {
@@ -51,7 +52,7 @@ fn fail_over_and_back(programs: &[PathBuf]) {
 
 #[test]
 fn a_site_fails_back_between_versions_and_through_an_upgrade() {
-    let Some(old) = partners_of_lower_level("a failback between versions").pop() else { return };
+    let Some(old) = partners_below(Level::OWN, "a failback between versions").pop() else { return };
     for is_home_older in [true, false] {
         let program = |is_older| if is_older { old.as_path() } else { Path::new(NEW) };
         let r = one(program(!is_home_older), "Cluster-R", "r.example.test", "r1");
@@ -103,7 +104,7 @@ fn a_frequency_of_seconds_is_refused_until_the_peer_is_upgraded() {
 
 #[test]
 fn a_node_that_is_too_old_is_refused_at_join_and_gets_nothing_it_cannot_read() {
-    partners_of_lower_level("hosts that are too old").iter().for_each(|old| too_old(old));
+    partners_below(Level::OWN, "hosts that are too old").iter().for_each(|old| too_old(old));
 }
 
 fn too_old(old: &Path) {

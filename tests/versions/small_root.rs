@@ -6,8 +6,9 @@ use std::io::Write;
 use landfall_kit::content::random_bytes;
 use landfall_kit::process::{Cluster, VmFolder, eventually, pair};
 use landfall_kit::say_skipped;
+use landfall_proto::feature;
 
-use crate::stage::{LONG, NEW, WORK, change, goes_on, partners_of_lower_level, quick};
+use crate::stage::{LONG, NEW, WORK, change, goes_on, partners_below, quick};
 
 const TEST: &str = "an older holder and a small root";
 /// Twice what the sender has room for.
@@ -15,7 +16,7 @@ const BYTES: usize = 24 << 20;
 
 #[test]
 fn an_older_holder_gets_its_first_copy_and_a_larger_change_names_the_upgrade() {
-    let Some(old) = partners_of_lower_level(TEST).pop() else { return };
+    let Some(old) = partners_below(feature::PARTS, TEST).pop() else { return };
     if !std::process::Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|status| status.success()) {
         return say_skipped(TEST, "only root can mount a small file system");
     }

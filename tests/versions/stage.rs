@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually};
 use landfall_kit::{rounds, say_skipped};
+use landfall_proto::level::Level;
 use serde_json::Value;
 
 /// For what includes an election or a first copy on a machine with other work.
@@ -32,11 +33,11 @@ pub fn partners(test: &str) -> Vec<PathBuf> {
     newest_unless_long(released(test))
 }
 
-/// The same among those of a lower level than this program's.
-pub fn partners_of_lower_level(test: &str) -> Vec<PathBuf> {
+/// The same among those of a lower level than `bound`.
+pub fn partners_below(bound: Level, test: &str) -> Vec<PathBuf> {
     let level =
         |program: &Path| settled_level(Cluster::of(program, "One", "one.example.test").node("n1").start().first());
-    newest_unless_long(released(test).into_iter().filter(|program| level(program) < LEVEL).collect())
+    newest_unless_long(released(test).into_iter().filter(|program| level(program) < u64::from(bound.0)).collect())
 }
 
 /// The older programs that [`partners`] leaves out.
@@ -143,4 +144,4 @@ pub fn settled_level(node: &Node) -> u64 {
 }
 
 /// The level of this program.
-pub const LEVEL: u64 = landfall_proto::level::Level::OWN.0 as u64;
+pub const LEVEL: u64 = Level::OWN.0 as u64;
