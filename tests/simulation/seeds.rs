@@ -74,9 +74,10 @@ pub fn run(test: &str, seed: u64, path: &Path) -> String {
     let output = command.stdin(Stdio::null()).output().unwrap();
     if !output.status.success() {
         let long = std::env::var("LANDFALL_LONG").ok();
+        let is_optimized = std::env::var_os("CARGO_PROFILE_DEV_OPT_LEVEL").is_some();
         panic!(
             "seed {seed} failed; run it alone with\n  {}\n{}{}",
-            replay(test, seed, long.as_deref()),
+            replay(test, seed, long.as_deref(), is_optimized),
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr),
         );
@@ -84,14 +85,15 @@ pub fn run(test: &str, seed: u64, path: &Path) -> String {
     fs::read_to_string(path).unwrap()
 }
 
-/// The command that runs one seed of a test again, in the form in which it has run.
-fn replay(test: &str, seed: u64, long: Option<&str>) -> String {
+/// The command that repeats one seed of a test, in the same form and without a new build.
+fn replay(test: &str, seed: u64, long: Option<&str>, is_optimized: bool) -> String {
     let long = long.map_or_else(String::new, |share| format!("LANDFALL_LONG={share} "));
-    format!("{long}LANDFALL_SEEDS={seed}..{} cargo test --test simulation {test} -- --exact", seed + 1)
+    let optimized = if is_optimized { " --optimized" } else { "" };
+    format!("{long}LANDFALL_SEEDS={seed}..{} ./test{optimized} --test simulation -- --exact {test}", seed + 1)
 }
 
 #[test]
-fn a_failure_of_the_long_form_is_replayed_in_the_long_form() {
-    assert_eq!(replay("a::b", 7, None), "LANDFALL_SEEDS=7..8 cargo test --test simulation a::b -- --exact");
-    assert!(replay("a::b", 7, Some("1")).starts_with("LANDFALL_LONG=1 LANDFALL_SEEDS=7..8 "));
+fn a_failure_is_replayed_in_the_same_form_and_build() {
+    assert_eq!(replay("a::b", 7, None, false), "LANDFALL_SEEDS=7..8 ./test --test simulation -- --exact a::b");
+    assert!(replay("a::b", 7, Some("1"), true).starts_with("LANDFALL_LONG=1 LANDFALL_SEEDS=7..8 ./test --optimized "));
 }
