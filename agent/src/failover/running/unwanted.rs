@@ -57,6 +57,7 @@ impl Failover {
     /// Ends them, until nothing can change any more.
     pub(in crate::failover) async fn end_old_tests(&self) {
         let (mut changes, mut clean) = (Changes::at(&self.node, CHECK_INTERVAL), Clean::default());
+        let mut last_found = BTreeMap::new();
         while let Some(changed) = changes.next().await {
             let state = self.node.state();
             if matches!(&changed, Changed::Committed(before) if state.runs_changed_since(before).is_empty()) {
@@ -69,7 +70,9 @@ impl Failover {
                 continue;
             }
             let looked: Vec<VmId> = folders.iter().map(|(vm, _)| *vm).collect();
-            let Ok(found) = blocking(move || Ok(with_tests(&folders))).await else { continue };
+            let earlier = std::mem::take(&mut last_found);
+            let Ok(found) = blocking(move || Ok(with_tests(&folders, &earlier))).await else { continue };
+            last_found.clone_from(&found);
             clean.found(looked, &found);
             // A test that has no images yet can create them and end before the next search.
             clean.vms.retain(|vm| state.vm(*vm).test.is_none());
@@ -122,8 +125,11 @@ impl Failover {
     }
 
     async fn end_tests(&self, replica: &Replica, left: Vec<PromotionId>) -> Result<(), Refusal> {
+        // The last report can lack a test VM that has just been defined. Its images would then be kept as a branch.
+        let listed = timeout(SERVICE_DEADLINE, self.node.vms.service()?.list()).await;
+        let listed = listed.unwrap_or_else(|_| Err(silent("list its VMs")))?;
         for id in left {
-            if self.is_unwanted(test_vm(id)).await? {
+            if listed.iter().all(|report| report.vm.id != test_vm(id)) && self.is_unwanted(test_vm(id)).await? {
                 if let Some(why) = self.close_run(replica, id, End::Test(self.node.outside.clock.wall())).await? {
                     self.announce_branch(replica, id, &why);
                     continue;
@@ -137,14 +143,38 @@ impl Failover {
     }
 }
 
-/// The tests whose images are in the folders of replicas; none of those without one.
-fn with_tests(folders: &[(VmId, PathBuf)]) -> BTreeMap<VmId, Vec<PromotionId>> {
-    folders.iter().map(|(vm, folder)| (*vm, tests_in(folder))).filter(|(_, tests)| !tests.is_empty()).collect()
+/// The tests that have files in the `folders` of replicas, by VM. A failed deletion leaves a folder whose name no longer
+/// identifies a test, so the tests that were found `earlier` are checked too.
+fn with_tests(
+    folders: &[(VmId, PathBuf)],
+    earlier: &BTreeMap<VmId, Vec<PromotionId>>,
+) -> BTreeMap<VmId, Vec<PromotionId>> {
+    let search = |(vm, folder): &(VmId, PathBuf)| {
+        let mut tests = BTreeSet::from_iter(tests_in(folder));
+        tests.extend(earlier.get(vm).into_iter().flatten().filter(|id| has_test_files(folder, **id)));
+        (!tests.is_empty()).then(|| (*vm, Vec::from_iter(tests)))
+    };
+    folders.iter().filter_map(search).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_test_is_found_again_after_a_failed_deletion() {
+        let replica = tempfile::tempdir().unwrap();
+        let id = PromotionId(7);
+        let folders = [(VmId(uuid::Uuid::from_u128(1)), replica.path().to_owned())];
+        let [whole, partial] = [format!("test-{id}"), format!("run-{id}.begun")].map(|name| replica.path().join(name));
+        std::fs::create_dir(&whole).unwrap();
+        let found = with_tests(&folders, &BTreeMap::new());
+        assert_eq!(found[&folders[0].0], [id]);
+        std::fs::rename(&whole, &partial).unwrap();
+        assert_eq!(with_tests(&folders, &found), found);
+        std::fs::remove_dir(&partial).unwrap();
+        assert!(with_tests(&folders, &found).is_empty());
+    }
 
     #[test]
     fn a_folder_without_a_test_is_looked_at_again_after_a_minute_or_once_its_vm_is_tested() {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use landfall_proto::Refusal;
+use landfall_proto::calls::CallError;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Point, RunFigures};
@@ -14,6 +15,7 @@ use super::census::{self, name, resolve};
 use crate::decide::vms::next_step::without_host;
 use crate::decide::vms::view;
 use crate::failover::test_vm;
+use crate::node::targets::control_target;
 use crate::node::{question, vm_list};
 use crate::vms::actions::proofs::percent_behind;
 use crate::vms::context::AgentContext;
@@ -185,12 +187,13 @@ pub(crate) async fn remains_of_test(
     let node = &context.node;
     for member in state.members.values().filter(|member| !member.witness) {
         let (listed, has_files) = if member.id == node.me {
-            (node.vms.local(), context.failover.has_test_files(vm, id).await == Ok(true))
+            (node.vms.local(), context.failover.has_test_files(vm, id).await != Ok(false))
         } else {
             let Some(listed) = vm_list::of_member(node, member.id, FIGURES_DEADLINE).await else { continue };
             let question = question::member(MemberRequest::HasTestFiles(Form, vm, id));
-            let answer = question.answer_of(node, member.id, FIGURES_DEADLINE).await;
-            (listed, matches!(answer, Some(MemberAnswer::HasTestFiles(_, true))))
+            let Some(target) = control_target(state, member.id) else { continue };
+            let answer = question.ask(&node.calls, &target, FIGURES_DEADLINE).await;
+            (listed, !matches!(answer, Ok(Ok(MemberAnswer::HasTestFiles(_, false))) | Err(CallError::TooOld { .. })))
         };
         if listed.iter().any(|local| local.vm.id == test_vm(id)) {
             return Some(format!("{} has not removed the test VM yet", member.node));

@@ -38,6 +38,26 @@ fn stopping_a_test_failover_waits_until_its_images_are_deleted() {
 }
 
 #[test]
+fn a_test_failover_that_is_stopped_while_it_starts_leaves_no_branch() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            let replica = history.hypervisors().hosts[1].storage().join(history.id(DB).to_string());
+            for delay_ms in (0..600).step_by(50) {
+                history.run_once(1, "failover test db --skip-verify").await;
+                sleep(Duration::from_millis(delay_ms)).await;
+                history.run_once(1, "failover test db --stop --timeout 15s").await;
+                let names = std::fs::read_dir(&replica).unwrap().map(|entry| entry.unwrap().file_name());
+                let is_leftover =
+                    |name: &str| ["test-", "run-", "branch-"].iter().any(|prefix| name.starts_with(prefix));
+                let left: Vec<_> = names.filter(|name| is_leftover(&name.to_string_lossy())).collect();
+                assert!(left.is_empty(), "stopped after {delay_ms} ms: {left:?}");
+            }
+        })
+        .await
+    });
+}
+
+#[test]
 fn vm_enable_waits_for_a_host_that_has_just_restarted() {
     tell(1, |seed| async move {
         live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
