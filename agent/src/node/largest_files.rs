@@ -15,7 +15,7 @@ use crate::node::workers::Wake;
 /// A location may be made or mounted later.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keeps [`Node::largest_files`] current.
+/// Keeps [`super::Handles::largest_files`] current.
 pub fn start_worker(node: &Node) {
     node.start_worker("largest-files", Wake::every(INTERVAL), node, |node, by_device| Box::pin(probe(node, by_device)));
 }
