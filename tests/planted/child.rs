@@ -12,8 +12,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::suites::Suites;
 use super::table::Found;
 
-/// How long a test may take: the slowest needs a tenth of it.
-const DEADLINE: Duration = Duration::from_secs(120);
+/// How long a test may take. The slowest needs about two minutes unoptimized, while another runs beside it.
+const DEADLINE: Duration = Duration::from_secs(600);
 
 /// How often it is looked whether it has ended.
 const LOOK: Duration = Duration::from_millis(10);
