@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::broker::{BrokerMove, BrokerMoved};
 use landfall_proto::Refusal;
 use landfall_proto::id::{MemberId, Term};
+use tokio::time::{Instant, timeout};
 
 use super::clusters::find;
 use crate::cluster::owner;
-use crate::node::Node;
-use crate::node::confirm;
+use crate::codes;
 use crate::node::no_quorum::no_quorum;
-use crate::node::question;
-use landfall_api::shapes::broker::{BrokerMove, BrokerMoved};
+use crate::node::{Node, confirm, question};
 
 /// How long the owner may take to hand the CAP over: its first lease, the start of the change, another election if the
 /// named node fails, and the final query.
@@ -19,10 +19,15 @@ const MOVE_DEADLINE: Duration = Duration::from_secs(25);
 
 /// Gives the CAP to another node.
 pub async fn broker_move(node: &Node, request: BrokerMove) -> Result<BrokerMoved, Refusal> {
+    confirm::catch_up(node).await?;
     let state = node.state();
     let to = find(&state, &request.to).map_err(|refusal| refusal.field("to"))?;
     let cap = state.cap().ok_or_else(no_quorum)?.clone();
-    let (owner, term, gap_ms) = change_owner(node, Some(to.id)).await?;
+    let (owner, term, gap_ms) = match change_owner(node, Some(to.id)).await {
+        // A request is sent again if its connection closes, as after a CA rotation. It then meets its own first attempt.
+        Err(busy) if busy.code == codes::BUSY => wait_for_owner(node, to.id).await.ok_or(busy)?,
+        changed => changed?,
+    };
     let owner = node.state().members.get(&owner).map_or(to.node, |member| member.node.clone());
     Ok(BrokerMoved { cap, owner, term, gap_ms })
 }
@@ -37,4 +42,14 @@ pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId
     }
     let target = node.owner_target()?;
     question::change_owner(to).ask(&node.calls, &target, MOVE_DEADLINE).await?
+}
+
+/// Waits for a change of owner that is under way. Returns `None` unless `member` becomes the owner.
+async fn wait_for_owner(node: &Node, member: MemberId) -> Option<(MemberId, Term, u64)> {
+    let started = Instant::now();
+    let mut states = node.consensus.watch_state();
+    let claimed = states.wait_for(|state| state.claim.is_some_and(|claim| claim.member == member));
+    let claim = timeout(MOVE_DEADLINE / 2, claimed).await.ok()?.ok()?.claim?;
+    confirm::catch_up(node).await.ok()?;
+    Some((member, claim.term, started.elapsed().as_millis() as u64))
 }
