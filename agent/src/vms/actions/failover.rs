@@ -4,22 +4,24 @@
 
 use std::time::Duration;
 
-use landfall_proto::feature;
+use landfall_api::events::Happening;
+use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPlan, FailoverRequest};
+use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Command, FailoverStep, HistoryStep, PromotionId, Replica};
 use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::FILLED_BY;
+use landfall_vm::launching::Starter;
+use landfall_vm::naming;
 use tokio::time::timeout;
 
 use self::loss::choose;
-use super::branches;
-use super::network;
-use super::planned;
 use super::proofs::START_FIRST_SECONDS;
+use super::{branches, network, planned};
 use crate::codes;
 use crate::decide::vms::verb::{self, Choice, no_replica};
 use crate::node::question;
@@ -28,11 +30,6 @@ use crate::vms::peer::release;
 use crate::vms::status::census::{name, newest, resolve};
 use crate::vms::status::failover_status::with_next_step;
 use crate::vms::status::reports::if_down;
-use landfall_api::events::Happening;
-use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPlan, FailoverRequest};
-use landfall_api::shapes::vm::VmSelector;
-use landfall_vm::launching::Starter;
-use landfall_vm::naming;
 
 mod effect;
 pub(crate) mod history;
@@ -154,7 +151,7 @@ async fn carry_out(
     let message = format!("{}: {}", prepared.plan.name, said(request.action));
     context.node.events.record(Happening::info("failover", message).vm(id).node(&context.node.name));
     if let Some(wait) = request.wait_seconds {
-        effect::wait(context, id, &step, wait).await?;
+        effect::wait(context, id, &step, state.vm(id).test.map(|test| test.node), wait).await?;
     }
     Ok(())
 }

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::failover::{FailoverBranch, FailoverStatus, FailoverWord};
+use landfall_api::shapes::next::Phase;
+use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
 use landfall_proto::calls::CallError;
 use landfall_proto::id::{MemberId, VmId};
@@ -10,6 +13,7 @@ use landfall_proto::message::control::{Point, RunFigures};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{FailoverKind, PromotionId, Replica, Rival};
 use landfall_store::State;
+use landfall_store::state::VmRecord;
 
 use super::census::{self, name, resolve};
 use crate::decide::vms::next_step::without_host;
@@ -20,10 +24,6 @@ use crate::node::{question, vm_list};
 use crate::vms::actions::proofs::percent_behind;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use landfall_api::shapes::failover::{FailoverBranch, FailoverStatus, FailoverWord};
-use landfall_api::shapes::next::Phase;
-use landfall_api::shapes::vm::VmSelector;
-use landfall_store::state::VmRecord;
 
 /// How long a node may take to say what it does.
 const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
@@ -176,31 +176,27 @@ async fn figures(
     })
 }
 
-/// Describes what is left of the test failover `id`, which has ended. Unreachable nodes are skipped, and nodes below
-/// level 8 report only the test VM.
+/// Describes what is left on `host` of the test failover `id`, which has ended. An unreachable host is skipped, and one
+/// below level 8 reports only the test VM.
 pub(crate) async fn remains_of_test(
     context: &AgentContext,
-    state: &State,
+    host: MemberId,
     vm: VmId,
     id: PromotionId,
 ) -> Option<String> {
     let node = &context.node;
-    for member in state.members.values().filter(|member| !member.witness) {
-        let (listed, has_files) = if member.id == node.me {
-            (node.vms.local(), context.failover.has_test_files(vm, id).await != Ok(false))
-        } else {
-            let Some(listed) = vm_list::of_member(node, member.id, FIGURES_DEADLINE).await else { continue };
-            let question = question::member(MemberRequest::HasTestFiles(Form, vm, id));
-            let Some(target) = control_target(state, member.id) else { continue };
-            let answer = question.ask(&node.calls, &target, FIGURES_DEADLINE).await;
-            (listed, !matches!(answer, Ok(Ok(MemberAnswer::HasTestFiles(_, false))) | Err(CallError::TooOld { .. })))
-        };
-        if listed.iter().any(|local| local.vm.id == test_vm(id)) {
-            return Some(format!("{} has not removed the test VM yet", member.node));
-        }
-        if has_files {
-            return Some(format!("{} has not deleted the test's images yet", member.node));
-        }
+    let state = node.state();
+    let (listed, has_files) = if host == node.me {
+        (node.vms.local(), context.failover.has_test_files(vm, id).await != Ok(false))
+    } else {
+        let listed = vm_list::of_member(node, host, FIGURES_DEADLINE).await?;
+        let question = question::member(MemberRequest::HasTestFiles(Form, vm, id));
+        let answer = question.ask(&node.calls, &control_target(&state, host)?, FIGURES_DEADLINE).await;
+        (listed, !matches!(answer, Ok(Ok(MemberAnswer::HasTestFiles(_, false))) | Err(CallError::TooOld { .. })))
+    };
+    let host = name(&state, host);
+    if listed.iter().any(|local| local.vm.id == test_vm(id)) {
+        return Some(format!("{host} has not removed the test VM yet"));
     }
-    None
+    has_files.then(|| format!("{host} has not deleted the test's images yet"))
 }

@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use landfall_proto::id::VmId;
+use landfall_api::shapes::failure::ErrorBody;
+use landfall_api::shapes::next::Need;
+use landfall_api::shapes::wait::{WaitSeconds, timed_out};
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{DepartureState, FailoverStep, PromotionId, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -18,10 +22,6 @@ use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
 use crate::vms::status::failover_status::{remains_of_test, status_of};
 use crate::vms::status::of_replicated;
-use landfall_api::shapes::failure::ErrorBody;
-use landfall_api::shapes::next::Need;
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
-use landfall_api::shapes::words::Step;
 
 /// How often a wait polls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,11 +38,12 @@ const PASSING: [&str; 5] = [
 /// For how long a test may fail to start before the wait ends: several tries.
 const TEST_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Waits until a step has had its effect.
+/// Waits until a step has had its effect. `test_host` ran the VM's test failover before that step.
 pub(super) async fn wait(
     context: &AgentContext,
     vm: VmId,
     step: &FailoverStep,
+    test_host: Option<MemberId>,
     wait: WaitSeconds,
 ) -> Result<(), Refusal> {
     let deadline = Instant::now() + wait.duration();
@@ -62,7 +63,7 @@ pub(super) async fn wait(
                 at == Some(if runnable { Step::Running } else { Step::Stopped })
             }
             FailoverStep::EndTest { id } => {
-                missing = remains_of_test(context, &state, vm, *id).await;
+                missing = remains_of_test(context, test_host.unwrap_or(context.node.me), vm, *id).await;
                 missing.is_none()
             }
             FailoverStep::Depart { id } => {
