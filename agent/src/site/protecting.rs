@@ -8,11 +8,10 @@ use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteRule, UnprotectedVm};
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::{Frequency, Protection, SiteChange, VmSpec};
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 use landfall_vm::launching::is_disk_of_guest;
@@ -27,7 +26,7 @@ use crate::node::levels::{check_frequency, known_everywhere};
 use crate::node::workers::Wake;
 use crate::vms::actions::{placing, reaching, relationships};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{Census, census};
+use crate::vms::status::census::{Census, census, complete_census};
 
 /// Half a day of hourly points, unless the operator says otherwise.
 const POINTS: u8 = 12;
@@ -86,7 +85,8 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
     rule.frequency = request.frequency_seconds.unwrap_or(rule.frequency);
     rule.recovery_points = request.recovery_points.map_or(rule.recovery_points, |points| points.get());
     check_frequency(node, &rule.to, rule.frequency)?;
-    let (except, census) = (resolve_all(node, &request.except).await?, census(node).await);
+    let census = complete_census(node).await;
+    let except = resolve_all(node, &request.except).await?;
     let mut vms = among(&census, &state);
     vms.iter_mut().for_each(|vm| vm.is_exempt |= except.contains(&vm.uuid));
     let mut stranded = if request.to.is_some() { stranded(context, &state, &to) } else { Vec::new() };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use landfall_api::shapes::vm::{AMBIGUOUS_NAME, VmSelector};
 use landfall_proto::calls::CallError;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Figures, HolderFigures, LocalVm, Point, PointState};
@@ -13,14 +14,10 @@ use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
 use crate::gossip::programs;
-use crate::node::Node;
-use crate::node::question;
 use crate::node::question::Question;
-use crate::node::sight;
 use crate::node::targets::control_target;
-use crate::node::vm_list;
+use crate::node::{Node, question, sight, vm_list};
 use crate::vms::context::AgentContext;
-use landfall_api::shapes::vm::{AMBIGUOUS_NAME, VmSelector};
 
 /// How long a node may take to report what it knows of a VM.
 const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
@@ -158,6 +155,18 @@ pub(crate) async fn resolve_unprotected(node: &Node, vm: &VmSelector) -> Result<
                 }
             }
             (found, _) => return found,
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Like [`census`], but waits briefly for hosts that cannot list their VMs yet.
+pub(crate) async fn complete_census(node: &Node) -> Census {
+    let deadline = Instant::now() + RECONNECT_DEADLINE;
+    loop {
+        let census = census(node).await;
+        if census.unlisted.is_empty() || Instant::now() >= deadline {
+            return census;
         }
         sleep(RETRY_PAUSE).await;
     }
