@@ -1,4 +1,8 @@
-//! Whether a VM's guest has ended before its QEMU, and has stayed off, as the order of libvirt's events tells.
+//! Decides from libvirt's events whether the bitmap of a shutdown has recorded every write.
+//!
+//! That requires that the guest stopped before its QEMU, and that the VM has stayed off. It also requires that no migration
+//! began, which includes a save and a memory dump: QEMU then stores the bitmap as complete and stops recording, even if the
+//! migration fails and the guest continues. If an event may have been missed, the bitmap is not trusted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +17,8 @@ const LATE: Duration = Duration::from_secs(3);
 /// How far a VM has got whose events were all in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
+    /// No event has shown yet that `virsh event` is subscribed.
+    Unconfirmed,
     Runs,
     GuestEnded,
     Stopped,
@@ -23,9 +29,9 @@ enum Stage {
 pub(in crate::libvirt) struct Endings(watch::Sender<BTreeMap<VmId, Stage>>);
 
 impl Endings {
-    /// The job of `vm` is open.
+    /// Starts to watch `vm`. The caller must then change its metadata, so that the event confirms the subscription.
     pub(in crate::libvirt) fn watch(&self, vm: VmId) {
-        self.0.send_modify(|all| _ = all.insert(vm, Stage::Runs));
+        self.0.send_modify(|all| _ = all.insert(vm, Stage::Unconfirmed));
     }
 
     pub(in crate::libvirt) fn forget(&self, vm: VmId) {
@@ -42,6 +48,8 @@ impl Endings {
         self.0.send_if_modified(|all| {
             let Some(stage) = all.remove(&vm) else { return false };
             let next = match (stage, kind, says.split(' ').next().unwrap_or_default()) {
+                (_, "migration-iteration", _) | (Stage::Unconfirmed, "lifecycle", "Stopped") => None,
+                (Stage::Unconfirmed, "metadata-change", _) => Some(Stage::Runs),
                 (Stage::Runs, "lifecycle", "Shutdown") => Some(Stage::GuestEnded),
                 (Stage::GuestEnded, "lifecycle", "Stopped") => Some(Stage::Stopped),
                 (Stage::Runs, "lifecycle", "Stopped") | (_, "lifecycle", "Started") => None,
@@ -70,13 +78,16 @@ mod tests {
         let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
         let [ended, stopped, started] =
             ["Shutdown Finished", "Stopped Shutdown", "Started Booted"].map(|says| ("lifecycle", says));
+        let subscribed = ("metadata-change", "type element");
         for (events, is_orderly) in [
-            (vec![ended, stopped], true),
-            (vec![("lifecycle", "Resumed Unpaused"), ended, stopped], true),
-            (vec![ended, ("reboot", ""), stopped], false),
-            (vec![stopped], false),
-            (vec![ended], false),
-            (vec![ended, stopped, started, ended, stopped], false),
+            (vec![subscribed, ended, stopped], true),
+            (vec![subscribed, ("lifecycle", "Resumed Unpaused"), ended, stopped], true),
+            (vec![ended, stopped], false),
+            (vec![subscribed, ("migration-iteration", "iteration: '1'"), subscribed, ended, stopped], false),
+            (vec![subscribed, ended, ("reboot", ""), stopped], false),
+            (vec![subscribed, stopped], false),
+            (vec![subscribed, ended], false),
+            (vec![subscribed, ended, stopped, started, ended, stopped], false),
         ] {
             let endings = Endings::default();
             endings.watch(vm);

@@ -2,6 +2,9 @@
 //!
 //! QEMU copies what the guest overwrites into a *witness*: a qcow2 image that drops the data, and whose own bitmap so
 //! records the writes. QEMU stores that bitmap only if it ends in order, and `qemu-img` refuses it otherwise.
+//! QEMU also stores it for a migration, so it is trusted only if [`super::endings`] has seen none, and while the
+//! [`Stamps`] of the disks are unchanged.
+//!
 //! libvirt must not know of that job: with one of its own open, it waits 30 s when the guest's agent closes its channel.
 
 use std::collections::BTreeMap;
@@ -15,8 +18,7 @@ use std::sync::Arc;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::image::durable::{fault, folder_of};
-use landfall_replica::image::qemu;
-use landfall_replica::image::room;
+use landfall_replica::image::{qemu, room};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::io::Errno;
@@ -169,12 +171,14 @@ impl Shutdown {
         let job = Self { vm, found, marks: marks.iter().map(|mark| mark.mark).collect(), witnesses };
         host.guard.arm(&Armed::Witnesses(vm))?;
         let opened = async {
+            catalog.endings.watch(vm);
+            // This changes nothing. It causes an event, and waits for a migration that is under way.
+            host.write_marks(vm, false, true, &seen.domain.marks).await?;
             for (disk, witness) in &job.witnesses {
                 let mut node = options(&witness.path.0, witness.bytes);
                 node["node-name"] = format!("{WITNESS}{disk}").into();
                 monitor::run(&host.guard.awaited(&host.virsh), vm, "blockdev-add", node).await?;
             }
-            catalog.endings.watch(vm);
             memory.witness(&host.guard.awaited(&host.virsh), job.witnesses.keys(), &marks, LAST).await
         };
         match opened.await {
