@@ -92,3 +92,6 @@ pub const SENDING_AHEAD: Level = Level(7);
 pub const TIMED_PAUSES: Level = Level(7);
 /// Hosts say what their VMs hold and write, and sites how much room they have.
 pub const ESTIMATES: Level = Level(7);
+
+/// A host removes the dirty bitmaps of a VM on request after its replication has ended.
+pub const BITMAP_REMOVAL: Level = Level(8);

@@ -18,27 +18,10 @@ mod storing;
 mod time_zone;
 mod watching;
 
-use reachable::stay_reachable;
-use site::record_findings;
-use watching::watch_peers;
-
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::stream::{self, StreamExt};
-use landfall_proto::Refusal;
-use landfall_proto::alpn::Alpn;
-use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
-use tokio::sync::broadcast::error::RecvError;
-
-use crate::Agent;
-use crate::keep::replicas::{files, stored};
-use crate::node::disk_formats;
-use crate::vms::actions::{
-    adjusting, failover, network, pausing, points, power, proofs, reaching, relationships, seeds,
-};
-use crate::vms::context::AgentContext;
-use crate::vms::status::{self, failover_status};
 use landfall_api::shapes::authorization::{
     Authorization, AuthorizationChange, AuthorizationRemoved, AuthorizationStatus,
 };
@@ -70,7 +53,23 @@ use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenRevok
 use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmStatus};
 use landfall_api::shapes::vm_set::VmSet;
 use landfall_api::shapes::wait::WaitSeconds;
+use landfall_proto::Refusal;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
 use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
+use reachable::stay_reachable;
+use site::record_findings;
+use tokio::sync::broadcast::error::RecvError;
+use watching::watch_peers;
+
+use crate::Agent;
+use crate::keep::replicas::{files, stored};
+use crate::node::disk_formats;
+use crate::vms::actions::{
+    adjusting, failover, network, pausing, points, power, proofs, reaching, relationships, seeds,
+};
+use crate::vms::context::AgentContext;
+use crate::vms::status::{self, failover_status};
 
 impl Agent {
     fn context(&self) -> Result<AgentContext, Refusal> {
@@ -262,8 +261,8 @@ impl Operations for Agent {
         }
     }
 
-    async fn vm_disable(&self, vm: VmSelector, _wait: Option<WaitSeconds>) -> Result<VmDisabled, Refusal> {
-        relationships::disable(&self.context()?, &vm).await
+    async fn vm_disable(&self, vm: VmSelector, wait: Option<WaitSeconds>) -> Result<VmDisabled, Refusal> {
+        crate::site::pauses::disable(&self.context()?, &vm, wait).await
     }
 
     async fn vm_move(&self, vm: VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {

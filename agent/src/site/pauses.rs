@@ -1,11 +1,12 @@
-//! `vm pause`. For scripts it can end by itself, and return once other programs can work on the VM.
+//! `vm pause` and `vm disable`. Both can wait until other programs can work on the VM, and a pause can end by itself.
 
 use std::time::Duration;
 
+use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::pause::VmPause;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
-use landfall_proto::id::VmId;
+use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::MemberRequest;
 use landfall_proto::model::{Command, SiteChange};
@@ -16,8 +17,10 @@ use tokio::time::{sleep, timeout};
 use super::{ask_node, commit};
 use crate::codes;
 use crate::node::levels::known_everywhere;
+use crate::node::sight;
 use crate::node::workers::Wake;
 use crate::vms::actions::pausing::{self, record_event};
+use crate::vms::actions::relationships;
 use crate::vms::context::AgentContext;
 use crate::vms::status::show;
 
@@ -25,6 +28,9 @@ use crate::vms::status::show;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the VM's host is asked whether the VM is free.
 const ASK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long `vm disable --wait` waits for the removal of the bitmaps.
+const REMOVAL_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Pauses a VM at this side.
 pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) -> Result<VmDetail, Refusal> {
@@ -90,18 +96,50 @@ async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait
     Err(timed_out("replication is paused", &message, wait).remedy(remedy))
 }
 
-/// Refuses until this node knows that `vm` is paused, and has ended its last reading of it.
+/// Ends the replication of a VM. With `wait`, it returns once the VM's host has removed the dirty bitmaps: libvirt forgets
+/// a transient VM when it stops, and nothing could find its bitmaps then.
+pub async fn disable(
+    context: &AgentContext,
+    vm: &VmSelector,
+    wait: Option<WaitSeconds>,
+) -> Result<VmDisabled, Refusal> {
+    let node = &context.node;
+    let state = node.state();
+    let disabled = relationships::disable(context, vm).await?;
+    let sender = state.primaries.get(&disabled.uuid).and_then(|primary| primary.sender);
+    let can_ask = |host: &MemberId| {
+        *host == node.me || (state.level >= feature::BITMAP_REMOVAL && sight::live(node).get(host) == Some(&true))
+    };
+    if let Some((host, wait)) = sender.filter(can_ask).zip(wait) {
+        let deadline = wait.duration().min(REMOVAL_DEADLINE);
+        let request = MemberRequest::DropBitmaps(Form, disabled.uuid);
+        let removal = async {
+            while ask_node(context, host, request.clone(), deadline)
+                .await
+                .is_err_and(|why| why.class != Class::NotFound)
+            {
+                sleep(ASK_INTERVAL).await;
+            }
+        };
+        // The replication has ended either way, and the host keeps trying in the background.
+        _ = timeout(deadline, removal).await;
+    }
+    Ok(disabled)
+}
+
+/// Refuses until this node knows that `vm` is paused or no longer replicated, and has ended its last reading of it.
 pub(super) async fn check_free(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
     let node = &context.node;
-    let is_paused = node.state().paused_since(vm).is_some();
-    if is_paused && context.senders.is_at_rest(vm) && !Standstill::is_open(node.vms.service()?, vm) {
+    let state = node.state();
+    let is_suspended = state.paused_since(vm).is_some() || state.vm(vm).spec().is_none();
+    if is_suspended && context.senders.is_at_rest(vm) && !Standstill::is_open(node.vms.service()?, vm) {
         let released = node.vms.service()?.check_released(vm).await;
         return released.map_err(|why| Refusal { message: format!("on {}: {}", node.name, why.message), ..why });
     }
     Err(Refusal::new(Class::Failed, codes::VM_FROZEN, format!("{} still reads the VM", node.name)))
 }
 
-/// Removes the bitmaps of the paused `vm`. Refuses while any is left that would hinder a revert.
+/// Removes the bitmaps of `vm`, which is paused or no longer replicated. Refuses while any is left that would hinder a revert.
 pub(super) async fn drop_bitmaps(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
     check_free(context, vm).await?;
     let service = context.node.vms.service()?;
