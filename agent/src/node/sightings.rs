@@ -172,6 +172,27 @@ pub async fn refuse_second_definition(node: &Node, vm: VmId, age: Duration) -> R
     Err(Refusal::new(Class::Refused, codes::TWO_DEFINITIONS, message).field("vm").remedy(remedy))
 }
 
+/// Refuses a VM that is off here while another host does not answer: it may be running there.
+pub async fn refuse_unreachable_host(node: &Node, vm: VmId, age: Duration) -> Result<(), Refusal> {
+    let state = node.state();
+    let mut others =
+        state.members.values().filter(|member| !member.witness && member.id != node.me).collect::<Vec<_>>();
+    if !others.is_empty() {
+        let round = recent(node, age).await;
+        others.retain(|member| round.silent.contains(&member.id));
+    }
+    let Some(Member { node: host, .. }) = others.first() else { return Ok(()) };
+    let message = format!(
+        "the VM is off on {} and may be running on {host}, which does not answer, so it gets no new recovery point",
+        node.name
+    );
+    let remedy = format!(
+        "start the agent of {host}. If that host is switched off, `landfall vm start {vm}` resumes replication; if it is gone for good, run `landfall node remove {host}`"
+    );
+    // Of this code, so that the restart of an agent raises no alert.
+    Err(Refusal::new(Class::Failed, Code::VmBusy.word(), message).field("vm").remedy(remedy))
+}
+
 /// What a plan says of the hosts of this site that do not answer.
 pub async fn silence(node: &Node) -> Option<String> {
     let (round, state) = (recent(node, DEADLINE).await, node.state());

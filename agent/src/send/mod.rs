@@ -35,6 +35,7 @@ mod identity;
 mod locating;
 mod moved;
 pub(crate) mod on_demand;
+mod other_hosts;
 pub(crate) mod outdated;
 pub(crate) mod own;
 mod parcel;
@@ -59,6 +60,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_api::shapes::words::Activity;
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
@@ -70,7 +72,7 @@ use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{SenderFigures, Traffic};
 use landfall_proto::message::data::{Extent, Hello, Tip};
 use landfall_proto::model::Primary;
-
+use landfall_replica::image::extent;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
@@ -90,8 +92,6 @@ use crate::send::session::{Meter, Session, SessionError};
 use crate::send::state::{SenderState, load};
 use crate::send::tally::Tally;
 use crate::send::transfers::Transfers;
-use landfall_api::events::Happening;
-use landfall_replica::image::extent;
 
 /// Extents between the reader of a spool or disk and its session, 2 MiB at most: the network has a window of its own.
 const EXTENTS_AHEAD: usize = 4;

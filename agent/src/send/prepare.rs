@@ -6,6 +6,10 @@
 //! | an index of a saved backlog | other content | the index is aligned; no disk is read |
 //! | none | nothing | every block is left |
 //! | none | some content | the disk is hashed, and its index aligned |
+//!
+//! A cached index is safe because it describes the replica, not the VM: it is named by its root hash, is used only while the
+//! holder reports that root, and the holder verifies the root of each change set. The dirty bitmap is requested under the same
+//! root, so it cannot belong to another point. Writes that no bitmap has recorded are found by the weekly `check`.
 
 use std::collections::BTreeMap;
 

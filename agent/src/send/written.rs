@@ -32,7 +32,7 @@ use crate::send::parcel::Packaging;
 const SMALL_BYTES: u64 = 512 << 20;
 
 /// How old an answer of the other hosts may be before disks are read. They are asked anew afterwards.
-const RECENT: Duration = Duration::from_secs(2);
+pub(super) const RECENT: Duration = Duration::from_secs(2);
 
 /// Has the VM service of `node` set a mark before the disks of `vm` are read; does nothing if images are read.
 /// The mark `keep` stays.
@@ -73,7 +73,7 @@ impl Sender {
     /// Gives `backlog` a mark that covers all its disks, and takes in what was written until then.
     pub(super) async fn renew_mark(&self, line: &mut SenderState, backlog: Backlog) -> Result<Backlog, SessionError> {
         let hold = line.patience.hold(&self.primary.vm.disks);
-        let (standstill, instant) = self.begin(Asked::since(backlog.since), hold, false).await?;
+        let (standstill, instant) = self.begin(line, Asked::since(backlog.since), hold, false).await?;
         let job = self.job(instant, backlog, Closing::Never);
         Ok(self.finish(line, job, standstill, hold, 0).await?)
     }
@@ -94,7 +94,7 @@ impl Sender {
         asked.application = closing != Closing::Never && self.wants_application(line).await;
         asked.skips_unchanged = !asked.application && self.may_skip_unchanged(line.tracked.take(), &backlog).await?;
         let hold = line.patience.hold(disks);
-        let (standstill, instant) = self.begin(asked, hold, backlog.is_saved).await?;
+        let (standstill, instant) = self.begin(line, asked, hold, backlog.is_saved).await?;
         let just_marked = line.marked.as_ref().is_some_and(|then| is_same_run(then, &instant.frozen));
         self.record_lost_tracking(&instant, just_marked);
         let unknown = instant.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
@@ -259,18 +259,26 @@ impl Sender {
     }
 
     /// Takes an instant. If disks were already read for it, waits until other programs are done with the VM.
-    async fn begin(&self, asked: Asked, hold: Duration, patient: bool) -> Result<(Standstill, Instant), Refusal> {
+    async fn begin(
+        &self,
+        line: &mut SenderState,
+        asked: Asked,
+        hold: Duration,
+        patient: bool,
+    ) -> Result<(Standstill, Instant), Refusal> {
         let (service, vm) = (self.node.vms.service()?, &self.primary.vm);
         let begin = || Standstill::hold(service, vm.id, hold, asked);
-        let begun = if patient { self.busy_wait().until_free(begin).await } else { begin().await }?;
-        refuse_torn(&self.node, vm.id, begun.1.frozen.method, RECENT).await?;
-        if begun.1.has_migrated && !planted::is(Bug::OffReadWhileItRuns) {
-            sightings::refuse_migrated(&self.node, vm.id, RECENT).await?;
+        loop {
+            let (standstill, instant) = if patient { self.busy_wait().until_free(begin).await } else { begin().await }?;
+            refuse_torn(&self.node, vm.id, instant.frozen.method, RECENT).await?;
+            if instant.has_migrated && !planted::is(Bug::OffReadWhileItRuns) {
+                sightings::refuse_migrated(&self.node, vm.id, RECENT).await?;
+            }
+            if let Some(standstill) = Box::pin(self.check_other_hosts(line, standstill, &instant)).await? {
+                return Ok((standstill, instant));
+            }
+            line.end_reading();
         }
-        if begun.1.may_be_outdated {
-            sightings::refuse_second_definition(&self.node, vm.id, RECENT).await?;
-        }
-        Ok(begun)
     }
 
     /// What this cycle reads for the weekly check. A failover never waits for that.

@@ -3,12 +3,11 @@
 use std::path::PathBuf;
 
 use landfall_proto::id::{DiskTarget, Root};
+pub use landfall_proto::message::reading::Note;
 use landfall_replica::image::DirectFile;
 use serde::{Deserialize, Serialize};
 
 use crate::service::{FreezeId, Frozen};
-
-pub use landfall_proto::message::reading::Note;
 
 /// What a VM service can do beside what every one can.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +87,10 @@ pub struct Instant {
     /// off for another reason than its lock.
     #[serde(default)]
     pub may_be_outdated: bool,
+    /// Whether a disk stores its bitmaps in a qcow2 file of this host, and its data in an external file or volume. Another
+    /// host could write that data without setting a bit.
+    #[serde(default)]
+    pub has_local_front: bool,
     /// The images that the VM itself has at this instant, of which [`Frozen::images`] may be clones. Empty if the
     /// service does not say.
     #[serde(default)]
@@ -103,6 +106,7 @@ impl From<Frozen> for Instant {
             at_rest_micros: 0,
             has_migrated: false,
             may_be_outdated: false,
+            has_local_front: false,
             originals: Vec::new(),
         }
     }

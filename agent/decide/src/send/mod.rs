@@ -5,6 +5,7 @@ pub mod cycle;
 pub mod disk_format;
 pub mod disk_size;
 pub mod flight;
+pub mod other_hosts;
 pub mod pacing;
 pub mod patience;
 pub mod resync;

@@ -303,14 +303,14 @@ pub(in crate::libvirt) fn untracked(domain: &Domain, image: &Image) -> Refusal {
     let is_device = path.starts_with("/dev");
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let remedy = if is_device {
-        let small = format!("/var/lib/libvirt/images/{name}.qcow2");
+        let small = format!("FOLDER/{name}.qcow2");
         let (small, none) = (shell(Path::new(&small)), shell(Path::new(&format!("{small}.none"))));
         let (bytes, device) = (image.bytes, shell(path));
         format!(
             "with libvirt 10.10 or newer, stop the VM and put a small qcow2 file in front of the device, which is left \
              as it is: `qemu-img create -f qcow2 -o data_file={none},data_file_raw=on {small} {bytes} && qemu-img amend \
              -f qcow2 -o data_file={device} {small} && rm {none}`; then let disk {target} use {small} with type='qcow2' \
-             (`virsh edit {id}`)",
+             (`virsh edit {id}`). If several hosts can run the VM, FOLDER must be on a file system that they share",
             id = domain.id
         )
     } else {

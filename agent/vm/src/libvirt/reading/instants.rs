@@ -16,19 +16,20 @@ use super::job::{Begun, Job, Running};
 use super::off::{Off, is_off, may_be_outdated};
 use super::scratch::CHECK_EVERY;
 use super::turns::{Turn, Turns, shuts_down};
+use crate::aside::blocking;
 use crate::codes;
 use crate::instant::{Asked, Instant, Mark};
 use crate::libvirt::catalog::Catalog;
 use crate::libvirt::daemon::guard::RENEW_EVERY;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE};
 use crate::libvirt::disks::image::DiskImage;
+use crate::libvirt::disks::shared_storage;
 use crate::libvirt::guests::freezing::FrozenGuest;
 use crate::libvirt::host::{DomainState, Host};
 use crate::libvirt::tracking::change_over;
 use crate::libvirt::tracking::last_writes::Shutdown;
 use crate::libvirt::tracking::untouched::Untouched;
-use crate::service::HOLD_MAX;
-use crate::service::{FreezeId, FreezeMethod, Frozen, Thawed, VmRole};
+use crate::service::{FreezeId, FreezeMethod, Frozen, HOLD_MAX, Thawed, VmRole};
 
 /// The most instants at a time: open ones and those that wait. A backup window has fewer.
 const INSTANTS_MAX: usize = 256;
@@ -220,6 +221,8 @@ impl Instants {
         // Before the instant: a guest that changes it meanwhile is rare, and has the newer one with the next point.
         let machine = host.write_machine(vm, seen.description.clone()).await?;
         let running = seen.domain.run.map(|_| seen.domain.clone());
+        let disks = found.clone();
+        let has_local_front = blocking(move || Ok::<_, Refusal>(shared_storage::has_local_front(&disks))).await?;
         let originals: Vec<_> = found.iter().map(|found| found.image.clone()).collect();
         let (held, mut instant, least) = if seen.domain.run.is_some()
             && (asked.is_none() || !is_off(&seen, &found).await)
@@ -256,7 +259,7 @@ impl Instants {
         }
         instant.frozen.images.extend(machine);
         instant.frozen.images.sort_by(|a, b| a.target.cmp(&b.target));
-        Ok((held, Instant { originals, ..instant }, least))
+        Ok((held, Instant { has_local_front, originals, ..instant }, least))
     }
 
     /// Begins the job of a running VM, with its guest frozen meanwhile if that is asked for.
@@ -317,6 +320,7 @@ impl Instants {
 
     /// Forgets the marks of a VM. Refused while the VM is read; an instant waits for it.
     pub(in crate::libvirt) async fn forget_marks(self: &Arc<Self>, vm: VmId) -> Result<(), Refusal> {
+        self.untouched.forget(vm);
         let known = self.catalog.get(vm)?;
         if known.domain.marks.is_empty() && known.images.iter().flatten().all(|found| found.stored().is_empty()) {
             return Ok(());

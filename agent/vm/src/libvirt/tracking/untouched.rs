@@ -1,4 +1,7 @@
-//! How it is known that nobody has written the disks of a VM that is off.
+//! Detects writes to the disks of a VM that is off, so that unchanged disks need not be read.
+//!
+//! A file's times show the writes of every host. A device's counters show only those of this host, and a network volume shows
+//! none. So the result also requires that no other host has run the VM, which the agent checks for every recovery point.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,6 +18,7 @@ use parking_lot::Mutex;
 use crate::aside::aside;
 use crate::instant::Mark;
 use crate::libvirt::disks::image::DiskImage;
+use crate::libvirt::disks::shared_storage::data_files;
 use crate::libvirt::host::Host;
 use crate::libvirt::replicas::is_locked;
 use crate::retired::REPLICAS;
@@ -37,7 +41,7 @@ enum Stamp {
 pub(in crate::libvirt) struct Stamps {
     /// The number of the VM's run, which changes when it is started.
     pub run: u64,
-    /// Each image and backing file.
+    /// Each image, backing file and external data file.
     all: Vec<(PathBuf, Stamp)>,
     /// Whether the VM has a device and is about to move. Then that is compared once more, for the writes of other hosts.
     is_leaving: bool,
@@ -46,7 +50,12 @@ pub(in crate::libvirt) struct Stamps {
 impl Stamps {
     /// Those of the disks that were `found`.
     pub(in crate::libvirt) async fn of(host: &Host, vm: VmId, run: u64, found: &[DiskImage]) -> Self {
-        let all = read(found.iter().flat_map(|found| &found.layers).map(|layer| layer.path.clone()).collect()).await;
+        let disks = found.to_vec();
+        let paths = aside(move || {
+            let layers = disks.iter().flat_map(|disk| &disk.layers).map(|layer| layer.path.clone());
+            layers.chain(disks.iter().flat_map(data_files).map(|(_, data)| data)).collect()
+        });
+        let all = read(paths.await.unwrap_or_default()).await;
         let has_device = all.iter().any(|(_, stamp)| !matches!(stamp, Stamp::File(_)));
         Self { run, all, is_leaving: has_device && is_locked(&host.private.join(REPLICAS), vm) }
     }

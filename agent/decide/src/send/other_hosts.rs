@@ -1,0 +1,88 @@
+//! Decides whether another host may have written a VM's disks without this host's dirty bitmaps recording it.
+
+use landfall_proto::id::SenderEpoch;
+use landfall_proto::model::PromotionId;
+use serde::{Deserialize, Serialize};
+
+/// What the other hosts of the site say about a VM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OtherHosts {
+    /// All answer, and none has the VM.
+    Without,
+    /// All answer, and one has a definition. It could run the VM too briefly for anybody to notice.
+    WithDefinition,
+    /// One does not answer.
+    Unreachable,
+}
+
+/// Where a VM was when its disks were read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Observation {
+    /// The VM service's number for this run. It changes whenever the VM may have started or stopped here.
+    pub run: u64,
+    /// Whether the VM was running here.
+    pub is_running: bool,
+    /// Changes when another host sends the VM.
+    pub sender_epoch: SenderEpoch,
+    /// The planned failover that barred the VM on all hosts.
+    pub departure: Option<PromotionId>,
+    /// What the other hosts said.
+    pub other_hosts: OtherHosts,
+}
+
+impl Observation {
+    /// Whether the VM may have run through another qcow2 front since `before`.
+    pub fn may_have_used_other_front(&self, before: &Self) -> bool {
+        let is_same_run = self.run == before.run;
+        if (is_same_run && self.is_running && before.is_running)
+            || (self.departure.is_some() && self.departure == before.departure)
+        {
+            return false;
+        }
+        // A VM that stays off is resynced once something changes, and not in every cycle.
+        let was_alone = [self, before].iter().all(|seen| seen.other_hosts == OtherHosts::Without);
+        self.sender_epoch != before.sender_epoch || (!was_alone && self != before)
+    }
+
+    /// Whether the VM, which is off here, may have run on a host that was unreachable `before`.
+    pub fn may_have_run_unseen(&self, before: &Self) -> bool {
+        before.other_hosts == OtherHosts::Unreachable && self.run == before.run && self != before
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::Position;
+
+    use super::*;
+
+    #[test]
+    fn a_local_front_is_trusted_across_a_restart_only_if_no_other_host_could_run_the_vm() {
+        let alone = Observation {
+            run: 1,
+            is_running: true,
+            sender_epoch: SenderEpoch::default(),
+            departure: None,
+            other_hosts: OtherHosts::Without,
+        };
+        let defined = Observation { other_hosts: OtherHosts::WithDefinition, ..alone };
+        let unreachable = Observation { other_hosts: OtherHosts::Unreachable, ..alone };
+        let restarted = |seen| Observation { run: 2, ..seen };
+        let off = |seen| Observation { run: 3, is_running: false, ..seen };
+        let leaving = |seen| Observation { departure: Some(PromotionId(7)), ..seen };
+        let sent_elsewhere = Observation { sender_epoch: SenderEpoch(Position::new(1, 9)), ..restarted(alone) };
+        for (before, now, is_stale) in [
+            (alone, restarted(alone), false),
+            (defined, unreachable, false),
+            (off(defined), off(defined), false),
+            (leaving(defined), off(leaving(defined)), false),
+            (alone, sent_elsewhere, true),
+            (alone, restarted(unreachable), true),
+            (defined, restarted(alone), true),
+            (off(defined), off(alone), true),
+            (off(defined), off(leaving(defined)), true),
+        ] {
+            assert_eq!(now.may_have_used_other_front(&before), is_stale, "{before:?} {now:?}");
+        }
+    }
+}
