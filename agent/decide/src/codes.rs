@@ -43,6 +43,7 @@ landfall_proto::declare_codes! {
     GIVEN_BACK = "given_back", Stays, "The VM did not start on its new host, and has returned to where it was.";
     HOLDER_SILENT = "holder_silent", Stays, "The replica's host does not report.";
     IDENTITY_TWICE = "identity_twice", Stays, "Two machines use the key of one host.";
+    IMAGES_REDEFINED = "images_redefined", Stays, "The VM's definition at home no longer names the images that its failback has written, or one of them has changed.";
     INITIAL_COPY_INCOMPLETE = "initial_copy_incomplete", Stays, "The first copy is not complete.";
     INITIAL_COPY_SCHEDULED = "initial_copy_scheduled", Passes, "The first copy begins later.";
     KEPT_POINTS_EXPOSED = "kept_points_exposed", Stays, "The primary may run programs here, and so could erase kept points.";

@@ -121,6 +121,13 @@ impl Failover {
         let state = self.node.state();
         let record = state.vm(vm);
         let Some(spec) = record.spec().filter(|_| record.is_home) else { return Ok(Vec::new()) };
+        if state.site.inbound.contains(&vm) {
+            // An earlier attempt has chosen images, and may still hold them open.
+            return Ok(self
+                .plan_rounds(vm, &disks)
+                .await
+                .map_or_else(|why| vec![why.to_string()], |planned| planned.plan.notes()));
+        }
         let has = |target: &DiskTarget| disks.iter().any(|disk| disk.target == *target);
         let recorded = self.old_images(vm).await?;
         let (old, mut stand_ins) = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {

@@ -9,14 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_proto::Refusal;
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::site::Signs;
 use landfall_proto::model::{Command, PointName, PromotionId, Replica, RunStep, SiteChange};
 use landfall_proto::seam::Time;
+use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::export::PinnedPoint;
 use landfall_replica::folder::run::OwnDisks;
@@ -99,9 +98,18 @@ impl Failover {
         written_at.is_some_and(|at| self.node.outside.clock.now().since(at) < REFRESH)
     }
 
-    /// What is known here of the own images of `vm`.
+    /// What is known here of the own images of `vm`. It is not ready to move while its definition names other images.
     pub fn home_signs(&self, vm: VmId) -> Signs {
-        self.homecomings.lock().get(&vm).map(|home| home.signs.clone()).unwrap_or_default()
+        let known = self.homecomings.lock().get(&vm).map(|home| (home.signs.clone(), home.rounds.clone()));
+        let (mut signs, rounds) = known.unwrap_or_default();
+        let redefined =
+            rounds.zip(self.node.vms.vm(vm)).and_then(|(rounds, report)| rounds.check_report(&report).err());
+        match self.node.state().inbound_step(vm).filter(|_| redefined.is_some()) {
+            Some(RunStep::Writing | RunStep::Prepared) => _ = signs.written_percent.take_if(|percent| *percent == 100),
+            Some(RunStep::Stopping | RunStep::Stopped) => signs.fault = redefined,
+            _ => {}
+        }
+        signs
     }
 
     /// A restore of `vm` gets on. What has held it up is over once it is further than before.

@@ -8,14 +8,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
-use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, DiskSpec, FailoverStep, HistoryStep, Replica, Return, TakenIn};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Code, Refusal, feature};
+use landfall_replica::folder::ReplicaStore;
+use landfall_replica::folder::local::Local;
+use landfall_replica::image::indirect::{is_indirect, stored_in};
+use landfall_replica::image::unchanged::uncache_volumes;
+use landfall_replica::image::{FileStamp, Readable, Source};
 use landfall_store::State;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{Image, STOP_DEADLINE, VmRole, VmState};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
@@ -27,18 +34,9 @@ use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::keep::replicas::files::allocated;
 use crate::keep::replicas::identity::seen_disks;
 use crate::node::blocking::blocking;
-use crate::node::peers;
-use crate::node::{assignment, sightings};
+use crate::node::{assignment, peers, sightings};
 use crate::send::capture::image_of;
 use crate::send::record::Record;
-use landfall_api::events::Happening;
-use landfall_replica::folder::ReplicaStore;
-use landfall_replica::folder::local::Local;
-use landfall_replica::image::indirect::{is_indirect, stored_in};
-use landfall_replica::image::unchanged::uncache_volumes;
-use landfall_replica::image::{FileStamp, Readable, Source};
-use landfall_vm::launching::is_disk_of_guest;
-use landfall_vm::service::{Image, STOP_DEADLINE, VmRole, VmState};
 
 impl Failover {
     /// Every part may be done again: until the folder is set aside its disks are read, afterwards they are a point.
@@ -63,9 +61,18 @@ impl Failover {
             if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
                 return Err(waiting);
             }
-            let images = self.without_excluded(vm, report.images).await?;
+            let images = self.without_excluded(vm, report.images.clone()).await?;
             self.commit_room(&replica, images.clone()).await?;
             guard = self.make_point(guard, &replica, back, images).await?;
+            // A failback writes the images that were just read, and starts the VM from the definition that is set aside now.
+            if self.stopped(vm).await?.images.iter().any(|image| !report.images.contains(image)) {
+                return Err(Refusal::new(
+                    Class::Failed,
+                    codes::DISKS_CHANGED,
+                    "its disks have changed while they were read",
+                )
+                .remedy("no action is needed: they are read again"));
+            }
             let set_aside = service.retire(vm, back.id);
             timeout(SERVICE_DEADLINE, set_aside).await.unwrap_or_else(|_| Err(silent("set a VM aside")))?;
         } else if !guard.has_taken(back.id) {

@@ -28,6 +28,14 @@ fn first_fault(run: &SiteRun) -> Option<Refusal> {
     run.fault.clone().or_else(|| run.taking_part().find_map(of_vm))
 }
 
+/// Why home would not start a VM of its `half` from the images that it has written.
+fn redefinition(half: &SiteRun) -> Option<Refusal> {
+    half.taking_part().find_map(|row| {
+        let (why, _) = row.progress.obstacle.clone().filter(|(why, _)| why.code == codes::IMAGES_REDEFINED)?;
+        Some(Refusal { message: format!("{}: {}", row.name, why.message), ..why })
+    })
+}
+
 fn all_at(run: &SiteRun, step: RunStep) -> bool {
     run.taking_part().all(|row| (step..RunStep::Done).contains(&row.progress.step))
 }
@@ -70,6 +78,7 @@ impl Situation<'_> {
             _ if is_late && !self.has_begun_to_stop() => {
                 Some(failure(codes::NOT_READY, "the VMs were not ready to move at the scheduled time", again))
             }
+            Other::Half(half) if redefinition(half).is_some() && self.has_begun_to_stop() => redefinition(half),
             Other::Half(half) if all_at(half, RunStep::Stopped) && all_at(self.run, RunStep::Stopped) => {
                 return Some(Order::Release);
             }

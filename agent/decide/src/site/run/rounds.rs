@@ -35,6 +35,7 @@ impl Situation<'_> {
             return self.unless(row, self.silence(FAULT_MINUTES).as_ref(), FOR_EVER);
         };
         let following = |next| Progress { stays_off: there.stays_off, point: there.point, ..self.at(row, next) };
+        let redefined = self.fault_of(row).filter(|fault| fault.code == codes::IMAGES_REDEFINED);
         match step {
             _ if self.is_handed_back(row) => self.take_back(row),
             _ if there.step >= RunStep::Released => {
@@ -43,6 +44,9 @@ impl Situation<'_> {
             RunStep::Waiting | RunStep::Protecting => self.giving_way(row, there),
             RunStep::Prepared if there.step >= RunStep::Stopping => advance(row, following(RunStep::Stopping), None),
             RunStep::Writing | RunStep::Prepared => self.fetching(row),
+            RunStep::Stopping if redefined.is_some() => self.fail(row, redefined?),
+            // Only the other site knows whether it has handed the VM back, so that site cancels the run.
+            RunStep::Stopped => self.unless(row, redefined.as_ref(), FOR_EVER),
             RunStep::Stopping if self.has_last_round(row, there) => {
                 let note = self.signs.get(&row.vm).and_then(|signs| signs.note.clone()).or(row.progress.note.clone());
                 advance(row, Progress { note, ..following(RunStep::Stopped) }, None)

@@ -101,21 +101,20 @@ impl Failover {
         let why = loop {
             let tried = async {
                 self.define(rounds, whole, marks).await?;
-                self.start_at_home(vm, marks).await
+                self.start_at_home(rounds, marks).await
             };
             let Err(why) = Box::pin(tried).await else { return Ok(None) };
             if why.class == Class::Unreachable {
                 return Err(why);
             }
             failures += 1;
-            if failures == giving_back::TRIES {
+            if failures == giving_back::TRIES || why.code == codes::IMAGES_REDEFINED {
                 break why;
             }
             self.fault(vm, Task::Arrive, Some(why));
             sleep(Duration::from_millis(self.node.config.testing.minute_ms() / 8)).await;
         };
-        let was_handed_back = self.node.state().site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failback);
-        if was_handed_back && !marks.may_have_run.exists() {
+        if self.was_handed_back(vm) && !marks.may_have_run.exists() {
             let verdict = giving_back::verdict(&self.node.name, why);
             set(&marks.refused, serde_json::to_vec(&verdict).unwrap_or_default()).await?;
             return Ok(Some(verdict));
@@ -130,11 +129,17 @@ impl Failover {
         Ok(None)
     }
 
+    /// Whether a failback starts `vm`, so that the other site can start it again if that fails.
+    pub(super) fn was_handed_back(&self, vm: VmId) -> bool {
+        self.node.state().site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failback)
+    }
+
     async fn define(&self, rounds: &Rounds, whole: Option<&WholeRound>, marks: &Marks) -> Result<(), Refusal> {
         let vm = rounds.vm;
         if marks.defined.exists() {
             return Ok(());
         }
+        self.check_before_start(rounds).await?;
         let uses = ending::uses(&self.node, vm).await;
         let point = whole.map(|whole| whole.point.clone());
         let relationship = self.node.state().primaries.get(&vm).map(|primary| primary.created_at).unwrap_or_default();
@@ -198,7 +203,8 @@ impl Failover {
         self.in_turn("register a VM", service.register_with(&registration, &terms)).await
     }
 
-    async fn start_at_home(&self, vm: VmId, marks: &Marks) -> Result<(), Refusal> {
+    async fn start_at_home(&self, rounds: &Rounds, marks: &Marks) -> Result<(), Refusal> {
+        let vm = rounds.vm;
         let mut states = self.node.consensus.watch_state();
         drop(states.wait_for(|state| state.inbound_step(vm) != Some(RunStep::Released)).await);
         let state = self.node.state();
@@ -212,6 +218,9 @@ impl Failover {
         sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         self.release_images(vm).await?;
         let was_certain = !marks.may_have_run.exists();
+        if was_certain {
+            self.check_before_start(rounds).await?;
+        }
         set(&marks.may_have_run, Vec::new()).await?;
         self.lock(vm, false).await?;
         let Err(why) = self.in_turn("start a VM", self.node.vms.service()?.start(vm)).await else {

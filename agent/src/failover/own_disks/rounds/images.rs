@@ -9,7 +9,6 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::evidence::Uses;
 use landfall_replica::home::{HomeDisk, Scope};
 use landfall_replica::image::durable::{self, fault};
-use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{links, room};
 use landfall_replica::pack::Packer;
 use landfall_vm::admission::{Candidate, FetchedDefinition, Freshness};
@@ -18,6 +17,7 @@ use landfall_vm::retired::retired_definition;
 use landfall_vm::service::{Image, Terms, VmReport, VmRole};
 use landfall_vm::site::Reservation;
 
+use super::definition::is_defined;
 use super::{Fetch, Rounds};
 use crate::codes;
 use crate::decide::failover::own_disks::{DiskAction, Plan, new_image_note, refuse_new_image, unusable};
@@ -59,16 +59,13 @@ impl Failover {
         if state.site.transient.contains(&vm) {
             return Err(unusable("its host forgets its definition whenever it stops".to_owned()));
         }
-        // Its images are chosen, and its volumes held.
+        // Only further rounds can complete its disks.
         let has_begun = state.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
         if has_begun || wanted.is_empty() {
             return self.refuse_stand_ins(vm, &wanted);
         }
         self.own_report(vm).await?;
-        // An earlier try may hold its volumes, and has read them.
-        let earlier = self.homecomings.lock().get(&vm).and_then(|home| home.rounds.clone());
-        let volumes = earlier.map(|rounds| rounds.volumes).unwrap_or_default();
-        self.plan_rounds(vm, Vec::new(), &wanted, volumes).await.map(drop)
+        self.plan_rounds(vm, &wanted).await.map(drop)
     }
 
     /// What stood in for an excluded disk stays as a branch of a replica.
@@ -79,18 +76,26 @@ impl Failover {
             .remedy("repeat the failback"))
     }
 
-    /// Plans the `wanted` disks in the `images` that are chosen already, and otherwise in those of the old copy.
-    async fn plan_rounds(
+    /// Plans the `wanted` disks, for a dry run and for a round. A disk keeps a new image that an earlier attempt has created.
+    /// Any other disk gets the image that the VM's definition names now.
+    pub(in crate::failover::own_disks) async fn plan_rounds(
         &self,
         vm: VmId,
-        mut images: Vec<Image>,
         wanted: &[DiskSpec],
-        volumes: Volumes,
     ) -> Result<Planned, Refusal> {
+        let (mut chosen, volumes) = match self.inbound(vm) {
+            Ok(_) => {
+                self.rounds_of(vm).await.map(|rounds| (rounds.choice.lock().chosen.clone(), rounds.volumes.clone()))?
+            }
+            Err(_) => Default::default(),
+        };
+        let old_copy = self.old_copy(vm).await?;
+        chosen.retain(|disk| old_copy.as_ref().is_none_or(|report| is_defined(disk, report)));
+        let mut images: Vec<Image> = chosen.into_iter().map(|disk| disk.image).filter(is_of_guest).collect();
         self.refuse_stand_ins(vm, wanted)?;
         let state = self.node.state();
         let spec = state.vm(vm).spec().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-        if let Some(report) = self.old_copy(vm).await? {
+        if let Some(report) = old_copy {
             if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
                 return Err(Refusal { class: Class::Failed, ..waiting });
             }
@@ -154,12 +159,16 @@ impl Failover {
     }
 
     async fn choose_images(&self, rounds: &Rounds, wanted: &[DiskSpec]) -> Result<(), Refusal> {
-        let chosen: Vec<Image> = rounds.images().into_iter().filter(is_of_guest).collect();
+        let old_copy = self.old_copy(rounds.vm).await?;
+        let mut chosen = rounds.choice.lock().chosen.clone();
+        chosen.retain(|disk| old_copy.as_ref().is_none_or(|report| is_defined(disk, report)));
         // Any other objection to an image that is chosen may pass, and the round waits for that.
         let is_settled = |disk: &DiskSpec| {
             let is_there =
                 |image: &Image| !image.path.is_absolute() || image.path.exists() || links::is_on_volume(&image.path);
-            chosen.iter().any(|image| image.target == disk.target && image.bytes == disk.bytes && is_there(image))
+            chosen.iter().any(|HomeDisk { image, .. }| {
+                image.target == disk.target && image.bytes == disk.bytes && is_there(image)
+            })
         };
         let open: Vec<DiskSpec> =
             wanted.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()) && !is_settled(disk)).cloned().collect();
@@ -167,7 +176,7 @@ impl Failover {
             return Ok(());
         }
         let is_whole = self.inbound(rounds.vm)?.content.is_whole();
-        let Planned { plan, .. } = self.plan_rounds(rounds.vm, chosen, &open, rounds.volumes.clone()).await?;
+        let Planned { plan, .. } = self.plan_rounds(rounds.vm, &open).await?;
         let choosing = rounds.with(move |disks| {
             for (target, action) in plan.actions {
                 match action {

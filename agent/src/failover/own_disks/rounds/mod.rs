@@ -4,6 +4,7 @@
 //! disks hold is committed before and after each writing, and the mark of a restore says the same to this host alone.
 
 mod arrival;
+mod definition;
 mod images;
 
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use landfall_vm::service::Image;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::definition::Choice;
 use super::growth::Growth;
 use super::line::Line;
 use super::writing::run_ended;
@@ -55,6 +57,8 @@ pub(in crate::failover) struct Rounds {
     disks: Arc<Mutex<HomeDisks>>,
     /// Those of `disks`. They stay held through a failure, because a volume that was let go is read again.
     volumes: Volumes,
+    /// A copy of what `disks` has recorded. A round can keep `disks` locked for hours.
+    choice: Arc<Mutex<Choice>>,
 }
 
 impl Rounds {
@@ -63,11 +67,18 @@ impl Rounds {
         work: impl FnOnce(&mut HomeDisks) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Refusal> {
         let disks = Arc::clone(&self.disks);
-        blocking(move || work(&mut disks.lock())).await
+        let choice = Arc::clone(&self.choice);
+        blocking(move || {
+            let mut disks = disks.lock();
+            let result = work(&mut disks);
+            *choice.lock() = Choice::of(&disks);
+            result
+        })
+        .await
     }
 
     fn images(&self) -> Vec<Image> {
-        self.disks.lock().disks().iter().map(|disk| disk.image.clone()).collect()
+        self.choice.lock().chosen.iter().map(|disk| disk.image.clone()).collect()
     }
 }
 
@@ -106,8 +117,13 @@ impl Failover {
             HomeDisks::open(&folder.join(format!("failback-{id}.json")), sender_folder.indexes()?)
         });
         let disks = disks.await?;
-        let rounds = Rounds { vm, id, volumes: disks.volumes.clone(), disks: Arc::new(Mutex::new(disks)) };
-        self.change_home(vm, |home| home.rounds = Some(rounds.clone()));
+        let choice = Arc::new(Mutex::new(Choice::of(&disks)));
+        let mut rounds = Rounds { vm, id, choice, volumes: disks.volumes.clone(), disks: Arc::new(Mutex::new(disks)) };
+        // A dry run may have opened them meanwhile.
+        self.change_home(vm, |home| match &home.rounds {
+            Some(known) if known.id == id => rounds = known.clone(),
+            _ => home.rounds = Some(rounds.clone()),
+        });
         Ok(rounds)
     }
 
@@ -142,7 +158,17 @@ impl Failover {
         let mut fetch = Fetch { rounds, point, line, begun };
         let point = fetch.point.clone();
         let is_committed = self.inbound(vm)?.content == HomeContent::Written(point.round);
-        if !is_committed || !fetch.rounds.with(move |disks| Ok(disks.has(&point))).await? {
+        let is_redefined = match self.check_definition(&fetch.rounds).await {
+            // Reading another image can take hours, during which the VM must not be off.
+            Err(why)
+                if why.code != codes::IMAGES_REDEFINED
+                    || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping) =>
+            {
+                return Err(why);
+            }
+            checked => checked.is_err(),
+        };
+        if !is_committed || is_redefined || !fetch.rounds.with(move |disks| Ok(disks.has(&point))).await? {
             self.prepare_round(&fetch).await?;
             let _turn = self.log_turn.acquire().await;
             let mut left_bytes = None;
@@ -171,7 +197,8 @@ impl Failover {
         }
         // Somebody may have begun to use an image while the log was fetched.
         let uses = self.hold_rounds(&fetch.rounds).await?;
-        let is_first = self.inbound(vm)?.content == HomeContent::Old;
+        // An image that was chosen later needs its branch just as much.
+        let is_first = self.inbound(vm)?.content == HomeContent::Old || !fetch.rounds.choice.lock().is_written();
         let mut line = fetch.line.clone();
         let checking = fetch.rounds.with(move |disks| {
             let growth = Growth::of_images(disks.check()?)?;
@@ -284,7 +311,10 @@ impl Failover {
             return Ok(());
         }
         self.step(vm, Step::Returning, None);
-        let uses = self.hold_rounds(&rounds).await?;
+        let uses = match self.hold_rounds(&rounds).await {
+            Ok(uses) => uses,
+            Err(why) => return Err(self.explain_blocked_round(&rounds, why).await),
+        };
         self.write_checked(&rounds, uses, Growth::default()).await
     }
 

@@ -1,0 +1,130 @@
+//! Compares a VM's definition at home with the images that its failback has written.
+//!
+//! The definition supplies the paths at the start, and an administrator can edit it or take a snapshot at any time. So it is
+//! compared in every round, whenever the owner asks for the run's progress, and before the start.
+
+use landfall_proto::{Class, Refusal};
+use landfall_replica::home::{HomeDisk, HomeDisks};
+use landfall_replica::image::indirect::{is_indirect, network_name, stored_in};
+use landfall_replica::image::links;
+use landfall_vm::service::{Image, VmReport, VmRole};
+
+use super::Rounds;
+use crate::codes;
+use crate::failover::Failover;
+
+/// The images of a failback.
+#[derive(Clone, Default)]
+pub(super) struct Choice {
+    /// Those that the next round writes.
+    pub(super) chosen: Vec<HomeDisk>,
+    /// Those that hold the last complete round.
+    written: Vec<HomeDisk>,
+}
+
+impl Choice {
+    pub(super) fn of(disks: &HomeDisks) -> Self {
+        Self {
+            chosen: disks.disks().to_vec(),
+            written: disks.holds().map(|whole| whole.disks.clone()).unwrap_or_default(),
+        }
+    }
+
+    /// Whether no disk has got another image since the last complete round.
+    pub(super) fn is_written(&self) -> bool {
+        self.written.iter().all(|written| self.chosen.iter().any(|chosen| chosen.image.path == written.image.path))
+    }
+}
+
+/// Whether the VM of `report` would start from the image of `disk`. Landfall itself adds a new image to the definition.
+pub(super) fn is_defined(disk: &HomeDisk, report: &VmReport) -> bool {
+    let Image { target, path, format, .. } = &disk.image;
+    match report.images.iter().find(|image| image.target == *target) {
+        _ if disk.new_because.is_some() => true,
+        Some(image) => image.path == *path && image.format == *format,
+        // A network volume or an encrypted disk is listed only once its size is known.
+        None => is_indirect(path) && report.fault.is_some(),
+    }
+}
+
+fn redefined(disk: &HomeDisk, report: &VmReport) -> Refusal {
+    let Image { target, path, .. } = &disk.image;
+    let defined = report.images.iter().find(|image| image.target == *target);
+    let defined = defined.map_or("no usable image".into(), |image| image.path.to_string_lossy());
+    let message = format!(
+        "the failback has written disk {target} to {}, but the VM's definition at home now has {defined}",
+        path.display()
+    );
+    Refusal::new(Class::Refused, codes::IMAGES_REDEFINED, message).remedy(REPEAT)
+}
+
+const REPEAT: &str = "repeat `landfall site failback`, which then writes the images that the definition names";
+
+fn with_revert_remedy(disk: &HomeDisk, report: &VmReport) -> Refusal {
+    redefined(disk, report).remedy(format!(
+        "run `virsh edit {}` and give disk {} the image {} again; remove any overlay that is based on that image",
+        report.vm.id,
+        disk.image.target,
+        disk.image.path.display()
+    ))
+}
+
+impl Rounds {
+    /// Refuses unless the VM of `report` would start from the images of the last complete round.
+    pub(in crate::failover::own_disks) fn check_report(&self, report: &VmReport) -> Result<(), Refusal> {
+        let choice = self.choice.lock();
+        choice.written.iter().find(|disk| !is_defined(disk, report)).map_or(Ok(()), |disk| Err(redefined(disk, report)))
+    }
+}
+
+impl Failover {
+    /// The same for the VM as it is defined now.
+    pub(super) async fn check_definition(&self, rounds: &Rounds) -> Result<(), Refusal> {
+        self.old_copy(rounds.vm).await?.map_or(Ok(()), |report| rounds.check_report(&report))
+    }
+
+    /// The check before the VM gets its new definition, and again before its start.
+    pub(super) async fn check_before_start(&self, rounds: &Rounds) -> Result<(), Refusal> {
+        let listed = self.node.vms.service()?.list().await?;
+        let Some(report) = listed.iter().find(|report| report.vm.id == rounds.vm && report.role != VmRole::Replica)
+        else {
+            return Ok(());
+        };
+        if !self.was_handed_back(rounds.vm) {
+            // The other site is lost. If the written image is gone too, the definition names the best that is left.
+            let written = rounds.choice.lock().written.clone();
+            let exists =
+                |disk: &HomeDisk| network_name(&disk.image.path).is_some() || stored_in(&disk.image.path).exists();
+            let bypassed = written.iter().find(|disk| !is_defined(disk, report) && exists(disk));
+            return bypassed.map_or(Ok(()), |disk| Err(with_revert_remedy(disk, report)));
+        }
+        rounds.check_report(report)?;
+        // Once the old definition is set aside, Landfall itself changes the files: it replaces their bitmaps.
+        if report.role != VmRole::Primary {
+            return Ok(());
+        }
+        rounds
+            .with(|disks| {
+                let mut written = disks.holds().into_iter().flat_map(|whole| &whole.disks).map(|disk| &disk.image);
+                // A volume is barred, and has no times to compare.
+                let is_file = |image: &Image| image.path.is_absolute() && !links::is_on_volume(&image.path);
+                let Some(changed) = written.find(|image| is_file(image) && !disks.is_known(&image.target)) else {
+                    return Ok(());
+                };
+                let message = format!("{} has changed since the failback wrote it", changed.path.display());
+                Err(Refusal::new(Class::Refused, codes::IMAGES_REDEFINED, message).remedy(REPEAT))
+            })
+            .await
+    }
+
+    /// Improves `why` a half-written round cannot be completed, if the cause is a changed definition.
+    pub(super) async fn explain_blocked_round(&self, rounds: &Rounds, why: Refusal) -> Refusal {
+        let Ok(Some(report)) = self.old_copy(rounds.vm).await else { return why };
+        let choice = rounds.choice.lock();
+        choice
+            .chosen
+            .iter()
+            .find(|disk| !is_defined(disk, &report))
+            .map_or(why, |disk| with_revert_remedy(disk, &report))
+    }
+}
