@@ -95,3 +95,5 @@ pub const ESTIMATES: Level = Level(7);
 
 /// A host removes the dirty bitmaps of a VM on request after its replication has ended.
 pub const BITMAP_REMOVAL: Level = Level(8);
+/// Both sites record that home has started a VM during its failback.
+pub const TAKEOVERS: Level = Level(8);

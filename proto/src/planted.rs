@@ -244,6 +244,8 @@ bugs! {
     LostRunForgotten,
     /// A VM is handed back before its last round is written at home.
     LastRoundNotAwaited,
+    /// A failback overwrites the version that home has started during an earlier failback.
+    TakeoverIsOldCopy,
     /// A failback overwrites the old copy without uploading what that had never sent.
     UnsentNotKept,
     /// The hand-back returns the replica to its point from before the failover, as a cancel does.

@@ -84,6 +84,7 @@ landfall_proto::declare_codes! {
     STORE_IN_USE = "store_in_use", Stays, "Another agent has the store open.";
     STORE_OF_OTHER_NODE = "store_of_other_node", Stays, "The store belongs to another host.";
     STORE_UNUSABLE = "store_unusable", Stays, "The store cannot be read or written.";
+    TAKEN_OVER = "taken_over", Stays, "Home has started the VM during its failback, so it has two versions. `landfall failover resolve` chooses one.";
     TEST_RUNNING = "test_running", Stays, "A test of the VM is running.";
     TICKET_EXISTS = "ticket_exists", Stays, "A token with this number exists already.";
     TICKET_EXPIRED = "ticket_expired", Stays, "The token or code has expired.";

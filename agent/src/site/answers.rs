@@ -16,6 +16,7 @@ use super::{
 };
 use crate::codes;
 use crate::failover::admission;
+use crate::failover::two_versions::takeover;
 use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::vms::actions::rewinding;
@@ -91,6 +92,7 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
         MemberRequest::IsFree(_, vm) => pauses::check_free(context, vm).await.map(|()| done())?,
         MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| done())?,
         MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimating::usage_here(context, vm)).await?),
+        MemberRequest::LastRun(_, vm) => super::last_run::here(&context.node, vm).await?,
         MemberRequest::HasTestFiles(_, vm, id) => {
             MemberAnswer::HasTestFiles(Form, context.failover.has_test_files(vm, id).await?)
         }
@@ -145,6 +147,7 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
         SiteRequest::Admit { vm, overcommit, .. } => {
             return admission::peer::answer(&context.failover, from, vm, overcommit).await.map(Some);
         }
+        SiteRequest::Takeover(_, vm, is_known) => return takeover::answer(node, from, vm, is_known).await.map(Some),
         SiteRequest::Half(token) => {
             return Ok(Some(SiteAnswer::Half(half(token).map(|(_, run)| super::rounds::as_told(&state, run)))));
         }

@@ -8,6 +8,7 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
 use landfall_proto::model::{Command, DiskSpec, Goal, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::refuse_takeover;
 use landfall_store::state::VmRecord;
 
 use super::ask_node;
@@ -23,6 +24,9 @@ use crate::node::{sight, sightings};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::name;
+
+/// The most blockers in a plan for the other site.
+const BLOCKERS_MAX: usize = 8;
 
 /// Of another site's run only the goal, the time and the list of VMs count.
 pub(super) fn own_half(from: &Fqdn, theirs: &SiteRun) -> SiteRun {
@@ -49,7 +53,7 @@ pub(super) fn own_half(from: &Fqdn, theirs: &SiteRun) -> SiteRun {
 }
 
 pub(super) fn within_a_frame(mut plan: RunPlan) -> RunPlan {
-    plan.blockers.truncate(8);
+    plan.blockers.truncate(BLOCKERS_MAX);
     plan.notes.truncate(fits(&plan.notes));
     plan
 }
@@ -100,6 +104,8 @@ pub(super) async fn arrive(
         row.progress.node.take_if(|_| state.homes.contains(&row.vm));
     }
     if state.site.half(from, theirs.token).is_none() {
+        plan.blockers.extend(coming.iter().filter_map(|vm| refuse_takeover(&state, vm.id).err()).take(BLOCKERS_MAX));
+        super::last_run::describe_versions(context, &mut plan.blockers).await;
         plan.blockers.extend(failed_over_here(&state, from, &coming));
         plan.blockers.extend(state.refuse_run(from, theirs.goal).err());
     }
@@ -156,6 +162,9 @@ pub(super) async fn notes(
     vm: &VmRecord<'_>,
     disks: Option<&Vec<DiskSpec>>,
 ) -> Vec<(VmId, String)> {
+    if refuse_takeover(state, vm.id).is_err() {
+        return Vec::new();
+    }
     let mut notes = Vec::new();
     if vm.primary.is_some()
         && release::runs(context, from, vm.id).await

@@ -23,6 +23,7 @@ pub mod history;
 mod homeward;
 mod keeping;
 mod large;
+mod last_run;
 pub mod lost_host;
 mod moving;
 pub mod overview;
@@ -42,12 +43,11 @@ pub mod steps;
 
 use std::time::Duration;
 
-use landfall_proto::Refusal;
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Command, SiteChange};
+use landfall_proto::{Refusal, feature};
 
 use crate::codes;
 use crate::node::question::{self, Question};

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::failover::FailoverAction;
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
 use landfall_proto::model::{Goal, HistoryStep, Primary, RunStep, RunVm, SiteRun};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 use landfall_vm::service::PACEMAKER_GROUP;
@@ -121,6 +120,12 @@ pub(super) async fn leave(
     }
     super::rounds::propose(context, &state, &mut run).await;
     let mut plan = rehearse(context, &state, &run, &unknown).await?;
+    if plan.blockers.iter().any(|blocker| blocker.code == codes::TAKEN_OVER) {
+        // A plan would say that the failback loses nothing.
+        plan.blockers.retain(|blocker| blocker.code == codes::TAKEN_OVER);
+        super::last_run::describe_versions(context, &mut plan.blockers[..1]).await;
+        return Err(plan.blockers.swap_remove(0));
+    }
     // They replicate back to this site afterwards.
     plan.blockers
         .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));

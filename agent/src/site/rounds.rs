@@ -9,6 +9,7 @@ use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{DiskSpec, Goal, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::takeover_here;
 
 use super::ask_node;
 use super::large::in_turns;
@@ -68,6 +69,10 @@ pub(super) fn as_told(state: &State, run: &SiteRun) -> SiteRun {
     let mut told = run.clone().bounded();
     for row in told.vms.iter_mut().filter(|row| !run.arrives && state.vm(row.vm).is_failed_over()) {
         row.progress.failover = None;
+    }
+    // That site would start a VM that was given back, although this one has taken it over since.
+    for row in told.vms.iter_mut().filter(|row| run.arrives && takeover_here(state, row.vm).is_some()) {
+        row.progress.fault.take_if(|fault| fault.code == codes::GIVEN_BACK);
     }
     told
 }

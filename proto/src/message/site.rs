@@ -72,6 +72,8 @@ pub enum SiteRequest {
     },
     /// How much room do you have for our replicas?
     Room(Form<7>),
+    /// Have you started this VM during its failback? The flag says whether we believe so.
+    Takeover(Form<8>, VmId, bool),
 }
 
 /// A run as it would begin, with what a person should know before.
@@ -103,6 +105,8 @@ pub enum SiteAnswer {
     Admission(Form<7>, Admission),
     /// To Room.
     Room(Form<7>, SiteRoom),
+    /// To Takeover: when.
+    Takeover(Form<8>, Option<UnixMillis>),
 }
 
 /// A request of a member, for a run or for the page.
@@ -174,6 +178,8 @@ pub enum MemberRequest {
     Usage(Form<7>, VmId),
     /// Do you still have files of this test failover of this VM?
     HasTestFiles(Form<8>, VmId, PromotionId),
+    /// When did this VM last run on you?
+    LastRun(Form<8>, VmId),
 }
 
 /// An export or a seed that is under way.
@@ -368,6 +374,8 @@ pub enum MemberAnswer {
     Usage(Form<7>, VmUsage),
     /// To HasTestFiles.
     HasTestFiles(Form<8>, bool),
+    /// To LastRun: whether it runs, and when its images were last written.
+    LastRun(Form<8>, bool, Option<UnixMillis>),
 }
 
 // The names under which these were released.

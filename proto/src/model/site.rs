@@ -398,4 +398,6 @@ pub enum SiteChange {
     PauseFor(Form<7>, VmId, u64),
     /// The time of this VM's pause is over.
     EndPause(Form<7>, VmId),
+    /// The home of this failed-over VM took it over at this time, or no longer claims it. It applies to this run of the VM.
+    TakenOver(Form<8>, VmId, PromotionId, Option<UnixMillis>),
 }

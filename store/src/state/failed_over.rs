@@ -147,6 +147,7 @@ impl State {
     pub(super) fn end_record(&mut self, vm: VmId) {
         if !self.promotions.contains(&vm) {
             self.site.overwritten.take(&vm);
+            self.site.taken_over.take(&vm);
         }
         if !self.promotions.contains(&vm)
             && let Some(record) = self.site.failed_over.take(&vm)

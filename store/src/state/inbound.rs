@@ -6,7 +6,7 @@ use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::model::{
     Goal, HomeContent, HomeStep, PromotionId, Replica, RunStep, Side, SiteRun, UnknownRight, VmSpec,
 };
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use serde::{Deserialize, Serialize};
 
 use super::forks::moved_on;
@@ -140,6 +140,9 @@ impl State {
         inbound.token = run.token;
         self.end_refusal(vm);
         self.rivals.take(&vm);
+        if self.level >= feature::TAKEOVERS {
+            self.site.takeovers.put(vm, entry.at);
+        }
         // That site has the right to run it, and must learn that this is contested.
         if self.departures.take(&vm).is_some() || self.is_right_unknown(vm) {
             self.unknown_rights.put(vm, UnknownRight { since: entry.at, lost_run: false, decided: Some(Side::Here) });

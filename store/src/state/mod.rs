@@ -50,6 +50,7 @@ mod stays;
 mod steps;
 mod suspect;
 mod table;
+pub(crate) mod takeover;
 mod ticket;
 mod vm;
 mod volume_bars;
@@ -57,19 +58,6 @@ mod volume_bars;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, PrimaryPattern, Revision, Term, UnixMillis, VmId};
-use landfall_proto::level::{Level, Since};
-use landfall_proto::model::notified::Notified;
-use landfall_proto::model::{
-    Adapter, Addresses, Answer, AuthorizationEntry, CapAddress, Command, Departure, Found, HomeDefinition, LogMark,
-    LossIfDied, Member, MemberList, Outcome, Peer, Primary, Promotion, PromotionId, Proposal, Replica, Return, Rival,
-    Subnet, TestRun, Ticket, Timing, UnknownRight,
-};
-use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Code, Refusal};
-
-use crate::codes;
-use crate::settings::{Settings, Values};
 pub use archive::ArchiveError;
 pub use authorization::Permit;
 pub use ca::{CaState, ROTATION_MOST, Rotation};
@@ -80,6 +68,16 @@ pub use farewell::Farewell;
 pub use forks::Fork;
 pub use inbound::{Inbound, InboundStage};
 pub use labels::check_room_for_label;
+use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, PrimaryPattern, Revision, Term, UnixMillis, VmId};
+use landfall_proto::level::{Level, Since};
+use landfall_proto::model::notified::Notified;
+use landfall_proto::model::{
+    Adapter, Addresses, Answer, AuthorizationEntry, CapAddress, Command, Departure, Found, HomeDefinition, LogMark,
+    LossIfDied, Member, MemberList, Outcome, Peer, Primary, Promotion, PromotionId, Proposal, Replica, Return, Rival,
+    Subnet, TestRun, Ticket, Timing, UnknownRight,
+};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Code, Refusal};
 pub use options::FormerOptions;
 pub use outbound::Outbound;
 pub use pause::check_start;
@@ -99,6 +97,9 @@ pub use stays::Stay;
 pub use suspect::ONLY_FROM_AWAY;
 pub use table::Table;
 pub use volume_bars::VolumeBar;
+
+use crate::codes;
+use crate::settings::{Settings, Values};
 
 /// Who holds the CAP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

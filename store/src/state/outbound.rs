@@ -66,7 +66,10 @@ impl State {
 
     /// Refuses a return to the old copy of `vm`, if a failback has overwritten that.
     pub fn refuse_overwritten(&self, vm: VmId) -> Result<(), Refusal> {
-        let Some(branch) = self.site.overwritten.get(&vm) else { return Ok(()) };
+        // After a takeover, home has a version of its own again.
+        let Some(branch) = self.site.overwritten.get(&vm).filter(|_| !self.site.taken_over.contains(&vm)) else {
+            return Ok(());
+        };
         let message =
             format!("a failback has overwritten the old copy of VM {vm}; branch {branch} here keeps what that held");
         Err(Refusal::new(Class::Refused, codes::OLD_COPY_OVERWRITTEN, message).field("vm").remedy(format!(

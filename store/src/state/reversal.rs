@@ -8,18 +8,16 @@
 //! A branch is recorded where the VM was, as a [`Rival`]. Which of two promotions are siblings says the parent that both
 //! name; clocks say nothing.
 
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::{
     Answer, Goal, HomeContent, Outcome, PointName, Primary, Promotion, PromotionId, PromotionState, Rival, Side,
 };
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 
 use super::site::SentAs;
 use super::{Entry, Phase, State};
-use crate::codes;
-use crate::limits;
+use crate::{codes, limits};
 
 /// What makes the other cluster's VM give way to the one that `from` runs; read at either.
 pub fn keep_what_runs_at(from: &Fqdn) -> String {
@@ -58,6 +56,7 @@ impl State {
         self.dropped.take(&vm);
         self.unknown_rights.take(&vm);
         self.replaced.take(&vm);
+        self.site.takeovers.take(&vm);
     }
 
     /// Refuses what must not happen to a replica whose holder still makes it of the disks of the VM that ran there.
@@ -242,7 +241,8 @@ impl State {
     /// P: an operator has decided. To keep what is here is final, since the other side drops its branch for it.
     pub(super) fn resolve(&mut self, vm: VmId, id: PromotionId, keep: Side) -> Answer {
         let rival = self.require_rival(vm, id)?;
-        if keep == Side::Here && self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old) {
+        let is_overwritten = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
+        if keep == Side::Here && is_overwritten && !self.site.takeovers.contains(&vm) {
             let message = format!(
                 "a failback has overwritten the old copy of VM {vm}; a branch at {} keeps what that held",
                 rival.from
@@ -272,6 +272,7 @@ impl State {
         if let Some(rival) = self.rivals.edit(&vm) {
             rival.yielded = true;
         }
+        self.site.takeovers.take(&vm);
         Ok(Outcome::Done)
     }
 
@@ -279,6 +280,7 @@ impl State {
     pub(super) fn merged(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.rivals.get(&vm).is_some_and(|rival| rival.id == id) {
             self.rivals.take(&vm);
+            self.site.takeovers.take(&vm);
             let mut dropped = self.dropped.get(&vm).cloned().unwrap_or_default();
             dropped.push(id);
             dropped.drain(..dropped.len().saturating_sub(limits::DROPPED_BRANCHES));

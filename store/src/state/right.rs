@@ -153,6 +153,10 @@ impl State {
 
     /// The other cluster has answered.
     pub(super) fn learn_right(&mut self, entry: Entry, vm: VmId, right: &Right) -> Answer {
+        if *right == Right::NotTaken && !self.rivals.contains(&vm) {
+            // The other site had handed the VM back already, so there is only one version.
+            self.site.takeovers.take(&vm);
+        }
         let Some(resolution) = self.resolution(vm, right) else { return Ok(Outcome::Done) };
         if let Right::Kept { at } = *right {
             // That it was declined here may be among what was lost, and the offer may still be on its way.

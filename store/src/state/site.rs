@@ -1,13 +1,12 @@
 //! The site as a whole: the rule that protects every VM, the plan, and the tables of runs and kept points.
 
-use landfall_proto::Refusal;
-use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis, VmId, VmName};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
     Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, Moment, Outcome, PointName, Primary,
     PromotionId, Protection, Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
 };
+use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
 
 use super::ended_runs::EndedRun;
@@ -111,6 +110,10 @@ site_tables! {
     40, level 7: pub in_place: Table<PromotionId, ()>,
     /// The pauses that end by themselves.
     41, level 7: pub(super) timed_pauses: Table<VmId, TimedPause>,
+    /// The VMs that this site, their home, has started during a failback, and when.
+    42, level 8: pub(super) takeovers: Table<VmId, UnixMillis>,
+    /// The failed-over VMs that their home has taken over: the run here that has learned of it, and the time of the takeover.
+    43, level 8: pub(super) taken_over: Table<VmId, (PromotionId, UnixMillis)>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -235,6 +238,7 @@ impl State {
             SiteChange::Owe(_, host, vm, by) => self.owe_start(entry, *host, *vm, *by)?,
             SiteChange::Settle(_, vm, by) => self.settle_debt(*vm, *by),
             SiteChange::Unbar(_, vm) => self.unbar(entry, *vm)?,
+            SiteChange::TakenOver(_, vm, run, at) => self.learn_takeover(*vm, *run, *at)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),
             SiteChange::EndPause(_, vm) => return self.end_timed_pause(entry, *vm),

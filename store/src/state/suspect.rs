@@ -75,9 +75,10 @@ impl State {
         record.departure.is_some() || is_disputed || self.site.is_locked_for_restore(vm)
     }
 
-    /// Whether an operator has chosen the recovered `vm` over a branch of the suspect site.
+    /// Whether an operator has chosen this site's `vm` over a branch of a site that is suspect, or that has failed before.
     pub(super) fn overrules(&self, vm: VmId) -> bool {
-        self.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::Here)) && self.is_recovered(vm)
+        self.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::Here))
+            && (self.is_recovered(vm) || self.site.takeovers.contains(&vm))
     }
 
     pub(super) fn recover_vm(&mut self, entry: Entry, vm: VmId, step: &FailoverStep) -> Answer {

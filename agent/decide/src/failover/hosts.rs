@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{HomeContent, PromotionId, Side};
 use landfall_store::State;
+use landfall_store::internal::is_barred_by_takeover;
 use landfall_store::state::VmRecord;
 
 /// What the hosts of a site say of one VM.
@@ -30,7 +31,7 @@ impl Sighting {
 pub fn is_barred(state: &State, vm: VmId, host: MemberId) -> bool {
     let record = state.vm(vm);
     match record.replica {
-        Some(_) => held_promotion(&record, host).is_none(),
+        Some(_) => held_promotion(&record, host).is_none() || is_barred_by_takeover(state, vm),
         None => state.is_locked(vm),
     }
 }

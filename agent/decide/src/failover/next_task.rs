@@ -3,6 +3,7 @@
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{HomeContent, Promotion, PromotionState, RunStep, Side};
 use landfall_store::State;
+use landfall_store::internal::{is_barred_by_takeover, may_be_taken_over};
 use landfall_store::state::VmRecord;
 use landfall_vm::service::VmRole;
 
@@ -150,7 +151,7 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     let is_given_up = vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There));
 
     let mut due = Vec::new();
-    due.extend(failover.filter(|_| facts.knows_history).and_then(|failover| of_run(state, id, failover, facts.run)));
+    due.extend(failover.filter(|_| facts.knows_history).and_then(|failover| of_run(state, id, failover, facts)));
     let inbound = of_inbound(state, id, host);
     due.extend(inbound);
     let mut add = |task, is_due: bool| due.extend(is_due.then_some(task));
@@ -183,14 +184,18 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
 }
 
 /// The task of the host that runs `failover`.
-fn of_run(state: &State, vm: VmId, failover: &Promotion, progress: RunProgress) -> Option<Task> {
+fn of_run(state: &State, vm: VmId, failover: &Promotion, facts: &HostFacts) -> Option<Task> {
     match state.running(vm) {
         Some(_) if failover.state.is_over() => Some(Task::TakeBack),
         running if running.is_none_or(|running| running.point.is_none()) => Some(Task::FindNewestPoint),
         _ if state.moves_in_as(vm).is_some() => Some(Task::MoveIn),
         _ if state.planned_restart(vm).is_some() => Some(Task::HandToOtherHost),
         _ if state.stops_for_failback(vm).is_some() => (!state.outbound(vm)?.is_last).then_some(Task::OfferHome),
-        _ if progress < RunProgress::Settled => Some(Task::BringUp),
+        _ if facts.run < RunProgress::Settled => Some(Task::BringUp),
+        // The bar of a takeover has ended.
+        _ if facts.is_locked == Some(true) && may_be_taken_over(state, vm) && !is_barred_by_takeover(state, vm) => {
+            Some(Task::BringUp)
+        }
         _ => state.outbound(vm)?.point.is_none().then_some(Task::OfferHome),
     }
 }

@@ -3,6 +3,7 @@
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::is_barred_by_takeover;
 use landfall_store::state::Debt;
 
 use crate::codes;
@@ -54,7 +55,11 @@ pub fn starting_host(state: &State, vm: VmId, pending: &Debt) -> MemberId {
 /// Whether nothing keeps `vm` off any more, and nothing else is about to start it.
 pub fn is_due(state: &State, vm: VmId) -> bool {
     let is_replica = state.replicas.contains(&vm) && state.vm(vm).promotion.is_none_or(|one| one.state.is_over());
-    !is_replica && !state.is_locked(vm) && state.awaits_shutdown(vm).is_none() && state.site.restore_of(vm).is_none()
+    !is_replica
+        && !is_barred_by_takeover(state, vm)
+        && !state.is_locked(vm)
+        && state.awaits_shutdown(vm).is_none()
+        && state.site.restore_of(vm).is_none()
 }
 
 /// What its host sees of a VM.

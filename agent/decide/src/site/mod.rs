@@ -19,6 +19,7 @@ use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::model::{Goal, Replica, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::awaits_choice;
 
 use crate::codes;
 use crate::failover::network::{cannot_readdress, passed_over};
@@ -133,6 +134,12 @@ pub fn next_with(state: &State, peer: &SitePeer) -> Option<SiteStep> {
             Need::Waiting,
             SiteAction::Status,
             format!("a {} is under way: `landfall site status`", noun(run.goal)),
+        ),
+        None if related().any(|vm| awaits_choice(state, vm.id)) => step(
+            Need::Due,
+            SiteAction::Status,
+            "some VMs were started at both sites; `landfall failover status VM` shows how to choose a version"
+                .to_owned(),
         ),
         None if is_left => step(
             if is_silent { Need::Waiting } else { Need::Due },

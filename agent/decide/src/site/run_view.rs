@@ -6,6 +6,7 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::state::departure_in;
 
 use crate::codes;
 use crate::operations::silence::loss_if_died;
@@ -233,6 +234,14 @@ fn summary(run: &SiteRun, status: &RunStatus) -> String {
         (_, Goal::Drill, _) => {
             let kept = if run.ended_at.is_none() { " The VMs run until `landfall site cancel`." } else { "" };
             format!("{booted} of {all} booted, {unproven} unproven, {failed} failed.{kept} Report: {report}")
+        }
+        (_, Goal::Failover, _)
+            if run.vms.iter().any(|row| row.progress.failover == Some(departure_in(run, row.vm))) =>
+        {
+            format!(
+                "{good} of {all} came up here. Once {} is back, `landfall status` shows how to keep this version.",
+                run.peer
+            )
         }
         (_, Goal::Failover, _) => {
             format!("{good} of {all} came up here. Once {} is back: `landfall site failback`", run.peer)

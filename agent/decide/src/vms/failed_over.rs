@@ -7,6 +7,7 @@ use landfall_proto::id::{NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{PromotionState, Replica};
 use landfall_store::State;
+use landfall_store::internal::{is_barred_by_takeover, takeover_at_home};
 use landfall_store::state::VmRecord;
 
 use super::next_step::{restarting, without_host};
@@ -47,6 +48,14 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
     if promotion.state.is_over() {
         reasons.warning(codes::FAILED_OVER, "its failover to this site is being taken back", status);
     } else {
+        if let Some(at) = takeover_at_home(state, vm.id) {
+            let message = format!(
+                "{} started its own version of the VM at {}, and you must choose which one to keep",
+                replica.primary,
+                Utc(at)
+            );
+            reasons.critical(codes::BRANCHED, message, status.clone());
+        }
         add_faults_of_run(&mut reasons, state, vm.id, reports);
         let host = host.filter(|_| !is_silent);
         let cost = host.and_then(|host| usual_cost(state, replica, host, reports)).unwrap_or_default();
@@ -76,7 +85,7 @@ fn add_faults_of_run(reasons: &mut Reasons, state: &State, vm: VmId, reports: &R
         Some(Step::Running) => false,
         step => (step == Some(Step::Stopped) && !state.stays_off(vm)) || run.fault.is_some(),
     };
-    if let Some(run) = reports.run.as_ref().filter(is_down) {
+    if let Some(run) = reports.run.as_ref().filter(is_down).filter(|_| !is_barred_by_takeover(state, vm)) {
         let why = run.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
         let message = format!("it is failed over to this site and does not run{why}");
         reasons.critical(codes::FAILED_OVER_STOPPED, message, format!("landfall failover status {vm}"));

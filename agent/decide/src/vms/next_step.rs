@@ -6,11 +6,11 @@ mod home;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::next::{Action, Need, NextStep};
 use landfall_api::shapes::words::Step;
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, SenderEpoch, UnixMillis, VmId};
 use landfall_proto::model::{DepartureState, PromotionState, Side};
-use landfall_proto::{Code, Refusal};
+use landfall_proto::{Code, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::awaits_choice;
 use landfall_store::state::{Phase, VmRecord};
 
 use crate::codes;
@@ -85,6 +85,7 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<Ne
     let advice = Advice { state, vm, seen, peer };
     let mut next = match vm.phase() {
         Phase::RightUnknown => advice.right_unknown(),
+        _ if awaits_choice(state, vm.id) => advice.choose_version(),
         _ if state.site.inbound.contains(&vm.id) => advice.coming_home()?,
         Phase::Branched { keep, yielded } => advice.branched(keep, yielded),
         Phase::Leaving(departure) => advice.leaving(departure),

@@ -1,7 +1,7 @@
 //! The next step of a VM on its way from a failover: home in rounds, or to its next destination.
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::next::NextStep;
+use landfall_api::shapes::next::{Action, NextStep};
 use landfall_proto::model::Side;
 
 use super::{Advice, WayBack, due, waiting};
@@ -43,6 +43,19 @@ impl Advice<'_> {
             (None, percent) => percent.map(|percent| format!(": {percent} %")).unwrap_or_default(),
         };
         Some(waiting(format!("it keeps its recovery points here until {to} has one{how_far}")))
+    }
+
+    /// After a takeover. Either version may be in production, so there is no default action.
+    pub(super) fn choose_version(&self) -> NextStep {
+        let [first, second] = if self.vm.primary.is_some() || self.state.is_recovered(self.vm.id) {
+            [Side::Here, Side::There]
+        } else {
+            [Side::There, Side::Here]
+        };
+        let action = |side| if side == Side::Here { Action::KeepHere } else { Action::KeepThere };
+        let choice = |side| format!("{} keeps the one at {}", self.command(action(side)), self.site(side));
+        let sentence = format!("choose the version that is in production: {}, and {}", choice(first), choice(second));
+        super::or(due(Side::Here, None, sentence), [action(first), action(second)])
     }
 
     fn repeat_failback(&self, site: Side) -> NextStep {

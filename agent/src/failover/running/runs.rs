@@ -10,12 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VM_NAME_MAX, VmId, VmName};
 use landfall_proto::model::{FailoverKind, FailoverStep, PointName, PromotionId, Replica, TestRun, VmSpec};
 use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::RunFolder;
+use landfall_replica::folder::run::{self, OwnDisks};
 use landfall_store::State;
+use landfall_store::internal::is_barred_by_takeover;
 use landfall_store::state::{Running, Start, VmRecord};
+use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService, VmState};
 use tokio::time::timeout;
 
 use super::network;
@@ -23,14 +28,11 @@ use crate::codes;
 use crate::decide::failover::command;
 use crate::decide::failover::next_task::{HostFacts, RunProgress, Task};
 use crate::decide::failover::own_points::may_remove_earlier_points;
+use crate::failover::two_versions::takeover;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::keep::replicas::SharedStore;
 use crate::node::blocking::blocking;
 use crate::node::sightings;
-use landfall_api::events::Happening;
-use landfall_replica::folder::RunFolder;
-use landfall_replica::folder::run::{self, OwnDisks};
-use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService, VmState};
 
 /// The end of the name of a test's VM, as in Hyper-V.
 const TEST_NAME: &str = " - Test";
@@ -180,6 +182,10 @@ impl Failover {
         }
         if !run.test {
             self.refuse_lost(vm).await?;
+            if self.was_started(vm, run.id).await? && !self.runs_now(vm).await? {
+                // Home may have taken the VM over while this host was down.
+                takeover::ask_home(&self.node, vm).await?;
+            }
         }
         let store = self.replicas.store(&run.replica).await?;
         let Wanted { id, test, .. } = run;
@@ -204,7 +210,7 @@ impl Failover {
         let completed = self.settle_points(&run, &store, &folder, &own).await?;
         if !test {
             // It may have been locked here as a primary, before it came back as a replica.
-            self.set_lock(vm, false).await?;
+            self.set_lock(vm, is_barred_by_takeover(&self.node.state(), vm)).await?;
         }
         self.step(vm, Step::Starting, Some(run.vm()));
         // Its images are ready, so that it starts as soon as its order comes.
@@ -333,7 +339,8 @@ impl Failover {
             self.stop(service.as_ref(), run.vm()).await?;
             folder.record_start(&boot)?;
         }
-        if startable && folder.started_in().as_ref() != Some(&boot) {
+        let is_barred = !run.test && self.last_lock(vm.id) == Some(true);
+        if startable && !is_barred && folder.started_in().as_ref() != Some(&boot) {
             // It may have been taken back while it waited for its turn.
             let mut stands = false;
             let start = async {

@@ -9,23 +9,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Code, Refusal};
+use landfall_proto::{Code, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::ONLY_FROM_AWAY;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use crate::decide::failover::next_task::RunProgress;
 use crate::decide::vms::verb::command_of;
 use crate::failover::Failover;
-use crate::node::Node;
-use crate::node::peers;
-use crate::node::question;
-use landfall_api::events::Happening;
+use crate::node::{Node, peers, question};
 
 /// How often the other cluster is notified of a branch, or asked about one.
 const TELL_INTERVAL: Duration = Duration::from_secs(2);
@@ -72,6 +70,7 @@ impl Failover {
     async fn tell_branch(&self, vm: VmId, promotion: Promotion) {
         let free = NoticeGuard { this: self.clone(), vm };
         let (state, mut states) = (self.node.state(), self.node.consensus.watch_state());
+        let mut is_answered = false;
         let peer = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary));
         if let Some(peer) = peer {
             let Promotion { id, parent, point, .. } = promotion;
@@ -79,12 +78,22 @@ impl Failover {
             let is_over = |state: &Arc<State>| !state.vm(vm).promotion.is_some_and(|now| now.id == id && stands(now));
             tokio::select! {
                 answer = peers::first_answer(&free.this.node, peer, &branch) => {
+                    is_answered = answer.is_ok();
                     if let Ok(Err(refusal)) = answer {
                         tracing::debug!(%vm, %refusal, "the other site has no such branch");
                     }
                 }
                 _ = states.wait_for(is_over) => {}
             }
+        }
+        // A run that an operator has just asked for starts first.
+        let is_up =
+            self.wanted_failover(&state, &state.vm(vm)).is_some_and(|run| self.progress_of(&run) > RunProgress::Down);
+        if is_answered
+            && is_up
+            && let Err(refusal) = super::takeover::ask_home(&self.node, vm).await
+        {
+            tracing::debug!(%vm, %refusal, "home's takeover is not recorded yet");
         }
         sleep(TELL_INTERVAL).await;
     }

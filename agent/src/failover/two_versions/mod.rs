@@ -4,3 +4,4 @@ pub mod branches;
 pub(crate) mod divergence;
 pub(super) mod old_copies;
 pub mod rights;
+pub(crate) mod takeover;

@@ -6,21 +6,21 @@
 
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, Position, VmId};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{Command, FailoverStep, Outcome, Right, Side, UnknownRight};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::takeovers;
+use landfall_store::state::VmRecord;
 use tokio::time::Instant;
 
 use super::divergence::obey;
 use crate::codes;
 use crate::failover::Failover;
-use crate::node::Node;
-use crate::node::peers;
-use crate::node::question;
 use crate::node::workers::Wake;
-use landfall_api::events::Happening;
+use crate::node::{Node, peers, question};
 
 /// How often the other cluster is asked: each time it commits an entry.
 const ASK_INTERVAL: Duration = Duration::from_secs(3);
@@ -30,18 +30,24 @@ const ROUND_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Has the owner ask about every right that is unknown.
 pub fn start(node: &Node) {
-    let wake =
-        Wake::every(ASK_INTERVAL).while_owner().only_if(|state| state.failovers().any(|vm| vm.unknown_right.is_some()));
+    let wake = Wake::every(ASK_INTERVAL).while_owner().only_if(|state| unsettled(state).next().is_some());
     node.start_worker("unknown-rights", wake, node, |node, ()| Box::pin(reconcile(node)));
+}
+
+/// The VMs whose right is unknown, and those that this site has taken over without knowing whether the other site has them too.
+fn unsettled(state: &State) -> impl Iterator<Item = VmRecord<'_>> {
+    let taken_over =
+        takeovers(state).map(|vm| state.vm(vm)).filter(|vm| vm.unknown_right.is_none() && vm.rival.is_none());
+    state.failovers().filter(|vm| vm.unknown_right.is_some()).chain(taken_over)
 }
 
 async fn reconcile(node: &Node) {
     let (begun, state) = (Instant::now(), node.state());
     let mut silent: Vec<Fqdn> = Vec::new();
-    for record in state.failovers() {
+    for record in unsettled(&state).collect::<Vec<_>>() {
         let (vm, to) = (record.id, record.peer().filter(|to| !silent.contains(to)).cloned());
-        let (Some(mark), Some(to)) = (record.unknown_right, to) else { continue };
-        match reconcile_one(node, &state, vm, mark).await {
+        let Some(to) = to else { continue };
+        match reconcile_one(node, &state, vm, record.unknown_right).await {
             Err(refusal) if refusal.class == Class::Unreachable => silent.push(to),
             Err(refusal) => tracing::debug!(%vm, %refusal, "the right to run it is still unknown"),
             Ok(()) => {}
@@ -52,7 +58,11 @@ async fn reconcile(node: &Node) {
     }
 }
 
-async fn reconcile_one(node: &Node, state: &State, vm: VmId, mark: &UnknownRight) -> Result<(), Refusal> {
+async fn reconcile_one(node: &Node, state: &State, vm: VmId, mark: Option<&UnknownRight>) -> Result<(), Refusal> {
+    let Some(mark) = mark else {
+        let right = ask(node, state, vm, true).await?;
+        return if right == Right::NotTaken { obey(node, vm, FailoverStep::Learn { right }).await } else { Ok(()) };
+    };
     let right = ask(node, state, vm, mark.decided == Some(Side::Here)).await?;
     if !state.is_settled_by(vm, &right) {
         return Ok(());

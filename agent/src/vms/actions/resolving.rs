@@ -1,22 +1,23 @@
 //! `failover reverse` and `failover resolve`: what they would do, and what stands in their way.
 
+use landfall_api::shapes::failover::{FailoverPlan, FailoverRequest};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::{FailoverStep, Peer, PointName, PromotionId, PromotionState, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::takeover_at_home;
 use landfall_store::state::ONLY_FROM_AWAY;
 
 use crate::codes;
 use crate::decide::vms::verb::no_choice;
 use crate::failover::ask_to_keep;
-use crate::node::peers;
-use crate::node::question;
+use crate::failover::two_versions::takeover;
+use crate::node::{peers, question};
 use crate::vms::actions::lost_runs::require_run;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
-use landfall_api::shapes::failover::{FailoverPlan, FailoverRequest};
 
 fn nothing(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("VM {vm} is not failed over to this site"))
@@ -102,7 +103,7 @@ pub(crate) async fn prepare(
         (None, Some(promotion)) => {
             plan.point = Some(promotion.point.sequence);
             plan.node = Some(name(state, promotion.holder));
-            if request.dry_run && keep == Side::Here {
+            if request.dry_run && keep == Side::Here && takeover_at_home(state, vm).is_none() {
                 // The other site must answer, and must not have chosen its own branch.
                 let blockers = ask_to_keep(&context.node, state, vm, promotion, true).await?;
                 let stops = |one: &Refusal| {
@@ -173,7 +174,13 @@ pub(crate) async fn ask_to_give_up(context: &AgentContext, state: &State, vm: Vm
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
 
     let (id, parent, point) = (promotion.id, promotion.parent, promotion.point);
-    give_up_at(context, peer, vm, (id, parent, point)).await
+    match give_up_at(context, peer, vm, (id, parent, point)).await {
+        // If home has failed again, the VM must still be able to start here. The choice is open again when home returns.
+        Err(why) if why.class == Class::Unreachable && takeover_at_home(state, vm).is_some() => {
+            takeover::record(&context.node, state, vm, None).await
+        }
+        asked => asked,
+    }
 }
 
 /// Asks `peer` to stop its old copy of `vm` for good, because the `branch` is kept.

@@ -1,15 +1,15 @@
 //! Answering the cluster at the other end of a relationship: keeping a replica of what runs there, and branches.
 
-use landfall_proto::feature;
+use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{
     Command, FailoverStep, HandOff, HistoryStep, PointName, PromotionId, PromotionState, Return, Rival, Side,
 };
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
-use landfall_store::state::departure_in;
-use landfall_store::state::keep_what_runs_at;
+use landfall_store::internal::refuse_takeover;
+use landfall_store::state::{departure_in, keep_what_runs_at};
 
 use super::release;
 use crate::codes;
@@ -19,7 +19,6 @@ use crate::failover::two_versions::divergence::{obey, stands};
 use crate::node::sight;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::absent;
-use landfall_api::events::Happening;
 
 async fn commit(context: &AgentContext, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
     obey(&context.node, vm, step).await
@@ -58,6 +57,9 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) ->
     if state.level >= feature::HISTORY && state.may_be_gone(vm) && absent(&context.node, &[vm]).await == Some(vec![vm])
     {
         return take_first_copy(context, from, asked).await;
+    }
+    if let Err(two_versions) = refuse_takeover(&state, vm) {
+        return Ok(vec![two_versions]);
     }
     let mut blockers = state.return_blockers(vm, back.id, parent, from);
     let not_yielded = |blocker: &Refusal| Code::of(blocker) == Some(Code::NotYielded);

@@ -4,6 +4,7 @@ use landfall_proto::Refusal;
 use landfall_proto::level::Since;
 use landfall_proto::model::{FailoverStep, HomeContent, Loss, Progress, RunStep, RunVm, Side};
 use landfall_proto::planted::{self, Bug};
+use landfall_store::internal::refuse_takeover;
 use landfall_store::state::departure_in;
 
 use super::moving::PERCENT_STEP;
@@ -65,9 +66,9 @@ impl Situation<'_> {
         let vm = self.state.vm(row.vm);
         if let Some(rival) = vm.rival.filter(|rival| rival.keep != Some(Side::There)) {
             let resolve = FailoverStep::Resolve { id: rival.id, keep: Side::There };
-            return match self.state.check_obeyed(row.vm, &resolve) {
+            return match refuse_takeover(self.state, row.vm).and_then(|()| self.state.check_obeyed(row.vm, &resolve)) {
                 Ok(()) => advance(row, row.progress.clone(), Some(resolve)),
-                Err(suspect) => self.fail(row, suspect),
+                Err(why) => self.fail(row, why),
             };
         }
         if vm.may_run() || vm.is_right_unknown() || there.step < RunStep::Prepared {

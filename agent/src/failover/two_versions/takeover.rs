@@ -1,0 +1,40 @@
+//! The site of a failed-over VM asks the VM's home whether it has taken the VM over. See `store/src/state/takeover.rs`.
+
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{SiteAnswer, SiteRequest};
+use landfall_proto::model::{Command, SiteChange};
+use landfall_proto::{Refusal, feature};
+use landfall_store::State;
+use landfall_store::internal::{may_be_taken_over, takeover_at_home, takeover_here};
+
+use crate::node::{Node, confirm, peers, question};
+
+/// Asks home, and commits its answer if that is new. An unreachable home changes nothing.
+pub(in crate::failover) async fn ask_home(node: &Node, vm: VmId) -> Result<(), Refusal> {
+    let state = node.state();
+    let home = state.vm(vm).peer().filter(|home| state.level_with(home) >= feature::TAKEOVERS);
+    let Some(home) = home.and_then(|home| state.peers.get(home)).filter(|_| may_be_taken_over(&state, vm)) else {
+        return Ok(());
+    };
+    let is_known = takeover_at_home(&state, vm).is_some();
+    match peers::first_answer(node, home, &question::site(SiteRequest::Takeover(Form, vm, is_known))).await {
+        Ok(Ok(SiteAnswer::Takeover(_, at))) if at.is_some() != is_known => record(node, &state, vm, at).await,
+        _ => Ok(()),
+    }
+}
+
+/// Commits that home took `vm` over `at` that time, or that this no longer counts.
+pub(crate) async fn record(node: &Node, state: &State, vm: VmId, at: Option<UnixMillis>) -> Result<(), Refusal> {
+    let Some(run) = state.running(vm) else { return Ok(()) };
+    node.proposer.commit(Command::Site(Form, Box::new(SiteChange::TakenOver(Form, vm, run.id, at)))).await.map(drop)
+}
+
+/// Answers the site `from`. If the takeover `is_known` there, a denial lifts its bar, and so must not come from an outdated state.
+pub(crate) async fn answer(node: &Node, from: &Fqdn, vm: VmId, is_known: bool) -> Result<SiteAnswer, Refusal> {
+    if is_known && takeover_here(&node.state(), vm).is_none() {
+        confirm::catch_up(node).await?;
+    }
+    let state = node.state();
+    Ok(SiteAnswer::Takeover(Form, takeover_here(&state, vm).filter(|_| state.vm(vm).peer() == Some(from))))
+}

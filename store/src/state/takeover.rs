@@ -1,0 +1,87 @@
+//! A takeover: home starts a VM during its failback, because the other site has become unreachable.
+//!
+//! Operators have then started two versions, and either may be in production: perhaps only the link failed. So nothing but
+//! `failover resolve` chooses between them. Neither version is stopped, and the other site does not start its own again.
+
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::model::{Goal, PromotionId, Side, SiteRun};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal, feature};
+
+use super::State;
+use super::forks::moved_on;
+use super::run::departure_in;
+use crate::codes;
+
+/// When this site, the home of `vm`, took it over. `None` once it has given that version up, or the other version has ended.
+pub fn takeover_here(state: &State, vm: VmId) -> Option<UnixMillis> {
+    if state.level >= feature::TAKEOVERS {
+        return state.site.takeovers.get(&vm).copied();
+    }
+    // While a host runs an older version, the only record is the run that started the VM from a round of its rival.
+    let rival = state.rivals.get(&vm).filter(|rival| !rival.yielded)?;
+    let (_, run) = state.site.runs_with(&rival.from).find(|(_, run)| run.taking_part().any(|row| row.vm == vm))?;
+    let progress = &run.row(vm)?.progress;
+    let is_takeover = run.goal == Goal::Failover && progress.failover == Some(departure_in(run, vm));
+    (is_takeover && progress.point.is_none_or(|round| round.sequence >= rival.point.sequence)).then_some(run.begun_at)
+}
+
+/// The VMs whose takeover by this site is committed.
+pub fn takeovers(state: &State) -> impl Iterator<Item = VmId> {
+    state.site.takeovers.keys().copied()
+}
+
+/// When the home of the failed-over `vm` took it over, as that site says.
+pub fn takeover_at_home(state: &State, vm: VmId) -> Option<UnixMillis> {
+    let (run, at) = *state.site.taken_over.get(&vm)?;
+    (state.running(vm)?.id == run).then_some(at)
+}
+
+/// Whether `vm` has two versions after a takeover, and no operator has chosen one.
+pub fn awaits_choice(state: &State, vm: VmId) -> bool {
+    let record = state.vm(vm);
+    let at_home = record.rival.is_some_and(|rival| rival.keep.is_none()) && takeover_here(state, vm).is_some();
+    at_home
+        || (record.promotion.is_some_and(|promotion| !promotion.state.is_over())
+            && takeover_at_home(state, vm).is_some())
+}
+
+/// Whether a takeover bars the failed-over `vm` from starting. The claim of a suspect home bars nothing (R17).
+pub fn is_barred_by_takeover(state: &State, vm: VmId) -> bool {
+    takeover_at_home(state, vm).is_some() && !state.is_recovered(vm)
+}
+
+/// Whether a failback of the failed-over `vm` has begun, so that its home could take it over.
+pub fn may_be_taken_over(state: &State, vm: VmId) -> bool {
+    let Some(promotion) = state.promotions.get(&vm) else { return false };
+    let is_its_failback = |run: &SiteRun| {
+        run.goal == Goal::Failback && run.row(vm).is_some() && run.ended_at.is_none_or(|at| at >= promotion.started_at)
+    };
+    state.site.overwritten.contains(&vm)
+        || state.site.taken_over.contains(&vm)
+        || state.site.runs.values().any(is_its_failback)
+}
+
+/// Refuses to treat this site's version of `vm` as an old copy after a takeover, unless an operator has chosen the other one.
+pub fn refuse_takeover(state: &State, vm: VmId) -> Result<(), Refusal> {
+    let is_given_up = state.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::There));
+    let taken_over = takeover_here(state, vm).filter(|_| !is_given_up && !planted::is(Bug::TakeoverIsOldCopy));
+    let Some(primary) = taken_over.and(state.primaries.get(&vm)) else { return Ok(()) };
+    let here = state.named();
+    let message =
+        format!("{} has two versions, because {here} started it while {} was unreachable", primary.vm.name, primary.to);
+    Err(Refusal::new(Class::Refused, codes::TAKEN_OVER, message).field(&vm.to_string()).remedy(format!(
+"to keep the version at {here}, run `landfall failover resolve {vm} --keep here --wait` at {here}. To keep the other \
+         one, give --keep there instead, and repeat this command")))
+}
+
+impl State {
+    pub(super) fn learn_takeover(&mut self, vm: VmId, run: PromotionId, at: Option<UnixMillis>) -> Result<(), Refusal> {
+        self.running(vm).filter(|running| running.id == run).ok_or_else(|| moved_on(vm))?;
+        match at {
+            Some(at) => self.site.taken_over.put(vm, (run, at)),
+            None => _ = self.site.taken_over.take(&vm),
+        }
+        Ok(())
+    }
+}
