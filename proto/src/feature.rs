@@ -97,3 +97,5 @@ pub const ESTIMATES: Level = Level(7);
 pub const BITMAP_REMOVAL: Level = Level(8);
 /// Both sites record that home has started a VM during its failback.
 pub const TAKEOVERS: Level = Level(8);
+/// Home records what an operator allows a failback to do to a VM's images, and asks every host who uses them.
+pub const CONSENTS: Level = Level(8);

@@ -22,6 +22,8 @@ pub mod endpoint;
 pub mod feature;
 pub mod frame;
 pub mod id;
+#[doc(hidden)]
+pub mod internal;
 pub mod invitation;
 pub mod level;
 pub mod limits;

@@ -30,6 +30,7 @@ landfall_proto::declare_codes! {
     CERTIFICATE_EXPIRES = "certificate_expires", Stays, "The host's certificate was not renewed, and expires soon.";
     CLOCK_SKEW = "clock_skew", Stays, "Two clocks differ so much that the ages of points mislead.";
     CONNECTION_LOST = "connection_lost", Stays, "A connection broke. Landfall tries again.";
+    CONSENT_NEEDED = "consent_needed", Stays, "A failback would drop a disk's encryption, or overwrite an image whose use is unknown. `landfall failover allow` at the VM's home permits that.";
     COPY_DAMAGED = "copy_damaged", Stays, "One copy of the replica is damaged.";
     COPY_FAULT = "copy_fault", Stays, "A second copy cannot be made or kept up.";
     CYCLES_MISSED = "cycles_missed", Stays, "Cycles took longer than their interval.";

@@ -5,6 +5,7 @@ use std::path::Path;
 use landfall_proto::model::PromotionId;
 
 use crate::folder::run::{partial_name, tests_in};
+pub use crate::image::file_system::may_be_shared;
 
 /// Whether a replica's `folder` has files of the test failover `id`, including files that are being created or deleted.
 pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use landfall_api::shapes::adoption::{SiteAdopt, SiteAdopted};
 use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
 use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus};
+use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
 use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
 use landfall_api::shapes::pause::VmPause;
 use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
@@ -30,8 +31,6 @@ use landfall_proto::{Class, Refusal};
 use landfall_vm::launching::Starter;
 
 use super::doctor;
-use crate::Agent;
-use crate::codes;
 use crate::decide::site::report::Report;
 use crate::decide::site::run_view::{self, state_of};
 use crate::decide::vms::verb::no_failover;
@@ -44,6 +43,7 @@ use crate::vms::actions::rewinding;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{name, resolve};
 use crate::vms::status::history;
+use crate::{Agent, codes};
 
 /// How long another node may take for a question.
 const DEADLINE: Duration = Duration::from_secs(15);
@@ -285,6 +285,10 @@ impl SiteOperations for Agent {
 
     async fn vm_unbar(&self, vm: VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
         crate::vms::actions::unbarring::unbar(&self.context()?, &vm, request).await
+    }
+
+    async fn failback_allow(&self, vm: VmSelector, request: FailbackAllow) -> Result<FailbackAllowed, Refusal> {
+        site::consent::allow(&self.context()?.node, &vm, request).await
     }
 
     async fn point_remove(&self, vm: VmSelector, request: PointRemove) -> Result<PointsRemoved, Refusal> {

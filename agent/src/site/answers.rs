@@ -93,6 +93,7 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
         MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| done())?,
         MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimating::usage_here(context, vm)).await?),
         MemberRequest::LastRun(_, vm) => super::last_run::here(&context.node, vm).await?,
+        MemberRequest::ImageUsers(_, vm, files) => context.failover.image_users(vm, files).await?,
         MemberRequest::HasTestFiles(_, vm, id) => {
             MemberAnswer::HasTestFiles(Form, context.failover.has_test_files(vm, id).await?)
         }

@@ -112,9 +112,11 @@ pub(super) async fn arrive(
     if let Some(disks) = check.map(BTreeMap::from_iter) {
         plan.warnings.extend(starting::short_room(context).await);
         plan.warnings.extend(sightings::silence(&context.node).await);
-        plan.notes = in_turns(coming.iter().map(|vm| notes(context, &state, from, vm, disks.get(&vm.id))).collect())
-            .await
-            .concat();
+        for found in
+            in_turns(coming.iter().map(|vm| notes(context, &state, from, vm, disks.get(&vm.id))).collect()).await
+        {
+            found.map_or_else(|why| plan.blockers.push(why), |notes| plan.notes.extend(notes));
+        }
         super::rounds::accept(context, &state, &mut plan, &disks).await;
         admit(context, &state, &theirs, &mut plan).await;
     } else if plan.blockers.is_empty() {
@@ -154,16 +156,16 @@ pub(super) fn host_for(context: &AgentContext, state: &State, vm: &VmRecord<'_>)
     vm.primary.and_then(|primary| primary.sender).or(of_replica)
 }
 
-/// What happens to the old copy of a VM that comes here.
+/// What happens to the old copy of a VM that comes here. Refused if that needs a consent.
 pub(super) async fn notes(
     context: &AgentContext,
     state: &State,
     from: &Fqdn,
     vm: &VmRecord<'_>,
     disks: Option<&Vec<DiskSpec>>,
-) -> Vec<(VmId, String)> {
+) -> Result<Vec<(VmId, String)>, Refusal> {
     if refuse_takeover(state, vm.id).is_err() {
-        return Vec::new();
+        return Ok(Vec::new());
     }
     let mut notes = Vec::new();
     if vm.primary.is_some()
@@ -177,6 +179,9 @@ pub(super) async fn notes(
         let asked = MemberRequest::OldImages(Form, vm.id, disks.unwrap_or(&spec.disks).clone());
         match ask_node(context, node, asked, DEADLINE / 2).await {
             Ok(MemberAnswer::Notes(_, said)) => notes.extend(said),
+            Err(why) if why.code == codes::CONSENT_NEEDED => {
+                return Err(Refusal { message: format!("{}: {}", spec.name, why.message), ..why });
+            }
             _ => notes
                 .push(format!("{} has not answered whether the VM can return to its own images", name(state, node))),
         }
@@ -185,5 +190,5 @@ pub(super) async fn notes(
         notes.push("no host has its old copy any more, so it gets a first copy, and new images".to_owned());
     }
 
-    notes.into_iter().map(|note| (vm.id, note)).collect()
+    Ok(notes.into_iter().map(|note| (vm.id, note)).collect())
 }

@@ -117,10 +117,14 @@ pub(super) async fn protect_again(context: &AgentContext, run: &SiteRun, selecti
     run.taking_part().next()?;
     run.vms.sort_by_key(|row| row.boot.order);
     let asked = run.taking_part().map(|row| moving::blockers(context, &state, row, &run.peer));
-    let blockers = in_turns(asked.collect()).await.into_iter().flat_map(|prospect| prospect.blockers).collect();
+    let mut blockers: Vec<Refusal> =
+        in_turns(asked.collect()).await.into_iter().flat_map(|prospect| prospect.blockers).collect();
     let moving_in: Vec<_> = run.vms.iter().filter(|row| run.is_moving_in(row)).map(|row| state.vm(row.vm)).collect();
     let asked = moving_in.iter().map(|vm| arriving::notes(context, &state, &run.peer, vm, None));
-    let notes = in_turns(asked.collect()).await.concat();
+    let mut notes = Vec::new();
+    for found in in_turns(asked.collect()).await {
+        found.map_or_else(|why| blockers.push(why), |found| notes.extend(found));
+    }
     let warning =
         "The VMs restart here to switch from the replica's files to their original images. Then they are protected."
             .to_owned();

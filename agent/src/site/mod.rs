@@ -15,6 +15,7 @@ pub mod answers;
 mod arriving;
 pub mod commands;
 pub mod connecting;
+pub mod consent;
 mod driving;
 pub mod estimating;
 pub mod fitting;

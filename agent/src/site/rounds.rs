@@ -55,7 +55,7 @@ pub(super) async fn accept(
         let why = ask_node(context, state.inbound_host(row.vm)?, asked, DEADLINE / 2)
             .await
             .err()
-            .filter(|why| !why.is_retryable())?;
+            .filter(|why| !why.is_retryable() && why.code != codes::CONSENT_NEEDED)?;
         row.progress.point = None;
         (why.code != codes::NOT_SUPPORTED)
             .then(|| (row.vm, format!("it needs a replica at home, because {}", why.message)))

@@ -16,6 +16,8 @@ mod frozen;
 pub mod guest;
 mod guest_files;
 pub mod instant;
+#[doc(hidden)]
+pub mod internal;
 pub mod launching;
 pub mod libvirt;
 pub mod loopback;

@@ -41,7 +41,7 @@ pub(crate) fn newest_definitions(replicas: &Path) -> Result<Vec<String>, Refusal
     newest.values().map(|file| fs::read_to_string(file).map_err(|error| fault("read", file, &error))).collect()
 }
 
-fn disks_of(definition: &str) -> Vec<Disk> {
+pub(crate) fn disks_of(definition: &str) -> Vec<Disk> {
     crate::xml::read(definition).map(|domain| domain_disks::of(domain.root_element())).unwrap_or_default()
 }
 

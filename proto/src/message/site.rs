@@ -180,6 +180,8 @@ pub enum MemberRequest {
     HasTestFiles(Form<8>, VmId, PromotionId),
     /// When did this VM last run on you?
     LastRun(Form<8>, VmId),
+    /// Which of your other VMs use these images of this VM?
+    ImageUsers(Form<8>, VmId, Vec<crate::internal::SharedFile>),
 }
 
 /// An export or a seed that is under way.
@@ -376,6 +378,8 @@ pub enum MemberAnswer {
     HasTestFiles(Form<8>, bool),
     /// To LastRun: whether it runs, and when its images were last written.
     LastRun(Form<8>, bool, Option<UnixMillis>),
+    /// To ImageUsers: for each image, one such VM and its name.
+    ImageUsers(Form<8>, Vec<Option<(VmId, String)>>),
 }
 
 // The names under which these were released.

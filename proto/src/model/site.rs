@@ -400,4 +400,6 @@ pub enum SiteChange {
     EndPause(Form<7>, VmId),
     /// The home of this failed-over VM took it over at this time, or no longer claims it. It applies to this run of the VM.
     TakenOver(Form<8>, VmId, PromotionId, Option<UnixMillis>),
+    /// An operator allows this for the return of a VM to this site, its home.
+    Allow(Form<8>, VmId, crate::internal::Consent),
 }

@@ -9,6 +9,7 @@ mod authorization;
 mod belongings;
 mod ca;
 mod cluster;
+pub(crate) mod consent;
 mod debts;
 mod disks;
 mod ended_runs;

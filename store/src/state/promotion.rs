@@ -16,8 +16,7 @@ use landfall_proto::{Class, Code, Refusal};
 use super::ended_runs::RunEnd;
 use super::holder::ASSIGNED_AGAIN;
 use super::{Entry, State};
-use crate::codes;
-use crate::limits;
+use crate::{codes, limits};
 
 /// What helps where a replica is moved or filled again: its primary, or the node that had it.
 pub const FILLED_BY: &str = "wait until it is complete; if its primary is gone, start the host that held the replica \
@@ -396,6 +395,7 @@ impl State {
     fn reinstate(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if self.departures.get(&vm).is_some_and(|departure| departure.id == id) {
             self.departures.take(&vm);
+            self.site.consents.take(&vm);
         }
         Ok(Outcome::Done)
     }

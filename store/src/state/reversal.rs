@@ -154,6 +154,7 @@ impl State {
         self.end_record(vm);
         self.forget_lineage(vm);
         self.primaries.put(vm, primary);
+        self.site.consents.take(&vm);
         self.record_return(vm);
         let lineage = self.end_rewind(vm, id);
         self.lineages.put(vm, earlier.unwrap_or(lineage));
@@ -281,6 +282,7 @@ impl State {
         if self.rivals.get(&vm).is_some_and(|rival| rival.id == id) {
             self.rivals.take(&vm);
             self.site.takeovers.take(&vm);
+            self.site.consents.take(&vm);
             let mut dropped = self.dropped.get(&vm).cloned().unwrap_or_default();
             dropped.push(id);
             dropped.drain(..dropped.len().saturating_sub(limits::DROPPED_BRANCHES));

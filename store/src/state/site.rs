@@ -1,6 +1,9 @@
 //! The site as a whole: the rule that protects every VM, the plan, and the tables of runs and kept points.
 
+use std::collections::BTreeSet;
+
 use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis, VmId, VmName};
+use landfall_proto::internal::Consent;
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
     Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, Moment, Outcome, PointName, Primary,
@@ -114,6 +117,8 @@ site_tables! {
     42, level 8: pub(super) takeovers: Table<VmId, UnixMillis>,
     /// The failed-over VMs that their home has taken over: the run here that has learned of it, and the time of the takeover.
     43, level 8: pub(super) taken_over: Table<VmId, (PromotionId, UnixMillis)>,
+    /// What an operator has allowed for the return of each VM that is away from this site, its home.
+    44, level 8: pub(super) consents: Table<VmId, BTreeSet<Consent>>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -169,6 +174,7 @@ impl SiteState {
         self.guest_networks.take(&vm);
         self.labels.take(&vm);
         self.timed_pauses.take(&vm);
+        self.consents.take(&vm);
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
         kept.into_iter().for_each(|sequence| drop(self.kept.take(&(vm, sequence))));
     }
@@ -239,6 +245,7 @@ impl State {
             SiteChange::Settle(_, vm, by) => self.settle_debt(*vm, *by),
             SiteChange::Unbar(_, vm) => self.unbar(entry, *vm)?,
             SiteChange::TakenOver(_, vm, run, at) => self.learn_takeover(*vm, *run, *at)?,
+            SiteChange::Allow(_, vm, consent) => self.allow(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),
             SiteChange::EndPause(_, vm) => return self.end_timed_pause(entry, *vm),

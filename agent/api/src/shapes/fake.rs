@@ -4,8 +4,7 @@
 use std::sync::Mutex;
 
 use async_trait::async_trait;
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, mpsc};
@@ -212,6 +211,7 @@ answers! { fake, asked;
     PointStatus => samples::point();
     Vec<PointHolds> => Vec::new();
     VmExports => Self { uuid: samples::vm(), exports: Vec::new(), silent: Vec::new() };
+    FailbackAllowed => read(&json!({"uuid": samples::VM, "summary": "It may come home unencrypted."}));
     VmUnbarred => read(&json!({"uuid": samples::VM, "summary": "It may start."}));
     TrailStatus => read(&json!({
         "uuid": samples::VM, "node": "r1", "ticks": 0, "stored_bytes": 0, "gaps": [], "rows": [], "points": [], "labels": []

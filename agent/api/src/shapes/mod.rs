@@ -14,6 +14,7 @@ pub mod ca;
 pub mod cap_address;
 pub mod cluster;
 pub mod connection;
+pub mod consent;
 pub mod disabled;
 pub mod doctor;
 pub mod estimate;

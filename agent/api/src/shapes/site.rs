@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::adoption::{SiteAdopt, SiteAdopted};
 use super::branch::{BranchExport, BranchExported, BranchStatus};
 use super::connection::{ConnectionRequest, ConnectionStatus};
+use super::consent::{FailbackAllow, FailbackAllowed};
 use super::estimate::{EstimateRequest, SiteEstimate};
 use super::failure::ErrorBody;
 use super::next::Need;

@@ -11,12 +11,36 @@ pub(crate) mod names {
     pub(crate) use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
     pub(crate) use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
 
+    pub(crate) use crate::shapes::adoption::*;
+    pub(crate) use crate::shapes::authorization::*;
+    pub(crate) use crate::shapes::branch::*;
+    pub(crate) use crate::shapes::broker::*;
+    pub(crate) use crate::shapes::ca::*;
+    pub(crate) use crate::shapes::cluster::*;
+    pub(crate) use crate::shapes::connection::*;
+    pub(crate) use crate::shapes::consent::*;
+    pub(crate) use crate::shapes::disabled::*;
+    pub(crate) use crate::shapes::doctor::*;
+    pub(crate) use crate::shapes::estimate::*;
+    pub(crate) use crate::shapes::event::*;
+    pub(crate) use crate::shapes::failover::*;
+    pub(crate) use crate::shapes::network::*;
+    pub(crate) use crate::shapes::node::*;
+    pub(crate) use crate::shapes::notice::*;
+    pub(crate) use crate::shapes::pause::*;
+    pub(crate) use crate::shapes::peer::*;
+    pub(crate) use crate::shapes::point::*;
+    pub(crate) use crate::shapes::restart::*;
+    pub(crate) use crate::shapes::rewind::*;
+    pub(crate) use crate::shapes::run::*;
+    pub(crate) use crate::shapes::seed::*;
+    pub(crate) use crate::shapes::settings::*;
+    pub(crate) use crate::shapes::site::*;
+    pub(crate) use crate::shapes::storage::*;
+    pub(crate) use crate::shapes::token::*;
+    pub(crate) use crate::shapes::vm::*;
+    pub(crate) use crate::shapes::vm_set::*;
     pub(crate) use crate::shapes::{Caller, Stream, WaitSeconds};
-    pub(crate) use crate::shapes::{
-        adoption::*, authorization::*, branch::*, broker::*, ca::*, cluster::*, connection::*, disabled::*, doctor::*,
-        estimate::*, event::*, failover::*, network::*, node::*, notice::*, pause::*, peer::*, point::*, restart::*,
-        rewind::*, run::*, seed::*, settings::*, site::*, storage::*, token::*, vm::*, vm_set::*,
-    };
 }
 
 /// Hands the rows of [`Operations`](super::Operations) to the macro `$make`.
@@ -346,6 +370,10 @@ macro_rules! site_operations {
         /// Gives up images that a restore or a failback has left half written, and that nothing will complete.
         POST "/v1/vms/{vm}/unbar" => "vm unbar"
         call vm_unbar(path vm: VmSelector, body request: VmUnbar) -> Result<VmUnbarred, Refusal> { Err(not_supported()) }
+        /// Allows a failback to do something to a VM that needs consent at its home.
+        POST "/v1/vms/{vm}/failover/allow" => "failover allow"
+        call failback_allow(path vm: VmSelector, body request: FailbackAllow)
+            -> Result<FailbackAllowed, Refusal> { Err(not_supported()) }
         /// The branches of a VM that the nodes of this site keep.
         GET "/v1/vms/{vm}/branches" => "failover status"
         call vm_branches(path vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {
@@ -354,4 +382,5 @@ macro_rules! site_operations {
     } };
 }
 
-pub(crate) use {operations, site_operations};
+pub(crate) use operations;
+pub(crate) use site_operations;

@@ -2,7 +2,14 @@
 
 use clap::{Args, Subcommand};
 use hyper::Method;
+use landfall_api::client::{Patience, route};
+use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::branch::BranchStatus;
+use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus};
+use landfall_api::shapes::next::{Need, NextStep};
+use landfall_api::shapes::point::{PointProof, PointVerify};
 use landfall_api::shapes::restart::LostHost;
+use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_proto::id::NodeName;
 use landfall_proto::model::Side;
 use landfall_proto::{Code, Refusal};
@@ -13,13 +20,6 @@ use super::{failover_text, vm_brief};
 use crate::amount::{HOUR, MINUTE, Waiting};
 use crate::session::{Ended, Session};
 use crate::table::printable;
-use landfall_api::client::{Patience, route};
-use landfall_api::shapes::WaitSeconds;
-use landfall_api::shapes::branch::BranchStatus;
-use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus};
-use landfall_api::shapes::next::{Need, NextStep};
-use landfall_api::shapes::point::{PointProof, PointVerify};
-use landfall_api::shapes::vm::{VmDetail, VmSelector};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -166,6 +166,8 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Gives the consent that a failback has asked for. It applies until the VM is home. Run it at the VM's home.
+    Allow(super::failover_allow::Allow),
     /// Shows how far a failover is, and what comes next.
     Status {
         /// The VM's name, its UUID, or the first 8 digits of that.
@@ -261,6 +263,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 "removing the branch",
             )
         }
+        Verb::Allow(asked) => return super::failover_allow::run(asked, session).await,
         Verb::Status { vm } => return status(&vm, session).await,
     };
     carry_out(&vm, request, doing, session).await

@@ -10,6 +10,7 @@ pub(super) mod doctor;
 pub(super) mod event;
 mod exports;
 pub(super) mod failover;
+mod failover_allow;
 mod failover_text;
 mod failover_waits;
 pub(super) mod names;

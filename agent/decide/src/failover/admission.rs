@@ -107,7 +107,8 @@ pub fn compare_hosts(verdict: &mut Verdict, present: &[Note]) {
 
 /// Whether `fault` says that a host does not admit a VM. No waiting mends that.
 pub fn is_refusal(fault: &Refusal) -> bool {
-    const CODES: [&str; 9] = [
+    const CODES: [&str; 10] = [
+        codes::CONSENT_NEEDED,
         codes::MISSING_AT_REPLICA,
         codes::NO_EMULATOR,
         codes::NO_HYPERVISOR,

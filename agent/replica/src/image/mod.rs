@@ -26,6 +26,7 @@ pub mod durable;
 pub(crate) mod entry;
 pub mod extent;
 mod file;
+pub(crate) mod file_system;
 mod hashes;
 pub(crate) mod holes;
 pub mod index;

@@ -14,6 +14,7 @@ use super::{DEADLINE, RECALL_DEADLINE, Start};
 use crate::decide::failover::admission::pending;
 use crate::failover::Failover;
 use crate::failover::leaving::there::{There, ask_there};
+use crate::failover::own_disks::encryption::refuse_plain_vm;
 use crate::node::{Node, notes, peers, question};
 
 /// Why the site `peer` tries no VM on request, if it does not.
@@ -77,8 +78,15 @@ fn replica_of<'a>(state: &'a State, from: &Fqdn, vm: VmId) -> Result<&'a Replica
 
 /// Answers `from`, as its certificate proved it.
 pub async fn answer(failover: &Failover, from: &Fqdn, vm: VmId, overcommit: bool) -> Result<SiteAnswer, Refusal> {
-    let holder = replica_of(&failover.node.state(), from, vm)?.holder;
-    Ok(SiteAnswer::Admission(Form, failover.admit_one(Start::on(holder, vm), overcommit).await))
+    let state = failover.node.state();
+    let holder = replica_of(&state, from, vm)?.holder;
+    let mut admission = failover.admit_one(Start::on(holder, vm), overcommit).await;
+    if state.site.run_of(vm).is_none_or(|(run, _)| !run.goal.has_two_halves()) {
+        admission
+            .obstacles
+            .extend(refuse_plain_vm(&state, vm, "a planned failover starts the VM from its replica's files").err());
+    }
+    Ok(SiteAnswer::Admission(Form, admission))
 }
 
 /// Answers an older site with what a failover would change in its VM.

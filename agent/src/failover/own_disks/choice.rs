@@ -13,7 +13,9 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::retired::has_disk;
 use landfall_vm::service::VmRole;
 
+use super::encryption::fall_back_to_replica;
 use super::survey::{Objections, Request};
+use crate::codes;
 use crate::decide::failover::own_disks::{Change, Content, Disk, DiskAction, Purpose};
 use crate::decide::site::run::moving_in::from_replica;
 use crate::failover::Failover;
@@ -123,10 +125,10 @@ impl Failover {
         let Some(spec) = record.spec().filter(|_| record.is_home) else { return Ok(Vec::new()) };
         if state.site.inbound.contains(&vm) {
             // An earlier attempt has chosen images, and may still hold them open.
-            return Ok(self
-                .plan_rounds(vm, &disks)
-                .await
-                .map_or_else(|why| vec![why.to_string()], |planned| planned.plan.notes()));
+            return match self.plan_rounds(vm, &disks).await {
+                Err(why) if why.code != codes::CONSENT_NEEDED => Ok(vec![why.to_string()]),
+                planned => Ok(planned?.plan.notes()),
+            };
         }
         let has = |target: &DiskTarget| disks.iter().any(|disk| disk.target == *target);
         let recorded = self.old_images(vm).await?;
@@ -148,7 +150,8 @@ impl Failover {
         let (mut notes, leaves_images) = match self.plan_disks(request, Volumes::default()).await {
             Ok(planned) => (planned.plan.notes(), planned.plan.actions.iter().any(is_replaced)),
             Err(why) if is_command => return Ok(vec![from_replica(&why)]),
-            Err(why) => (vec![from_replica(&why)], true),
+            Err(why) if why.is_retryable() => (vec![from_replica(&why)], true),
+            Err(why) => (vec![fall_back_to_replica(&state, vm, why)?], true),
         };
         if leaves_images {
             notes.push("any libvirt snapshots that it had here stay with the old images".to_owned());

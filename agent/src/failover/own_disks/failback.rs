@@ -26,11 +26,11 @@ use landfall_vm::launching::is_disk_of_guest;
 use parking_lot::Mutex;
 
 use super::choice::regained;
+use super::encryption::fall_back_to_replica;
 use super::growth::Growth;
 use super::writing::{Pass, Unwritten, run_ended};
 use crate::decide::failover::admission;
 use crate::decide::failover::next_task::Task;
-use crate::decide::site::run::moving_in::from_replica;
 use crate::failover::Failover;
 use crate::failover::admission::Start;
 use crate::failover::running::runs::Wanted;
@@ -138,7 +138,7 @@ impl Failover {
         };
         let note = match written {
             Ok(_) => None,
-            Err(Unwritten::Refused(why)) => Some(from_replica(&why)),
+            Err(Unwritten::Refused(why)) => Some(fall_back_to_replica(&self.node.state(), vm, why)?),
             Err(Unwritten::RunEnded) => {
                 self.homecomings.lock().remove(&vm);
                 return Ok(());
@@ -211,7 +211,7 @@ impl Failover {
             let pass = Pass::Last { run: Box::new(run.clone()), point: point.sequence };
             match self.write_home(&run.replica, &pass).await {
                 Ok(written) => own = written,
-                Err(Unwritten::Refused(why)) => own.why_not = Some(from_replica(&why)),
+                Err(Unwritten::Refused(why)) => own.why_not = Some(fall_back_to_replica(&self.node.state(), vm, why)?),
                 Err(Unwritten::RunEnded) => return Err(run_ended()),
             }
         }

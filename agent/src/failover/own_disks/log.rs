@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_replica::image::indirect::stored_in;
+use landfall_replica::image::indirect::is_encrypted;
 use landfall_replica::image::{durable, room};
 use landfall_vm::service::Image;
 
@@ -59,8 +59,13 @@ impl Failover {
         let state = self.node.state();
         let usual = self.usual_log_folder();
         let storage = self.node.config.storage.iter().map(|location| location.path.as_path());
-        let beside =
-            images.iter().map(|image| stored_in(&image.path)).filter(|path| path.is_file()).map(durable::folder_of);
+        // The log is plain text. `vm enable --decrypted` allows that in Landfall's own folders only.
+        let is_plain = images.iter().all(|image| !is_encrypted(&image.path));
+        let beside = images
+            .iter()
+            .map(|image| image.path.as_path())
+            .filter(|path| is_plain && path.is_file())
+            .map(durable::folder_of);
         let has_replicas = state.replicas.values().any(|replica| replica.is_kept_at(self.node.me));
         let mut places = BTreeMap::new();
         for folder in

@@ -10,12 +10,14 @@
 //! - `pending_starts` starts a VM again that was stopped for any of this.
 
 pub(super) mod choice;
+pub(super) mod encryption;
 pub(super) mod failback;
 mod growth;
 mod line;
 mod log;
 pub(super) mod moving_in;
 mod needs;
+mod other_hosts;
 pub(super) mod pending_starts;
 pub(super) mod restore;
 pub(super) mod rounds;

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::DiskTarget;
-use landfall_proto::model::{DiskSpec, VmSpec};
+use landfall_proto::model::{DiskSpec, RunStep, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{USE_UNKNOWN, Uses};
 use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
@@ -13,7 +13,11 @@ use landfall_replica::image::indirect::{is_encrypted, stored_in};
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Image, durable, links, mounts, room};
 
-use crate::decide::failover::own_disks::{self, Change, Disk, File, Findings, Place, Plan, Purpose, Room, Survey};
+use super::encryption::{encrypted_disks, refuse_plain_disk};
+use super::failback::arriving;
+use crate::decide::failover::own_disks::{
+    self, Change, Disk, DiskAction, File, Findings, Place, Plan, Purpose, Room, Survey,
+};
 use crate::failover::Failover;
 use crate::failover::running::ending::uses_of_others;
 use crate::node::blocking::blocking;
@@ -60,7 +64,16 @@ impl Failover {
                 _ => Ok(None),
             }
         };
-        let (uses, pool) = tokio::join!(uses_of_others(&self.node, request.vm.id), pool);
+        let vm = request.vm.id;
+        let (uses, remote, pool) =
+            tokio::join!(uses_of_others(&self.node, vm), self.remote_uses(vm, images.clone()), pool);
+        let remote = remote?;
+        let state = self.node.state();
+        // Once the VM is stopping, an earlier plan has had every answer. A restore writes only what the VM itself writes.
+        if request.purpose == Purpose::Homecoming && arriving(&state, vm) < Some(RunStep::Stopping) {
+            remote.refuse_unknown(&state, vm)?;
+        }
+        let uses = uses.map(|uses| [uses, remote.uses].concat());
         request.objections.extend(self.unbarrable(self.shared(&images).await?));
         let data_bytes = self.node.state().replicas.get(&request.vm.id).and_then(|replica| replica.allocated.0);
         let node = self.node.name.clone();
@@ -69,13 +82,22 @@ impl Failover {
             let mut disks = Vec::new();
             for disk in &request.disks {
                 let mut found = request.examine(disk, &uses, &mut volumes)?;
+                found.is_encrypted |= disk.image.is_none() && encrypted_disks(&state, vm).contains(&disk.target);
                 let needs_new = disk.wanted.is_some() && (disk.image.is_none() || found.objection.is_some());
                 if needs_new && !disk.is_excluded && request.purpose == Purpose::Homecoming {
                     found.place = request.place(disk, pool.clone()?, &uses)?;
                 }
                 disks.push((disk.clone(), found));
             }
-            let plan = own_disks::plan(&Survey { purpose: request.purpose, node, disks, data_bytes })?;
+            let survey = Survey { purpose: request.purpose, node, disks, data_bytes };
+            let plan = own_disks::plan(&survey)?;
+            for ((target, action), (_, found)) in plan.actions.iter().zip(&survey.disks) {
+                if let DiskAction::New { why, .. } = action
+                    && found.is_encrypted
+                {
+                    refuse_plain_disk(&state, vm, target, why)?;
+                }
+            }
             Ok(Planned { plan, uses, volumes })
         })
         .await

@@ -2,11 +2,10 @@
 
 use std::path::Path;
 
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, RunStep, SiteChange};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::evidence::Uses;
 use landfall_replica::folder::leftover;
 use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
@@ -124,7 +123,8 @@ impl Failover {
     ) -> Result<(Uses, Volumes), Refusal> {
         let Reservation { images, terms } = &reservation;
         self.lock(vm, true).await?;
-        let uses = uses_of_others(&self.node, vm).await;
+        let (uses, remote) = tokio::join!(uses_of_others(&self.node, vm), self.remote_uses(vm, images.clone()));
+        let uses = uses.and_then(|uses| Ok([uses, remote?.uses].concat()));
         let held = images.clone();
         let (uses, volumes) = blocking(move || {
             let uses = with_neighbours(uses, &held);

@@ -1,0 +1,48 @@
+//! `failover allow`: its options and its confirmation.
+
+use clap::Args;
+use hyper::Method;
+use landfall_api::client::route;
+use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
+use landfall_api::shapes::vm::VmSelector;
+
+use super::failover::Confirmation;
+use crate::session::{Ended, Session};
+use crate::summary::Summary;
+use crate::table::{ToText, printable};
+
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("consent").required(true).multiple(true))]
+pub(crate) struct Allow {
+    /// The VM's name, its UUID, or the first 8 digits of that.
+    vm: VmSelector,
+    /// An encrypted disk may come home without encryption. Default: off.
+    #[arg(long, group = "consent")]
+    unencrypted: bool,
+    /// The VM's images may be overwritten, although a VM on an unreachable host may use them. Default: off.
+    #[arg(long, group = "consent")]
+    overwrite: bool,
+    #[command(flatten)]
+    sure: Confirmation,
+}
+
+pub(super) async fn run(asked: Allow, session: &mut Session<'_>) -> Result<(), Ended> {
+    let mut request = FailbackAllow::default();
+    request.unencrypted = asked.unencrypted;
+    request.overwrite = asked.overwrite;
+    request.yes = asked.sure.yes;
+    request.name = asked.sure.name;
+    if !request.yes && request.name.is_none() && session.console().can_ask() {
+        request.name =
+            Some(session.console().prompt("To continue, type the VM's name:")).filter(|typed| !typed.is_empty());
+    }
+    let path = route(&["vms", &asked.vm.to_string(), "failover", "allow"]);
+    let answer = session.ask(Method::POST, &path, Some(&request), None, "recording the consent").await?;
+    session.report(&answer, |FailbackAllowed { summary, .. }| Summary::of(summary))
+}
+
+impl ToText for FailbackAllowed {
+    fn text(&self, _: &crate::style::Style) -> String {
+        format!("{}\n", printable(&self.summary))
+    }
+}

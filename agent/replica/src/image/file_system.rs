@@ -1,0 +1,46 @@
+//! What the kind of a file system means for the images on it. Everything blocks.
+
+use std::path::Path;
+
+// The types that statfs(2) reports.
+const BTRFS: u32 = 0x9123_683e;
+const EXT4: u32 = 0xef53;
+const F2FS: u32 = 0xf2f5_2010;
+const OVERLAY: u32 = 0x794c_7630;
+const TMPFS: u32 = 0x0102_1994;
+const XFS: u32 = 0x5846_5342;
+const ZFS: u32 = 0x2fc1_2fc1;
+
+/// The folders that this host exports by NFS, as exportfs(8) records them.
+const EXPORTS: &str = "/var/lib/nfs/etab";
+
+fn kind(path: &Path) -> Option<u32> {
+    rustix::fs::statfs(path).ok().map(|found| found.f_type as u32)
+}
+
+/// Whether other hosts may reach the file at `path`: its file system is not known to be local, or is exported.
+pub fn may_be_shared(path: &Path) -> bool {
+    let is_local = matches!(kind(path), Some(BTRFS | EXT4 | F2FS | OVERLAY | TMPFS | XFS | ZFS));
+    !is_local
+        || is_exported(&path.canonicalize().unwrap_or_default(), &std::fs::read_to_string(EXPORTS).unwrap_or_default())
+}
+
+fn is_exported(path: &Path, exports: &str) -> bool {
+    exports
+        .lines()
+        .filter_map(|line| line.split_whitespace().next())
+        .any(|folder| path.starts_with(folder.replace("\\040", " ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_shared_below_an_exported_folder_and_on_an_unknown_file_system() {
+        let exports = "/srv/vm\\040images\t10.0.0.0/24(rw,sync)\n";
+        assert!(is_exported(Path::new("/srv/vm images/db.qcow2"), exports));
+        assert!(!is_exported(Path::new("/srv/vm images-2/db.qcow2"), exports));
+        assert!(may_be_shared(Path::new("/proc/version")) && !may_be_shared(Path::new("/dev/shm")));
+    }
+}

@@ -1,0 +1,61 @@
+//! Keeps an encrypted disk from coming home without encryption, unless an operator at home has allowed that.
+
+use std::path::Path;
+
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::internal::Consent;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::indirect::is_encrypted;
+use landfall_store::State;
+use landfall_store::internal::has_consent;
+
+use super::choice::excluded;
+use crate::codes;
+use crate::decide::site::run::moving_in::from_replica;
+
+/// The replicated disks that were encrypted when `vm` left this site, its home. Their images may be gone since.
+pub(super) fn encrypted_disks(state: &State, vm: VmId) -> Vec<DiskTarget> {
+    let mut disks: Vec<DiskTarget> = match state.primaries.get(&vm) {
+        Some(primary) => primary
+            .vm
+            .launch
+            .images
+            .iter()
+            .filter(|image| is_encrypted(Path::new(&image.path)))
+            .map(|image| image.target.clone())
+            .collect(),
+        None => state
+            .home_definition(vm)
+            .into_iter()
+            .flat_map(|home| landfall_vm::internal::encrypted_disks(&home.xml))
+            .filter_map(|target| target.parse().ok())
+            .collect(),
+    };
+    disks.retain(|disk| state.homes.contains(&vm) && !excluded(state, vm).contains(disk));
+    disks
+}
+
+/// Refuses to store the encrypted `disk` of `vm` in plain text for this `reason`.
+pub(super) fn refuse_plain_disk(state: &State, vm: VmId, disk: &DiskTarget, reason: &str) -> Result<(), Refusal> {
+    if has_consent(state, vm, Consent::Unencrypted) {
+        return Ok(());
+    }
+    let home = state.cap().map(ToString::to_string).unwrap_or_default();
+    let message = format!("disk {disk} would lose its encryption, because {reason}");
+    Err(Refusal::new(Class::Refused, codes::CONSENT_NEEDED, message).remedy(format!(
+"give the disk a usable encrypted image at home, and run `landfall site failback`; or accept that with `landfall failover \
+         allow {vm} --unencrypted` at {home}")))
+}
+
+/// The same for a VM that would run from the files of its replica, which are never encrypted.
+pub(in crate::failover) fn refuse_plain_vm(state: &State, vm: VmId, reason: &str) -> Result<(), Refusal> {
+    encrypted_disks(state, vm).first().map_or(Ok(()), |disk| refuse_plain_disk(state, vm, disk, reason))
+}
+
+/// The note for a VM that runs from its replica's files because of `why`. Refused if a consent is missing.
+pub(super) fn fall_back_to_replica(state: &State, vm: VmId, why: Refusal) -> Result<String, Refusal> {
+    if why.code == codes::CONSENT_NEEDED {
+        return Err(why);
+    }
+    refuse_plain_vm(state, vm, &why.message).map(|()| from_replica(&why))
+}

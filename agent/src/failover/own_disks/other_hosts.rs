@@ -1,0 +1,135 @@
+//! Asks the site's other hosts whether their VMs use an image file that is about to be overwritten, for example as a backing
+//! file. Volumes are not covered here: `volumes` has every host bar those.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_proto::calls::CallError;
+use landfall_proto::id::{MemberId, NodeName, VmId};
+use landfall_proto::internal::{Consent, SharedFile};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use landfall_proto::model::Member;
+use landfall_proto::{Class, Refusal, feature};
+use landfall_replica::evidence::{FileUse, User};
+use landfall_replica::image::indirect::stored_in;
+use landfall_replica::image::links;
+use landfall_replica::internal::may_be_shared;
+use landfall_store::State;
+use landfall_store::internal::has_consent;
+use landfall_vm::service::Image;
+
+use crate::codes;
+use crate::failover::Failover;
+use crate::failover::running::ending::uses_of_others;
+use crate::node::blocking::blocking;
+use crate::node::targets::control_target;
+use crate::node::{question, sight};
+
+/// How long a host may take to read the definitions of its VMs.
+const DEADLINE: Duration = Duration::from_secs(6);
+
+/// What the other hosts have answered.
+#[derive(Default)]
+pub(super) struct RemoteUses {
+    /// The uses, under this host's paths.
+    pub(super) uses: Vec<FileUse>,
+    /// A host that has not answered, and a file that it may be able to reach.
+    unknown: Option<(NodeName, PathBuf)>,
+}
+
+impl RemoteUses {
+    /// Refuses to choose the images of `vm` while their use is unknown.
+    pub(super) fn refuse_unknown(&self, state: &State, vm: VmId) -> Result<(), Refusal> {
+        let needs_consent = state.level >= feature::CONSENTS && !has_consent(state, vm, Consent::Overwrite);
+        let Some((host, path)) = self.unknown.as_ref().filter(|_| needs_consent) else { return Ok(()) };
+        let home = state.cap().map(ToString::to_string).unwrap_or_default();
+        let message = format!("{host} does not answer, and one of its VMs may use the shared image {}", path.display());
+        Err(Refusal::new(Class::Refused, codes::CONSENT_NEEDED, message).remedy(format!(
+"start {host}. If no VM there uses that image, run `landfall failover allow {vm} --overwrite` at {home} instead")))
+    }
+}
+
+/// `None` unless `path` is a regular file. Blocks.
+fn identify(path: &Path) -> Option<SharedFile> {
+    let path = stored_in(path).canonicalize().ok()?;
+    let file = path.metadata().ok().filter(|file| file.is_file())?;
+    Some(SharedFile {
+        inode: file.ino(),
+        name: path.file_name()?.to_string_lossy().into_owned(),
+        modified: (file.mtime(), file.mtime_nsec()),
+    })
+}
+
+impl Failover {
+    /// Asks about the `images` of `vm`. A host of an older version cannot answer, and is skipped.
+    pub(super) async fn remote_uses(&self, vm: VmId, images: Vec<Image>) -> Result<RemoteUses, Refusal> {
+        let node = &self.node;
+        let state = node.state();
+        let hosts: Vec<&Member> =
+            state.members.values().filter(|member| !member.witness && member.id != node.me).collect();
+        let mut found = RemoteUses::default();
+        if hosts.is_empty() || !node.vms.defines_vms().await? {
+            return Ok(found);
+        }
+        let (paths, files, shared) = blocking(move || {
+            // The caller reports an image that cannot be read.
+            let images = links::with_data_files(&images).unwrap_or(images);
+            let (paths, files): (Vec<PathBuf>, Vec<SharedFile>) = images
+                .iter()
+                .filter_map(|image| Some((stored_in(&image.path).to_owned(), identify(&image.path)?)))
+                .unzip();
+            let shared = paths.iter().find(|path| may_be_shared(path)).cloned();
+            Ok((paths, files, shared))
+        })
+        .await?;
+        let live = sight::live(node);
+        let question = question::member(MemberRequest::ImageUsers(Form, vm, files));
+        let ask = async |host: MemberId| {
+            let target =
+                control_target(&state, host).filter(|_| live.get(&host) == Some(&true) && !paths.is_empty())?;
+            match question.ask(&node.calls, &target, DEADLINE).await {
+                Ok(Ok(MemberAnswer::ImageUsers(_, users))) => Some(users),
+                Err(CallError::TooOld { .. }) => Some(Vec::new()),
+                _ => None,
+            }
+        };
+        let answers = join_all(hosts.iter().map(|host| ask(host.id)).collect::<Vec<_>>()).await;
+        for (host, users) in hosts.into_iter().zip(answers) {
+            if users.is_none() {
+                found.unknown = shared.clone().map(|path| (host.node.clone(), path));
+            }
+            for (path, user) in paths.iter().zip(users.unwrap_or_default()) {
+                found.uses.extend(
+                    user.map(|(id, name)| {
+                        FileUse::named(path.clone(), &User::Vm(id, format!("{name} on {}", host.node)))
+                    }),
+                );
+            }
+        }
+        Ok(found)
+    }
+
+    /// Answers another host.
+    pub(crate) async fn image_users(&self, vm: VmId, files: Vec<SharedFile>) -> Result<MemberAnswer, Refusal> {
+        let uses = uses_of_others(&self.node, vm).await?;
+        blocking(move || {
+            let used: Vec<_> = uses
+                .into_iter()
+                .filter_map(|one| match one.by {
+                    // An outdated definition of the VM itself is never started again.
+                    User::Vm(id, name) | User::SetAside(id, name) if id != vm => {
+                        Some((identify(&one.path)?, (id, name)))
+                    }
+                    _ => None,
+                })
+                .collect();
+            let user =
+                |file: &SharedFile| used.iter().find(|(used, _)| used.matches(file)).map(|(_, user)| user.clone());
+            Ok(MemberAnswer::ImageUsers(Form, files.iter().map(user).collect()))
+        })
+        .await
+    }
+}

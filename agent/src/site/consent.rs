@@ -1,0 +1,38 @@
+//! `failover allow`. No request of another site leads here.
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::internal::Consent;
+use landfall_proto::level::Form;
+use landfall_proto::model::SiteChange;
+use landfall_proto::{Refusal, feature};
+
+use super::commit;
+use crate::node::Node;
+use crate::node::levels::known_everywhere;
+use crate::vms::actions::failover::confirm_name;
+use crate::vms::status::census::resolve;
+
+/// Commits the consents of `request`.
+pub async fn allow(node: &Node, vm: &VmSelector, request: FailbackAllow) -> Result<FailbackAllowed, Refusal> {
+    known_everywhere(node, "`failover allow`", feature::CONSENTS)?;
+    let id = resolve(node, vm).await?;
+    let name = node.state().vm(id).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
+    confirm_name(&name, request.name.as_deref(), request.yes)?;
+    let options = [
+        (request.unencrypted, Consent::Unencrypted, "store its disks without encryption"),
+        (request.overwrite, Consent::Overwrite, "overwrite its images while a host is unreachable"),
+    ];
+    let mut allowed = Vec::new();
+    for (_, consent, text) in options.into_iter().filter(|(is_given, ..)| *is_given) {
+        commit(node, SiteChange::Allow(Form, id, consent)).await?;
+        allowed.push(text);
+    }
+    if allowed.is_empty() {
+        return Err(Refusal::invalid("consent", "none", "give the option that the failback has asked for"));
+    }
+    let summary = format!("The next failback of {name} may {}.", allowed.join(", and "));
+    node.events.record(Happening::info("failover", summary.clone()).vm(id));
+    Ok(FailbackAllowed::new(id, summary))
+}

@@ -1,0 +1,31 @@
+//! Consents for a VM's return to its home. They are separate from the failback, which the other site may have to start, and
+//! they end when the VM is back.
+
+use landfall_proto::id::VmId;
+use landfall_proto::internal::Consent;
+use landfall_proto::{Class, Refusal};
+
+use super::State;
+use crate::codes;
+
+/// Whether an operator of this site has given `consent` for the return of `vm`.
+pub fn has_consent(state: &State, vm: VmId, consent: Consent) -> bool {
+    state.site.consents.get(&vm).is_some_and(|given| given.contains(&consent))
+}
+
+impl State {
+    pub(super) fn allow(&mut self, vm: VmId, consent: Consent) -> Result<(), Refusal> {
+        let record = self.vm(vm);
+        let is_away = record.is_leaving_or_branched() || record.replica.is_some() || self.site.inbound.contains(&vm);
+        if !record.is_home || !is_away {
+            let message = format!("VM {vm} is not failed over from {}", self.named());
+            return Err(Refusal::new(Class::Refused, codes::NO_FAILOVER, message)
+                .field("vm")
+                .remedy("run the command at the VM's home, while the VM is at the other site"));
+        }
+        let mut given = self.site.consents.get(&vm).cloned().unwrap_or_default();
+        given.insert(consent);
+        self.site.consents.put(vm, given);
+        Ok(())
+    }
+}
