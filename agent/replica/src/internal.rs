@@ -4,6 +4,7 @@ use std::path::Path;
 
 use landfall_proto::model::PromotionId;
 
+pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 use crate::folder::run::{partial_name, tests_in};
 pub use crate::image::file_system::may_be_shared;
 

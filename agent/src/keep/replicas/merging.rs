@@ -7,12 +7,15 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use landfall_proto::model::Replica;
 use landfall_replica::folder::{Merges, ReplicaStore};
+use landfall_replica::internal::{expire_points, mergeable_bytes};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Replicas;
+use crate::decide::keep::holds;
 use crate::node::blocking::blocking;
 
 /// What is merged between two syncs: half a second of a hard disk, far less than a holder waits for its second copy.
@@ -31,12 +34,23 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 pub(super) struct MergeQueue {
     vms: Arc<Mutex<BTreeSet<VmId>>>,
     added: Arc<Notify>,
+    /// Those whose merges are queued or making progress.
+    active: Arc<Mutex<BTreeSet<VmId>>>,
+    /// Those whose trails were shortened, so that points may have expired.
+    shortened: Arc<Mutex<BTreeSet<VmId>>>,
 }
 
 impl MergeQueue {
     pub(super) fn add(&self, vm: VmId) {
+        self.active.lock().insert(vm);
         self.vms.lock().insert(vm);
         self.added.notify_one();
+    }
+
+    /// The same after the trail of `vm` has released a point.
+    pub(super) fn add_shortened(&self, vm: VmId) {
+        self.shortened.lock().insert(vm);
+        self.add(vm);
     }
 }
 
@@ -78,9 +92,47 @@ impl Replicas {
     }
 
     async fn merge_if_free(&self, vm: VmId) -> Result<Merges, Refusal> {
-        let Some(store) = self.open.lock().await.get(&vm).cloned() else { return Ok(Merges::Done) };
-        let Ok(store) = timeout(STORE_DEADLINE, store.lock_owned()).await else { return Ok(Merges::Waiting) };
-        merge_turn(store).await
+        let open = self.open.lock().await.get(&vm).cloned();
+        let mut left = Ok(Merges::Done);
+        if let Some(store) = open {
+            let Ok(store) = timeout(STORE_DEADLINE, store.lock_owned()).await else { return Ok(Merges::Waiting) };
+            left = async { merge_turn(self.expire_released(vm, store).await?).await }.await;
+        }
+        if left != Ok(Merges::Unfinished) && !self.merge_queue.vms.lock().contains(&vm) {
+            self.merge_queue.active.lock().remove(&vm);
+        }
+        left
+    }
+
+    async fn expire_released(
+        &self,
+        vm: VmId,
+        mut store: OwnedMutexGuard<ReplicaStore>,
+    ) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
+        if !self.merge_queue.shortened.lock().remove(&vm) {
+            return Ok(store);
+        }
+        let store = blocking(move || expire_points(&mut store).map(|()| store)).await?;
+        self.node.state().replicas.get(&vm).into_iter().for_each(|replica| self.record(vm, replica.epoch, &store));
+        Ok(store)
+    }
+
+    /// The most bytes that the merges under way will free in the replicas that `count`. It is 0 while a failed-over VM runs on
+    /// this host, because a guest cannot wait for a merge. Blocks.
+    pub(super) fn bytes_being_merged(&self, count: impl Fn(&Replica) -> bool) -> u64 {
+        let state = self.node.state();
+        if state.failovers().any(|vm| vm.promotion.is_some_and(|promotion| promotion.holder == self.node.me)) {
+            return 0;
+        }
+        let now = self.node.outside.clock.wall();
+        let bytes = |replica: &Replica| {
+            let vm = replica.vm.id;
+            let is_held =
+                |point| !holds::committed(&state, vm, point, now, self.node.config.testing.day_ms()).is_empty();
+            Some(mergeable_bytes(&self.folder(&replica.storage, vm).ok()?, vm, is_held))
+        };
+        let active = self.merge_queue.active.lock().clone();
+        active.iter().filter_map(|vm| state.replicas.get(vm)).filter(|replica| count(replica)).filter_map(bytes).sum()
     }
 }
 

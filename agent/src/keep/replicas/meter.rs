@@ -126,7 +126,7 @@ impl Meter {
             return Ok(step);
         }
         self.replicas.check_reserve(replica, (growth + bytes).saturating_sub(reservation.bytes()))?;
-        reservation.resize(growth + bytes, kept).map(|()| bytes)
+        reservation.resize(growth + bytes, kept.saturating_sub(self.replicas.loan_for_copy(replica))).map(|()| bytes)
     }
 
     /// How much to reserve next, if at least `bytes` are within all limits.

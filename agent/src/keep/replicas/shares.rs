@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::site::StorageRoom;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::ReplicaStore;
+use landfall_replica::image::room::{self, Balance};
 use landfall_store::State;
 use landfall_vm::config::StorageConfig;
 use parking_lot::Mutex;
@@ -19,9 +22,6 @@ use super::stored::size_of;
 use super::trails::IfTooSmall;
 use crate::decide::keep::reserve;
 use crate::decide::keep::share::{self, Limit, Room};
-use landfall_api::events::Happening;
-use landfall_replica::folder::ReplicaStore;
-use landfall_replica::image::room::{self, Balance};
 
 /// For how long changes that did not fit are refused unseen, unless there is more room. Sending them again costs
 /// traffic, but the sender may have smaller ones by then.
@@ -167,7 +167,19 @@ impl Replicas {
             return Ok(());
         }
         self.give_way(replica, IfTooSmall::Remove, |limit| if matches!(limit, Limit::Reserve(_)) { bytes } else { 0 });
-        lack().map_or(Ok(()), |room| Err(self.no_room(replica.vm.id, bytes, &room)))
+        let loan = self.loan_for_copy(replica);
+        let fits = |room: &Room| matches!(room.limit, Limit::Reserve(kept) if self.balance(replica).is_some_and(|balance| balance.leaving(kept.saturating_sub(loan)) >= bytes));
+        lack().filter(|room| !fits(room)).map_or(Ok(()), |room| Err(self.no_room(replica.vm.id, bytes, &room)))
+    }
+
+    /// How much of the reserve a second copy may use until merges have freed as much. Unlike a holder it cannot wait for them,
+    /// so the alternative would be to delete rewind history.
+    pub(super) fn loan_for_copy(&self, replica: &Replica) -> u64 {
+        let state = self.node.state();
+        let is_copy = replica.holder != self.node.me && state.rewind_span().is_some();
+        let Some(balance) = is_copy.then(|| self.balance(replica)).flatten() else { return 0 };
+        self.bytes_being_merged(|other| other.storage == replica.storage)
+            .min(reserve::of(state.settings_values(), balance.total) / 2)
     }
 
     /// Refuses `bytes` of an old copy beyond the quota of its site, or within the reserve. Nothing gives way to them.

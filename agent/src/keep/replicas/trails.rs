@@ -107,7 +107,8 @@ impl Replicas {
         folders.filter_map(|one| Some((one.file_name().to_str()?.parse().ok()?, Trail::of(&one.path())))).collect()
     }
 
-    /// Removes the oldest legs that count against `limit`, until `replica` has got `bytes`. Blocks.
+    /// Removes the oldest legs that count against `limit`, until `replica` has got `bytes`, or will get them from
+    /// merges. Those cost no history, so replication waits for them. Blocks.
     pub(super) fn shorten_trails(&self, replica: &Replica, limit: &Limit, mut bytes: u64, if_too_small: IfTooSmall) {
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
         let counts = |vm: VmId| {
@@ -130,9 +131,13 @@ impl Replicas {
             return;
         }
         legs.sort_by_key(|(vm, leg)| (!is_own(*vm, leg), leg.first.at));
+        let is_limited = |other: &Replica| {
+            (other.primary == replica.primary || matches!(limit, Limit::Reserve(_)))
+                && (other.storage == replica.storage || matches!(limit, Limit::Quota(_)))
+        };
         // By their sizes: some file systems show freed room only later.
         for (vm, leg) in legs {
-            if bytes == 0 {
+            if bytes <= self.bytes_being_merged(is_limited) {
                 return;
             }
             if let Err(refusal) = leg.give_way(now) {
@@ -140,6 +145,7 @@ impl Replicas {
                 continue;
             }
             bytes = bytes.saturating_sub(leg.stored_bytes());
+            self.merge_queue.add_shortened(vm);
             let message = format!("room is short, so {vm} has lost its rewind points up to {}", Utc(leg.last.at));
             self.node.events.record(Happening::warning("trail_short", message).vm(vm).node(&self.node.name));
         }

@@ -11,6 +11,7 @@ mod growth;
 mod job;
 pub(super) mod merging;
 mod planning;
+pub(crate) mod reclaim;
 pub mod retention;
 
 #[cfg(test)]
