@@ -99,3 +99,5 @@ pub const BITMAP_REMOVAL: Level = Level(8);
 pub const TAKEOVERS: Level = Level(8);
 /// Home records what an operator allows a failback to do to a VM's images, and asks every host who uses them.
 pub const CONSENTS: Level = Level(8);
+/// A host passes the points of a former replica on to the holder of the new one.
+pub const FORMER_POINTS: Level = Level(8);

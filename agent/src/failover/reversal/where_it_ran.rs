@@ -33,6 +33,7 @@ use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::keep::replicas::files::allocated;
 use crate::keep::replicas::identity::seen_disks;
+use crate::keep::transfer::former::fetch_kept_points;
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers, sightings};
 use crate::send::capture::image_of;
@@ -46,6 +47,9 @@ impl Failover {
         let service = self.node.vms.service()?;
         let listed = service.list().await?;
         let own = listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+        if own.is_some() && self.node.state().rewinds_to(vm).is_none() {
+            Box::pin(fetch_kept_points(&self.replicas, &replica)).await?;
+        }
         let store = self.replicas.store(&replica).await?;
         let mut guard = store.lock_owned().await;
         // Reading the disks can take hours, and `vm list` would wait for the store meanwhile.

@@ -84,6 +84,18 @@ impl Replicas {
         has_left && former.remove(&replica.vm.id).is_some()
     }
 
+    /// Closes the store of `vm`, and keeps it closed while `replace` exchanges its folder.
+    pub(crate) async fn while_closed<T: Send + 'static>(
+        &self,
+        vm: VmId,
+        replace: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        self.close(vm).await;
+        let mut open = self.open.lock().await;
+        open.remove(&vm);
+        blocking(replace).await
+    }
+
     /// The points that a former replica has left here, oldest first, and where they lie.
     pub(crate) async fn former_points(&self, vm: VmId) -> Result<(StorageName, Vec<Point>), Refusal> {
         let _reading = self.read(vm);

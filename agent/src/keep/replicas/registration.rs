@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::{VmId, VmName};
 use landfall_proto::model::Replica;
+use landfall_replica::folder;
 use landfall_store::State;
+use landfall_vm::service::{Registration, VmRole, VmService};
 use tokio::time::timeout;
 
 use super::{REGISTER_DEADLINE, Replicas, SharedStore};
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
-use landfall_api::events::Happening;
-use landfall_replica::folder;
-use landfall_vm::service::{Registration, VmRole, VmService};
 
 /// How often registrations are checked although no change was reported.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -118,7 +118,9 @@ impl Replicas {
     async fn close_others(&self, state: &State, due: impl Fn(&VmId) -> bool) {
         let kept = |vm: &VmId| {
             let me = self.node.me;
-            state.replicas.get(vm).is_some_and(|one| one.is_kept_at(me) || one.copying_since(me).is_some())
+            // The holder of a returning VM may be copying its kept points from here.
+            state.vm(*vm).returning.is_some()
+                || state.replicas.get(vm).is_some_and(|one| one.is_kept_at(me) || one.copying_since(me).is_some())
         };
         // The points of a former replica are opened whenever somebody wants them.
         let is_used = |vm: &VmId, store: &SharedStore| {

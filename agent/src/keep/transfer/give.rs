@@ -7,6 +7,8 @@ use landfall_proto::level::Form;
 use landfall_proto::message::data::{CopyAnswer, CopyRequest};
 use landfall_proto::model::{Command, Outcome, Replica};
 use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::folder::CopySource;
+use landfall_replica::folder::leftover::manifest_of;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -15,11 +17,9 @@ use super::{RETRY_PAUSE, STALL};
 use crate::codes;
 use crate::keep::copies::Pending;
 use crate::keep::replicas::Replicas;
-use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
-use crate::node::peers;
-use landfall_replica::folder::CopySource;
+use crate::node::{Node, peers};
 
 /// Who asks for a copy of which replica, from its holder at `epoch`.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +68,10 @@ impl Given<'_> {
     async fn answer(&mut self, request: CopyRequest) -> Result<CopyAnswer, Refusal> {
         match request {
             CopyRequest::List { freeze } => {
-                let replica = self.held()?;
+                let replica = match self.former().await? {
+                    Some(former) => former,
+                    None => self.held()?,
+                };
                 let store = self.replicas.store(&replica).await?;
                 let mut store = store.lock_owned().await;
                 let source = blocking(move || store.copy_source(freeze)).await?;
@@ -120,6 +123,21 @@ impl Given<'_> {
             return Err(Refusal::new(Class::Refused, Code::StaleEpoch.word(), message).field("epoch"));
         }
         Ok(replica.clone())
+    }
+
+    /// The replica, if its new holder asks for the points that this host has from before the VM ran at this site.
+    async fn former(&self) -> Result<Option<Replica>, Refusal> {
+        let CopyOrder { to, vm, epoch } = self.asked;
+        let state = self.node.state();
+        let record = state.vm(vm);
+        let is_asked =
+            |replica: &&Replica| record.returning.is_some() && replica.holder == to && replica.epoch == epoch;
+        let Some(replica) = record.replica.filter(is_asked) else { return Ok(None) };
+        let folder = self.replicas.folder(&replica.storage, vm).ok();
+        let manifest = blocking(move || Ok(folder.and_then(|folder| manifest_of(&folder, vm)))).await?;
+        manifest
+            .map(|_| Some(replica.clone()))
+            .ok_or_else(|| Refusal::new(Class::NotFound, codes::NO_POINT, "this host has no points of the VM"))
     }
 
     fn admission(&self, replica: &Replica) -> Command {

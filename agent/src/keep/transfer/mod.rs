@@ -8,15 +8,18 @@
 //! nothing. It waits for a node that joins the in-sync set as for a member ([`Pending`](crate::keep::copies::Pending)).
 //! So nothing can be acknowledged that the other node lacks.
 
+pub(crate) mod former;
 mod give;
 mod take;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, Position, VmId};
 use landfall_proto::model::{Command, Replica};
 use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::folder::{Import, leftover};
 use tokio::time::sleep;
 
 pub use self::give::{CopyOrder, give};
@@ -24,8 +27,6 @@ use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
-use landfall_api::events::Happening;
-use landfall_replica::folder::{Import, leftover};
 
 /// How often transfers are checked although no change was reported.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

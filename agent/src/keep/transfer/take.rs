@@ -7,12 +7,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::Refusal;
+use landfall_api::events::Happening;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Session;
-use landfall_proto::feature;
 use landfall_proto::frame::{self, FrameError};
-use landfall_proto::id::VmId;
+use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::ProofFigures;
 use landfall_proto::message::data::{
@@ -20,6 +19,10 @@ use landfall_proto::message::data::{
 };
 use landfall_proto::model::Replica;
 use landfall_proto::refusal::Class;
+use landfall_proto::{Refusal, feature};
+use landfall_replica::folder::layout::MANIFEST;
+use landfall_replica::folder::{Import, Manifest, Similar};
+use landfall_replica::image::Ranges;
 use landfall_store::State;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -27,15 +30,10 @@ use super::{Purpose, STALL};
 use crate::codes;
 use crate::keep::replicas::Replicas;
 use crate::keep::replicas::meter::Meter;
-use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
-use crate::node::question;
 use crate::node::targets::data_target;
-use landfall_api::events::Happening;
-use landfall_replica::folder::layout::MANIFEST;
-use landfall_replica::folder::{Import, Manifest, Similar};
-use landfall_replica::image::Ranges;
+use crate::node::{Node, question};
 
 /// Pieces that are asked for ahead of their answers: 8 MiB in flight.
 const PIECES_AHEAD: usize = 16;
@@ -69,16 +67,12 @@ impl Copying<'_> {
     pub(super) async fn take(&self) -> Result<(), Refusal> {
         let Self { node, replicas, replica, .. } = self;
         let vm = replica.vm.id;
-        let state = node.state();
-        let holder = data_target(&state, replica.holder).ok_or_else(|| Refusal::not_found("node", "the holder"))?;
         if self.purpose == Purpose::Join {
             replicas.check_reserve(replica, 1)?;
         }
         replicas.close(vm).await;
         let began = node.outside.clock.now();
-        let mut copy =
-            Copy { session: node.calls.open(&holder, Alpn::Data, STALL).await?, replicas: (*replicas).clone(), vm };
-        copy.send(&Hello::Copy { vm, epoch: replica.epoch }).await?;
+        let mut copy = Copy::open(replicas, replica, replica.holder).await?;
         let mut import = self.passes(&mut copy).await?;
         let froze = node.outside.clock.now();
         import = copy.again(import, true).await?;
@@ -232,13 +226,23 @@ fn open_early(node: &Node, replicas: &Replicas, vm: VmId, state: Option<Arc<Stat
     node.tasks.spawn(async move { drop(replicas.store(&replica).await) });
 }
 
-struct Copy {
+pub(super) struct Copy {
     session: Session,
     replicas: Replicas,
     vm: VmId,
 }
 
 impl Copy {
+    /// Opens a session with the host `from`.
+    pub(super) async fn open(replicas: &Replicas, replica: &Replica, from: MemberId) -> Result<Self, Refusal> {
+        let node = replicas.node();
+        let vm = replica.vm.id;
+        let target = data_target(&node.state(), from).ok_or_else(|| Refusal::not_found("node", &from.to_string()))?;
+        let mut copy =
+            Self { session: node.calls.open(&target, Alpn::Data, STALL).await?, replicas: replicas.clone(), vm };
+        copy.send(&Hello::Copy { vm, epoch: replica.epoch }).await.map(|()| copy)
+    }
+
     async fn send<T: serde::Serialize>(&mut self, message: &T) -> Result<(), Refusal> {
         let sent = timeout(STALL, frame::send(&mut self.session.send, message, Alpn::Data.frame_max()));
         sent.await.unwrap_or(Err(FrameError::Late(STALL))).map_err(|error| broken(&error))
@@ -249,7 +253,7 @@ impl Copy {
         received.await.unwrap_or(Err(FrameError::Late(STALL))).map_err(|error| broken(&error))
     }
 
-    async fn list(&mut self, freeze: bool) -> Result<CopyListing, Refusal> {
+    pub(super) async fn list(&mut self, freeze: bool) -> Result<CopyListing, Refusal> {
         match self.ask(&CopyRequest::List { freeze }).await? {
             CopyAnswer::Files(listing) => Ok(listing),
             other => Err(unexpected(other)),
@@ -257,7 +261,7 @@ impl Copy {
     }
 
     /// The holder's manifest, as of the last listing.
-    async fn manifest(&mut self, listing: &CopyListing) -> Result<Manifest, Refusal> {
+    pub(super) async fn manifest(&mut self, listing: &CopyListing) -> Result<Manifest, Refusal> {
         let size = listing.files.iter().find(|(name, _)| name == MANIFEST).map_or(0, |(_, size)| *size);
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < size.min(Manifest::BYTES_MAX) {
@@ -279,7 +283,7 @@ impl Copy {
     }
 
     /// Finds out where the large files of a pass have holes, if the holder can tell.
-    async fn skip_holes(&mut self, mut import: Import) -> Result<Import, Refusal> {
+    pub(super) async fn skip_holes(&mut self, mut import: Import) -> Result<Import, Refusal> {
         if self.session.link.level() < feature::THIN_REPLICAS {
             return Ok(import);
         }
@@ -322,7 +326,7 @@ impl Copy {
     }
 
     /// Fetches what a pass still lacks: the listed files, then the logs of the trail.
-    async fn fetch(&mut self, mut import: Import) -> Result<Import, Refusal> {
+    pub(super) async fn fetch(&mut self, mut import: Import) -> Result<Import, Refusal> {
         let mut ahead = 0;
         let mut meter = Meter::of_copy(self.replicas.clone(), self.vm);
         loop {
@@ -355,7 +359,7 @@ impl Copy {
 
     /// Does `work`, which may take long, and sends signs of life meanwhile, because the other side ends a silent
     /// session.
-    async fn beside<T: Send + 'static>(
+    pub(super) async fn beside<T: Send + 'static>(
         &mut self,
         work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Refusal> {
