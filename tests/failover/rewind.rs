@@ -301,3 +301,40 @@ fn changes_that_wait_for_room_spare_a_trail_that_is_too_small_to_help() {
     assert_eq!(r1.cli(list)["rows"][0], oldest);
     assert_eq!(count("trail_short"), cuts);
 }
+
+#[test]
+fn a_flood_of_writes_spares_the_history_of_other_vms_if_a_merge_frees_enough() {
+    let (r, p) = sites(&["r1"], "minute_ms = 3000");
+    let (r1, p1) = (r.first(), p.first());
+    let disk = workload("").create_in(&p1.vm_path()).unwrap().join("vda.raw");
+    let flood = |version| {
+        fs::File::options()
+            .write(true)
+            .open(&disk)
+            .unwrap()
+            .write_all_at(&random_bytes(12 << 20, version), 4 << 20)
+            .unwrap()
+    };
+    flood(0);
+    runs(p1);
+    typed(r1, "settings set rewind=1h");
+    typed(p1, &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
+    flood(1);
+    goes_on(r1);
+    typed(p1, "vm pause VM --wait");
+    make(p1, ("small", "20006"), &[]);
+    eventually(LONG, "its replication", || p1.try_cli(["vm", "enable", "small", "--to", R_CAP, "--wait"]));
+    let list = ["point", "list", "small", "--from", "1h"];
+    let oldest = until(r1, &list, "its trail", |trail| trail["ticks"].as_u64() > Some(3))["rows"][0].clone();
+    typed(p1, "vm pause small --wait");
+
+    // The flood's log frees 12 MiB, and the merge of its overlay another 12.
+    let used = || -> u64 {
+        let listed = std::process::Command::new("du").args(["-s", "-B1"]).arg(r1.storage_path()).output().unwrap();
+        String::from_utf8(listed.stdout).unwrap().split('\t').next().unwrap().parse().unwrap()
+    };
+    let quota = used() - (16 << 20);
+    typed(r1, &format!("authorization add {P_CAP} --quota {quota}"));
+    eventually(LONG, "the merge", || used() < quota);
+    assert_eq!(r1.cli(list)["rows"][0], oldest);
+}

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use Step::*;
 use landfall_kit::process::{Cluster, eventually};
 use landfall_kit::rounds;
 use landfall_kit::sim::SeededRandom;
@@ -17,7 +18,6 @@ use crate::oracle::exported;
 use crate::site;
 use crate::site::outcome;
 use crate::stage::{LONG, MAIL, clusters, number_after, paused, replicated};
-use Step::*;
 
 /// What is done, to the VM or to one of its disks. A step starts or stops the VM if it needs that.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +29,7 @@ enum Step {
     Stop,
     Kill,
     Save,
+    FailedSave,
     /// External, whether the VM runs or not.
     Snapshot,
     /// The top image is thrown away.
@@ -55,10 +56,10 @@ enum Step {
 }
 
 #[rustfmt::skip]
-const STEPS: [Step; 31] = [
+const STEPS: [Step; 32] = [
     Write, Write, Write, Write, Write, Zero, Discard, Start, Stop, Stop, Kill, Save, Snapshot, Snapshot, Revert,
     InternalSnapshot, InternalSnapshot, InternalRevert, InternalRevert, InternalDelete,
-    Commit, Flatten, Copy, ShallowCopy, Grow, Attach, Detach, Swap, Backup, SetAside, Restore,
+    Commit, Flatten, Copy, ShallowCopy, Grow, Attach, Detach, Swap, Backup, SetAside, Restore, FailedSave,
 ];
 
 /// Histories in which a bitmap is there and misses writes, or in which it must be trusted (`true`); a cycle follows each.
@@ -208,7 +209,7 @@ impl History<'_> {
     /// Takes a step; an error where libvirt or QEMU refuse it, or where it makes no sense now.
     fn take(&mut self, step: Step, target: &str) -> Result<String, String> {
         match step {
-            Write | Zero | Discard | Kill | Save | Copy | ShallowCopy | Backup => self.up(),
+            Write | Zero | Discard | Kill | Save | FailedSave | Copy | ShallowCopy | Backup => self.up(),
             Stop | Revert | Detach | Swap | SetAside | Restore => self.down(),
             Start => {}
             _ if self.runs() => self.up(),
@@ -227,6 +228,10 @@ impl History<'_> {
                 Ok(String::new())
             }
             Save => self.virsh("managedsave", &[]),
+            FailedSave => {
+                self.machine.fail_save();
+                Ok(String::new())
+            }
             InternalSnapshot => self.virsh("snapshot-create-as", &[&format!("s{}", self.files)]),
             InternalRevert => self.revert_internally(),
             InternalDelete => self.virsh("snapshot-delete", &["--current"]),

@@ -28,6 +28,7 @@ mod idle;
 mod images;
 mod indirect;
 mod instants;
+mod interruptions;
 mod job;
 mod kills;
 mod life;

@@ -14,7 +14,7 @@ use crate::machine::{Disk, Machine, image, path};
 use crate::oracle::{MIB, Oracle};
 use crate::site;
 use crate::site::{Host, Site};
-use crate::stage::{LONG, MAIL, allow_return, clusters, goes_on, reading, replicated, sent_by, shows};
+use crate::stage::{LONG, MAIL, allow_return, clusters, goes_on, paused, reading, replicated, sent_by, shows};
 use crate::trap::{Trap, Victim};
 use crate::whole_site::{sites, typed, until};
 
@@ -77,10 +77,14 @@ pub enum Step {
     /// The VM is off, and the host writes its images.
     WriteWhileOff,
     Migrate,
+    FailedSave,
+    FailedMigration,
+    /// The VM runs on the other host and returns, while no cycle reaches the replica.
+    StayElsewhere,
 }
 
 /// Each step, and whether the writes are known across it.
-const STEPS: [(Step, bool); 13] = [
+const STEPS: [(Step, bool); 16] = [
     (Step::Discard, true),
     (Step::LoseLine, true),
     (Step::Kill(Victim::Service, "backup-begin"), true),
@@ -94,6 +98,9 @@ const STEPS: [(Step, bool); 13] = [
     (Step::ColdStart, false),
     (Step::WriteWhileOff, false),
     (Step::Migrate, false),
+    (Step::FailedSave, false),
+    (Step::FailedMigration, false),
+    (Step::StayElsewhere, false),
 ];
 
 pub struct History<'a> {
@@ -125,6 +132,10 @@ impl<'a> History<'a> {
     /// libvirt refuses much while a cycle has its job.
     fn virsh(&self, verb: &str, more: &[&str]) {
         eventually(LONG, verb, || self.machine.host.try_virsh(&[&[verb, MAIL], more].concat()));
+    }
+
+    fn other_host(&self) -> &'a Host {
+        self.site.hosts()[..2].iter().find(|other| other.name() != self.machine.host.name()).unwrap()
     }
 
     pub fn take(&mut self, step: Step, round: usize) {
@@ -178,8 +189,16 @@ impl<'a> History<'a> {
                 }
                 self.machine.start();
             }
+            Step::FailedSave => self.machine.fail_save(),
+            Step::FailedMigration => self.machine.fail_migration(self.other_host()),
+            Step::StayElsewhere => {
+                let (other, machine, oracle) = (self.other_host(), &mut self.machine, &mut self.oracle);
+                paused(self.p.first(), || {
+                    machine.stay_on(other, |there| DISKS.into_iter().for_each(|disk| oracle.write(there, disk)))
+                });
+            }
             Step::Migrate => {
-                let to = self.site.hosts()[..2].iter().find(|other| other.name() != host.name()).unwrap();
+                let to = self.other_host();
                 self.virsh("migrate", &[&to.uri(), "--live", "--persistent", "--undefinesource", "--unsafe"]);
                 self.machine.host = to;
                 ["resume", "suspend"].into_iter().for_each(|verb| self.virsh(verb, &[]));
@@ -251,7 +270,15 @@ fn the_last_writes_before_a_shutdown_are_known_only_if_qemu_has_ended_in_order()
     };
     let in_order = |_: &mut Oracle| _ = host.virsh(&["destroy", MAIL, "--graceful"]);
     let killed = |_: &mut Oracle| host.kill_qemu(MAIL);
-    let endings: [(&str, Ending<'_>); 2] = [("in order", &in_order), ("killed", &killed)];
+    let after_failed_save = |oracle: &mut Oracle| {
+        // QEMU stores the bitmap and stops recording before it notices that it cannot save.
+        host.try_virsh(&["managedsave", MAIL]).unwrap_err();
+
+        oracle.write(&machine, "vdb");
+        in_order(oracle);
+    };
+    let endings: [(&str, Ending<'_>); 3] =
+        [("in order", &in_order), ("killed", &killed), ("after a failed save", &after_failed_save)];
     for (how, end) in endings {
         let before = shut_down(&mut oracle, &["vm", "stop", MAIL], end);
         oracle.arrives(&r, how);

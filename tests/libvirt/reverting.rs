@@ -248,8 +248,7 @@ fn a_transient_vm_that_was_restarted_twice_keeps_no_bitmap_after_vm_disable() {
         oracle.write(&machine, "vda");
         oracle.arrives(&r, "a restart");
     }
-    p.first().cli(["vm", "disable", MAIL]);
-    eventually(LONG, "the bitmaps to go", || !stores_bitmap(&machine));
+    p.first().cli(["vm", "disable", MAIL, "--wait"]);
     host.virsh(&["destroy", MAIL]);
     assert!(!stores_bitmap(&machine));
 }

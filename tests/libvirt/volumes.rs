@@ -11,8 +11,10 @@ use crate::clustering::Encrypted;
 use crate::machine::{Disk, Machine, image, path, xml};
 use crate::oracle::{MIB, Oracle};
 use crate::site::{Host, Site, Users};
-use crate::stage::{LANDFALL, LONG, MAIL, P_CAP, R_CAP};
-use crate::stage::{allow_return, cluster, clusters, goes_on, listed, node, reading, replicated, shows};
+use crate::stage::{
+    LANDFALL, LONG, MAIL, P_CAP, R_CAP, allow_return, cluster, clusters, goes_on, listed, node, paused, reading,
+    replicated, sent_by, shows,
+};
 use crate::trap::Trap;
 use crate::whole_site::sites;
 use crate::{site, site_with};
@@ -60,6 +62,31 @@ fn volumes_are_tracked_with_and_without_an_image_in_front_and_come_home() {
     goes_on(p.first());
     oracle.write(&Machine::at(&site, &site.hosts()[1], MAIL), "vda");
     oracle.arrives(&p, "the reversal");
+}
+
+#[test]
+fn writes_through_another_hosts_front_reach_the_replica() {
+    const LOCAL: &str = "/var/lib/libvirt/front.qcow2";
+    let test = "a front on each host";
+    let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };
+    let Some(volume) = Volume::new(test, 4 << 20) else { return };
+    let ([home, other, _], (r, p)) = (site.hosts(), clusters(&site)) else { panic!("three hosts") };
+    let (mut machine, mut oracle) = (Machine::at(&site, home, MAIL), Oracle::default());
+    let front = front_of(&volume, &machine);
+    [home, other].into_iter().for_each(|host| _ = host.run("cp", &[path(&front), LOCAL]));
+    machine.define(&[Disk::of("vda", std::path::Path::new(LOCAL))], "");
+    machine.start();
+    oracle.resize("vda", 4 * MIB);
+    replicated(&r, &p);
+    goes_on(r.first());
+    paused(p.first(), || {
+        machine.stay_on(other, |there| {
+            oracle.write(there, "vda");
+            sent_by(p.first(), other.name());
+        })
+    });
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "the return");
 }
 
 #[test]
@@ -226,6 +253,26 @@ fn an_encrypted_vm_starts_on_another_host_at_each_step_of_a_helper_that_reads_it
         oracle.write(&machine, "vdb");
         oracle.arrives(&r, "the return");
     }
+}
+
+#[test]
+fn an_encrypted_disk_comes_home_in_plain_text_only_with_consent() {
+    let Some(site) = site_with("consent to plain text", &["p1", "r1"], Users::Nobody) else { return };
+    let ([home, away], (r, p)) = (site.hosts(), sites(&site, "interval_ms = 1000")) else { panic!("two hosts") };
+    let (machine, _) = encrypted(&site, &site.hosts()[..1], &r, &p);
+    let stop = |host: &Host| eventually(LONG, "the stop", || host.try_virsh(&["destroy", MAIL, "--graceful"]));
+    stop(home);
+    eventually(LONG, "the failover", || p.first().try_cli(["failover", "planned", MAIL, "--yes", "--wait"]));
+    stop(away);
+    fs::remove_file(machine.folder.join("vdb.luks")).unwrap();
+    let failback = || r.first().call_within(2 * LONG, ["site", "failback", "--yes"]);
+    let refused = failback();
+    assert!(refused.code == Some(3) && refused.to_string().contains("--unencrypted"), "{refused}");
+    let allow = ["failover", "allow", MAIL, "--unencrypted", "--yes"];
+    assert_eq!(r.first().try_cli(allow).unwrap_err().exit, 3);
+    p.first().cli(allow);
+    let done = failback();
+    assert_eq!(done.code, Some(0), "{done}");
 }
 
 /// A protected VM on the first of `hosts`, with a chain of two encrypted qcow2 images, and an encrypted raw image.

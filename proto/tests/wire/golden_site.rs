@@ -1,6 +1,7 @@
 //! Golden bytes of what concerns a site as a whole.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
+use landfall_proto::internal::{Consent, SharedFile};
 use landfall_proto::level::Form;
 use landfall_proto::message::admission::{Admission, Demand, Freshness, Supply, Verdict};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
@@ -121,6 +122,8 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::InPlace(Form, 1),
         SiteChange::PauseFor(Form, vm(), 60_000),
         SiteChange::EndPause(Form, vm()),
+        SiteChange::TakenOver(Form, vm(), promotion_id(), Some(UnixMillis(5))),
+        SiteChange::Allow(Form, vm(), Consent::Overwrite),
     ]
 }
 
@@ -231,8 +234,8 @@ fn needs() -> Vec<RoomNeed> {
     }]
 }
 
-fn site_requests() -> [SiteRequest; 20] {
-    [
+fn site_requests() -> Vec<SiteRequest> {
+    vec![
         SiteRequest::Plans(vec![(vm(), plan())]),
         SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
         SiteRequest::Proofs(vec![(vm(), PROVEN)]),
@@ -253,24 +256,26 @@ fn site_requests() -> [SiteRequest; 20] {
         SiteRequest::Needs(Form, vec![load()]),
         SiteRequest::Admit { form: Form, vm: vm(), overcommit: true },
         SiteRequest::Room(Form),
+        SiteRequest::Takeover(Form, vm(), true),
     ]
 }
 
-fn site_answers() -> [SiteAnswer; 6] {
+fn site_answers() -> Vec<SiteAnswer> {
     let (notes, warnings) = (vec![(vm(), "a note".into())], vec!["a warning".into()]);
-    [
+    vec![
         SiteAnswer::Plan(RunPlan { run: run(), notes, warnings, blockers: vec![refusal()] }),
         SiteAnswer::Half(Some(run())),
         SiteAnswer::Rewind(Form, RewindAnswer::Making),
         SiteAnswer::Needs(Form, needs()),
         SiteAnswer::Admission(Form, admission()),
         SiteAnswer::Room(Form, SiteRoom { copies: 2, hosts: vec![HostRoom { node: node("r1"), free_bytes: 9 }] }),
+        SiteAnswer::Takeover(Form, Some(UnixMillis(5))),
     ]
 }
 
-fn job_requests() -> [MemberRequest; 29] {
+fn job_requests() -> Vec<MemberRequest> {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
-    [
+    vec![
         MemberRequest::Signs(vec![vm()]),
         MemberRequest::Screenshot { run: promotion_id(), vm: vm(), offset: 4096 },
         MemberRequest::Frames(promotion_id(), vec![("br0".into(), vec![0xff; 14])]),
@@ -300,10 +305,12 @@ fn job_requests() -> [MemberRequest; 29] {
         MemberRequest::DropBitmaps(Form, vm()),
         MemberRequest::Usage(Form, vm()),
         MemberRequest::HasTestFiles(Form, vm(), promotion_id()),
+        MemberRequest::LastRun(Form, vm()),
+        MemberRequest::ImageUsers(Form, vm(), vec![SharedFile { inode: 7, name: "a".into(), modified: (5, 6) }]),
     ]
 }
 
-fn job_answers() -> [MemberAnswer; 20] {
+fn job_answers() -> Vec<MemberAnswer> {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -316,7 +323,7 @@ fn job_answers() -> [MemberAnswer; 20] {
     };
     let files = vec!["/srv/vda.qcow2".into()];
     let branch = KeptBranch { id: promotion_id(), point: Some(5), files, expires_at: Some(UnixMillis(33)) };
-    [
+    vec![
         MemberAnswer::Signs(vec![signs]),
         MemberAnswer::Bytes(vec![0x89, b'P']),
         MemberAnswer::History(vec![Sample { at: UnixMillis(42), lag_seconds: 31, bytes: 4096 }]),
@@ -350,6 +357,8 @@ fn job_answers() -> [MemberAnswer; 20] {
         ),
         MemberAnswer::Usage(Form, usage()),
         MemberAnswer::HasTestFiles(Form, true),
+        MemberAnswer::LastRun(Form, false, Some(UnixMillis(5))),
+        MemberAnswer::ImageUsers(Form, vec![None, Some((vm(), "web".into()))]),
     ]
 }
 
@@ -359,17 +368,17 @@ fn usage() -> VmUsage {
 }
 
 pub fn commands() -> impl Iterator<Item = Command> {
-    changes().into_iter().map(|change| Command::Site(Form, Box::new(change)))
+    changes().into_iter().into_iter().map(|change| Command::Site(Form, Box::new(change)))
 }
 
 pub fn requests() -> Vec<ControlRequest> {
-    let site = site_requests().map(|request| ControlRequest::Site(Form, Box::new(request)));
-    site.into_iter().chain(job_requests().map(|request| ControlRequest::Job(Form, Box::new(request)))).collect()
+    let site = site_requests().into_iter().map(|request| ControlRequest::Site(Form, Box::new(request)));
+    site.chain(job_requests().into_iter().map(|request| ControlRequest::Job(Form, Box::new(request)))).collect()
 }
 
 pub fn answers() -> Vec<ControlAnswer> {
-    let site = site_answers().map(|answer| ControlAnswer::Site(Form, Box::new(answer)));
-    site.into_iter().chain(job_answers().map(|answer| ControlAnswer::Job(Form, Box::new(answer)))).collect()
+    let site = site_answers().into_iter().map(|answer| ControlAnswer::Site(Form, Box::new(answer)));
+    site.chain(job_answers().into_iter().map(|answer| ControlAnswer::Job(Form, Box::new(answer)))).collect()
 }
 
 #[test]

@@ -114,6 +114,10 @@ impl Host {
         self.locked.clear();
     }
 
+    pub fn bars(&self, vm: VmId) -> bool {
+        self.locked.contains(&vm)
+    }
+
     pub fn has_reserved(&self, vm: VmId) -> bool {
         self.reserved.contains_key(&vm)
     }

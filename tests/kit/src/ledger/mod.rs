@@ -87,6 +87,8 @@ struct Vm {
     arrived_at: Duration,
     left: Vec<Left>,
     permits: Vec<Permit>,
+    /// Whether a person has decided against the version that counts, since a failover or a restore started it.
+    is_given_up: bool,
     /// What each restore has replaced. Unlike what a failover has left behind, that is the VM's own past.
     replaced: Vec<lineage::Replaced>,
     /// The disks that the plan of its restore has not named.
@@ -149,6 +151,7 @@ impl Ledger {
             arrived_at: at,
             left: Vec::new(),
             permits: Vec::new(),
+            is_given_up: false,
             replaced: Vec::new(),
             promised: Vec::new(),
         });

@@ -87,6 +87,7 @@ impl Ledger {
     /// A command is about to be typed that allows this.
     pub fn permit(&mut self, vm: usize, permit: Permit) {
         self.vms[vm].permits.push(permit);
+        self.vms[vm].is_given_up |= permit == Permit::Return;
     }
 
     /// Takes back a permit whose command was refused.
@@ -154,6 +155,11 @@ impl Ledger {
         {
             // It starts from a point that happens to have all of that version.
             return Ok(None);
+        }
+        let replaces_production =
+            before.site != place.site && vm.versions.last().is_some_and(|counts| counts.site == place.site);
+        if replaces_production && !vm.is_given_up {
+            return Err(format!("an outdated version of {} replaces production, although nobody chose it", vm.name));
         }
         vm.versions.remove(index);
         if before.site != place.site {
@@ -229,6 +235,7 @@ impl Ledger {
             disks.values().flatten().filter(is_back).for_each(|write| self.writes[write - 1].back_at = *at);
         }
         let head = vm.add_moment(disks.clone(), *at);
+        vm.is_given_up = false;
         vm.pass_to(Version { site: place.site, head, runs_on: Some(place.host), is_owed_a_start: false }, *at);
         vm.permits.retain(|permit| *permit != by && (*permit != Permit::Return || replaced.is_some()));
         Ok(Some(Arrival::SetBack { by, lost_since, replaced }))

@@ -142,3 +142,15 @@ fn a_restore_drops_only_a_disk_that_its_plan_has_named() {
     assert!(restored("db loses vdc").is_ok());
     assert!(restored("db restarts").unwrap_err().contains("unannounced"));
 }
+
+#[test]
+fn an_outdated_version_replaces_production_only_if_a_person_chooses_it() {
+    let moved = |permit: Option<Permit>| {
+        let mut ledger = failed_over();
+        [HOME, AWAY].into_iter().for_each(|place| ledger.stopped(0, place.host, Stopper::Landfall));
+        permit.into_iter().for_each(|permit| ledger.permit(0, permit));
+        start(&mut ledger, AWAY, disks(&[1, 3], &[2]))
+    };
+    assert!(moved(None).unwrap_err().contains("replaces production"));
+    assert_eq!(moved(Some(Permit::Return)), Ok(Arrival::Moved));
+}

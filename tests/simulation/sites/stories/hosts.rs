@@ -124,6 +124,18 @@ fn a_vm_that_has_run_unseen_on_other_disks_does_not_move_with_its_old_ones() {
             history.hypervisors().copy_vm(first, second, db);
             history.hypervisors().start(second, db).unwrap();
             history.pass(A_WHILE).await;
+            let points = history.world.read(history.world.hosts_of(1)[0], "point list db").await;
+            history.pass(A_WHILE).await;
+            let newest = |points: serde_json::Value| {
+                points.as_array().unwrap().iter().map(|point| point["point"].as_u64()).max()
+            };
+            assert_eq!(
+                newest(history.world.read(history.world.hosts_of(1)[0], "point list db").await),
+                newest(points),
+                "outdated disks look fresh"
+            );
+            let shown = history.expect(0, &format!("vm show {db}"), 0).await;
+            assert!(shown.contains("may be running on"), "{shown}");
             history.hypervisors().destroy(second, db);
             history.world.start_agent(second).await;
             history.pass(A_WHILE).await;
@@ -134,12 +146,10 @@ fn a_vm_that_has_run_unseen_on_other_disks_does_not_move_with_its_old_ones() {
             history.pass(A_WHILE).await;
             history.expect(0, "failover planned db --yes", 3).await;
 
-            // The first host has sent its idle disks since, so the newer ones must be confirmed.
             history.world.start_agent(second).await;
             history.hypervisors().undefine(first, db).unwrap();
             history.pass(A_WHILE).await;
-            history.expect(0, "vm resync db", 0).await;
-            history.pass(A_WHILE).await;
+
             history.expect(0, "failover planned db --yes --wait", 0).await;
             assert_eq!(history.world.nodes[history.host_of_db()].site, 1);
         })
@@ -198,6 +208,27 @@ fn an_old_definition_does_not_replace_the_replica_when_the_newer_one_is_removed(
             assert!(history.is_protected(DB, since));
             let said = history.expect(0, "failover planned db --yes", 3).await;
             assert!(said.contains("are older than the point"), "{said}");
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_labelled_point_stays_usable_when_its_vm_returns_from_another_host() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            let db = history.id(DB);
+            let point = history.world.read(0, "point create db").await["point"].clone();
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            history.pass(A_WHILE).await;
+            let has_no_copy =
+                |host: &usize| !history.hypervisors().hosts[*host].storage().join(db.to_string()).exists();
+            let (from, to) = (history.host_of_db(), history.world.hosts_of(1).into_iter().find(has_no_copy).unwrap());
+            history.hypervisors().migrate(from, to, db, false).unwrap();
+            history.pass(A_WHILE).await;
+            history.expect(1, "site failback --yes", 0).await;
+            history.pass(2 * A_WHILE).await;
+            history.expect(1, &format!("failover test db --point {point} --wait"), 0).await;
         })
         .await
     });

@@ -1,6 +1,7 @@
 //! Fixed histories, for what a random one does not ask or seldom meets: which host, which images, which words.
 
 mod going_back;
+mod home_images;
 mod hosts;
 mod old_copies;
 mod outages;
@@ -9,6 +10,7 @@ mod rounds;
 mod runs;
 mod scripts;
 mod stopping;
+mod takeovers;
 mod three_sites;
 
 use std::time::Duration;
@@ -46,6 +48,23 @@ impl History {
         let answer = self.type_at(self.world.agents_of(site)[0], line, false).await;
         assert_eq!(answer.code, Some(code), "{answer:?}");
         answer.stdout + &answer.stderr
+    }
+
+    async fn after_an_outage(&mut self) {
+        self.lose_home().await;
+        while self.repair(1, true).await {}
+        self.pass(A_WHILE).await;
+    }
+
+    /// Starts a failback that keeps writing rounds, because the guests at the other site do not shut down.
+    async fn begin_rounds(&mut self) {
+        self.hold_shutdowns(true);
+        self.expect(1, "site failback --yes --no-wait", 0).await;
+        self.pass(A_WHILE).await;
+    }
+
+    fn hold_shutdowns(&self, holds: bool) {
+        self.world.hosts_of(1).into_iter().for_each(|host| self.hypervisors().hosts[host].holds_shutdowns = holds);
     }
 
     async fn lose_home(&mut self) {

@@ -5,14 +5,6 @@ use crate::sites::watching::entries;
 use crate::sites::world::cap;
 use crate::sites::{History, live};
 
-impl History {
-    async fn after_an_outage(&mut self) {
-        self.lose_home().await;
-        while self.repair(1, true).await {}
-        self.pass(A_WHILE).await;
-    }
-}
-
 #[test]
 fn a_vm_comes_home_in_rounds_and_its_old_copy_stays_at_the_other_site() {
     tell(1, |seed| async move {

@@ -109,3 +109,16 @@ fn vm_enable_does_not_mistake_a_restart_of_the_replica_host_for_a_firewall() {
         .await
     });
 }
+
+#[test]
+fn the_broker_moves_directly_after_a_new_ca() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            history.run_once(0, "cluster rotate-ca").await;
+            for host in ["h2", "h3", "h1"] {
+                history.run_once(0, &format!("broker move {host}")).await;
+            }
+        })
+        .await
+    });
+}

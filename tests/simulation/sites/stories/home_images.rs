@@ -1,0 +1,76 @@
+//! The images at home are replaced or used by other VMs while their VM is away.
+
+use super::{A_WHILE, DB, ONE_HOST, SHARED, tell};
+use crate::hypervisor::Definition;
+use crate::sites::{History, live};
+
+#[test]
+fn a_repeated_failback_writes_the_images_that_the_definition_names_now() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            history.after_an_outage().await;
+            history.begin_rounds().await;
+            history.expect(1, "site cancel --yes", 0).await;
+            history.hold_shutdowns(false);
+            history.pass(A_WHILE).await;
+            history.hypervisors().copy_vm(0, 0, history.id(DB));
+            history.pass(A_WHILE).await;
+            history.expect(1, "site failback --yes", 0).await;
+            assert_eq!(history.host_of_db(), 0);
+            history.end().await;
+        })
+        .await
+    });
+}
+
+/// The ledger fails a start from the outdated copy. The seed decides how far the failback has come.
+#[test]
+fn a_vm_never_starts_from_a_copy_that_replaces_its_image_during_the_failback() {
+    tell(3, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            history.after_an_outage().await;
+            let db = history.id(DB);
+            let defined = |history: &History| history.hypervisors().hosts[0].domains[&db].definition.clone();
+            let original = defined(history);
+            history.hypervisors().destroy(0, db);
+            history.hypervisors().copy_vm(0, 0, db);
+            let outdated = defined(history);
+            history.hypervisors().define(0, original);
+            history.begin_rounds().await;
+            history.hold_shutdowns(false);
+            let is_time = |history: &History| match seed % 3 {
+                0 => true,
+                1 => history.vms().all(|vm| history.hypervisors().running(history.id(vm)).is_empty()),
+                _ => history.world.state(0).is_some_and(|home| home.vm(db).rival.is_none()),
+            };
+            let deadline = history.now() + 4 * A_WHILE;
+            while !is_time(history) && history.now() < deadline {
+                tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            }
+            assert!(!history.hypervisors().hosts[0].runs(db), "the stage was missed");
+            history.hypervisors().define(0, outdated);
+            history.end().await;
+            assert_eq!(history.host_of_db(), 0);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_failback_leaves_an_image_alone_that_a_vm_on_another_host_uses() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (host, used) = (history.host_of_db(), history.images_of_db()[0].clone());
+            history.after_an_outage().await;
+            let other = history.other_host(host);
+            let id = landfall_proto::id::VmId(uuid::Uuid::from_u128(7));
+            let disks = [("vda".to_owned(), used.clone())].into();
+            history.hypervisors().define(other, Definition { id, name: "clone".to_owned(), disks, autostart: false });
+            history.hypervisors().destroy(host, history.id(DB));
+            let before = std::fs::read(&used).unwrap();
+            let said = history.expect(1, "site failback --yes", 0).await;
+            assert!(std::fs::read(&used).unwrap() == before && !history.images_of_db().contains(&used), "{said}");
+        })
+        .await
+    });
+}
