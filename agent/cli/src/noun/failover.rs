@@ -14,6 +14,7 @@ use landfall_proto::id::NodeName;
 use landfall_proto::model::Side;
 use landfall_proto::{Code, Refusal};
 
+use super::confirmation::Confirmation;
 use super::failover_waits::{follow_reversal, show_proof};
 use super::rewind::Chosen;
 use super::{failover_text, vm_brief};
@@ -181,17 +182,6 @@ fn side(text: &str) -> Result<Side, Refusal> {
         "there" => Ok(Side::There),
         other => Err(Refusal::invalid("keep", other, "use here or there")),
     }
-}
-
-/// How an operator confirms a command that can lose data.
-#[derive(Debug, Args)]
-pub(crate) struct Confirmation {
-    /// Does not ask for the VM's name as a confirmation. Default: off.
-    #[arg(long)]
-    pub(super) yes: bool,
-    /// Gives the VM's name as the confirmation, instead of being asked for it. Example: --name web
-    #[arg(long, value_name = "NAME", conflicts_with = "yes")]
-    pub(super) name: Option<String>,
 }
 
 /// The default wait for a VM's images to be made and for its start.

@@ -6,7 +6,7 @@ use landfall_api::client::route;
 use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
 use landfall_api::shapes::vm::VmSelector;
 
-use super::failover::Confirmation;
+use super::confirmation::Confirmation;
 use crate::session::{Ended, Session};
 use crate::summary::Summary;
 use crate::table::{ToText, printable};

@@ -6,6 +6,7 @@ pub(super) mod check;
 pub(super) mod cluster;
 pub(super) mod config;
 pub(super) mod config_new;
+mod confirmation;
 pub(super) mod doctor;
 pub(super) mod event;
 mod exports;

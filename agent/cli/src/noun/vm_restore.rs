@@ -7,7 +7,7 @@ use landfall_api::shapes::rewind::{VmRestore, VmUnbar, VmUnbarred};
 use landfall_api::shapes::run::{RunState, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
 
-use super::failover::Confirmation;
+use super::confirmation::Confirmation;
 use super::rewind::at;
 use super::site_run;
 use crate::moment::past;
