@@ -101,3 +101,5 @@ pub const TAKEOVERS: Level = Level(8);
 pub const CONSENTS: Level = Level(8);
 /// A host passes the points of a former replica on to the holder of the new one.
 pub const FORMER_POINTS: Level = Level(8);
+/// Runs have typed options, a restore pins and relists its target, and a failback can leave a full site.
+pub const RECOVERY: Level = Level(8);

@@ -28,3 +28,24 @@ impl SharedFile {
         self.inode == other.inode && (self.name == other.name || self.modified == other.modified)
     }
 }
+
+/// What an operator has allowed a run to do. It is committed together with the run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunChoices {
+    /// A failover may start VMs that still run at their own site.
+    pub may_run_twice: bool,
+    /// A move may begin although memory or disk space is short.
+    pub overcommit: bool,
+    /// Differences that fit into no log are written in parts.
+    pub in_place: bool,
+    /// A restore does not save the VM's present state.
+    pub no_undo: bool,
+    /// A restore may delete a damaged image.
+    pub discard_damaged: bool,
+    /// The folder for the images that replace damaged ones.
+    pub image_dir: Option<String>,
+    /// A failback does not save the old copy.
+    pub discard_old_copy: bool,
+    /// The plan of a failback has announced that it reads the disks of running VMs.
+    pub reads_live_disks: bool,
+}

@@ -13,6 +13,7 @@ use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
 use landfall_api::shapes::pause::VmPause;
 use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
 use landfall_api::shapes::readiness::SiteOverview;
+use landfall_api::shapes::recovery::{FailbackStart, RestoreStart, RunDetail};
 use landfall_api::shapes::restart::{LostHost, Restart, RestartedVm};
 use landfall_api::shapes::rewind::{
     PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred,
@@ -36,7 +37,6 @@ use crate::decide::site::run_view::{self, state_of};
 use crate::decide::vms::verb::no_failover;
 use crate::failover::test_vm;
 use crate::node::answers::mismatched;
-use crate::site::restoring::WithoutRoom;
 use crate::site::{self, ask_node, commands, overview, plans, protecting, screens};
 use crate::vms::actions::points::with_point;
 use crate::vms::actions::rewinding;
@@ -120,7 +120,12 @@ impl SiteOperations for Agent {
 
     async fn run_start(&self, start: RunStart, caller: Caller) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
-        commands::begin(&context, start, format!("{caller} at {}", context.node.name)).await
+        commands::begin(&context, start, RunChoices::default(), format!("{caller} at {}", context.node.name)).await
+    }
+
+    async fn failback_start(&self, request: FailbackStart, caller: Caller) -> Result<RunStatus, Refusal> {
+        let context = self.context()?;
+        site::choices::begin_failback(&context, request, format!("{caller} at {}", context.node.name)).await
     }
 
     async fn host_lost(&self, request: LostHost, caller: Caller) -> Result<RunStatus, Refusal> {
@@ -265,7 +270,7 @@ impl SiteOperations for Agent {
     async fn vm_restore(&self, vm: VmSelector, request: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
         let by = format!("{caller} at {}", context.node.name);
-        site::restoring::begin(&context, &vm, request, WithoutRoom::Refuse, by).await
+        site::restoring::begin(&context, &vm, request, RunChoices::default(), by).await
     }
 
     async fn vm_restore_in_place(
@@ -276,7 +281,15 @@ impl SiteOperations for Agent {
     ) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
         let by = format!("{caller} at {}", context.node.name);
-        site::restoring::begin(&context, &vm, request, WithoutRoom::InPlace, by).await
+        site::restoring::begin(&context, &vm, request, RunChoices { in_place: true, ..RunChoices::default() }, by).await
+    }
+
+    async fn restore_start(&self, vm: VmSelector, request: RestoreStart, caller: Caller) -> Result<RunStatus, Refusal> {
+        let context = self.context()?;
+        let RestoreStart { restore, in_place, no_undo, discard_damaged, image_dir, .. } = request;
+        let image_dir = image_dir.map(|folder| folder.to_string_lossy().into_owned());
+        let choices = RunChoices { in_place, no_undo, discard_damaged, image_dir, ..RunChoices::default() };
+        site::restoring::begin(&context, &vm, restore, choices, format!("{caller} at {}", context.node.name)).await
     }
 
     async fn point_holds(&self, vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> {

@@ -130,7 +130,6 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
     let (node, state) = (&context.node, context.node.state());
     peers::outdated(node, from).map_or(Ok(()), Err)?;
     let half = |token| state.site.half(from, token).filter(|(_, run)| run.goal.has_two_halves());
-    let site = &state.site;
     let change = match asked {
         SiteRequest::Arrive { run, check } => {
             return Ok(Some(SiteAnswer::Plan(arriving::arrive(context, from, *run, check.then(Vec::new)).await?)));
@@ -139,7 +138,12 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
             return Ok(Some(SiteAnswer::Plan(arriving::arrive(context, from, *run, Some(disks)).await?)));
         }
         SiteRequest::Failback { run, check } => {
-            return Ok(Some(SiteAnswer::Plan(moving::called_home(context, from, &run, check).await?)));
+            return Ok(Some(SiteAnswer::Plan(
+                moving::called_home(context, from, &run, RunChoices::default(), check).await?,
+            )));
+        }
+        SiteRequest::FailbackWith(_, run, check, choices) => {
+            return Ok(Some(SiteAnswer::Plan(moving::called_home(context, from, &run, choices, check).await?)));
         }
         SiteRequest::Needs(_, loads) => {
             return Ok(Some(SiteAnswer::Needs(Form, fitting::needs_here(context, from, loads).await?)));
@@ -158,7 +162,19 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
         SiteRequest::Cancel(token) => half(token).map(|(number, _)| SiteChange::Cancel(number, None)),
         SiteRequest::Boot(vm, boot) if state.vm(vm).peer() == Some(from) => Some(SiteChange::Boot(vm, boot)),
         SiteRequest::Boot(vm, _) => return Err(not_replicated(vm, from)),
-        // These come again every hour, and mostly say nothing new.
+        SiteRequest::Stuck(_, vms) => record_stuck(context, from, &vms).await.map(|()| None)?,
+        SiteRequest::Obeys(_, vm) if state.vm(vm).peer() != Some(from) => None,
+        SiteRequest::Obeys(_, vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
+        report => news_in(&state, from, report)?,
+    };
+    let Some(change) = change else { return Ok(None) };
+    commit(node, change).await.map(|()| None)
+}
+
+/// What is new in a `report` of the site `from`. Reports are repeated every hour.
+fn news_in(state: &State, from: &Fqdn, report: SiteRequest) -> Result<Option<SiteChange>, Refusal> {
+    let site = &state.site;
+    Ok(match report {
         SiteRequest::Plans(mut plans) => {
             plans.retain(|(vm, plan)| state.vm(*vm).peer() == Some(from) && site.plans.get(vm) != Some(plan));
             (!plans.is_empty()).then(|| SiteChange::Plans(from.clone(), plans))
@@ -186,16 +202,11 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
             (!all.is_empty()).then(|| SiteChange::GuestNetworks(Form, from.clone(), all))
         }
         SiteRequest::Gone(_, vms) => {
-            let is_new = received(&state, from).any(|vm| state.gone_since(vm).is_some() != vms.contains(&vm));
+            let is_new = received(state, from).any(|vm| state.gone_since(vm).is_some() != vms.contains(&vm));
             is_new.then(|| SiteChange::Gone(Form, from.clone(), vms))
         }
-        SiteRequest::Stuck(_, vms) => record_stuck(context, from, &vms).await.map(|()| None)?,
-        SiteRequest::Obeys(_, vm) if state.vm(vm).peer() != Some(from) => None,
-        SiteRequest::Obeys(_, vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
         _ => return Err(unknown_request()),
-    };
-    let Some(change) = change else { return Ok(None) };
-    commit(node, change).await.map(|()| None)
+    })
 }
 
 /// Commits that exactly these `vms` of `from` cannot be sent.

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use landfall_proto::id::{Fqdn, MemberId, VmId};
+use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
 use landfall_proto::model::{Command, DiskSpec, Goal, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::refuse_takeover;
+use landfall_store::internal::{choices_of, refuse_takeover};
 use landfall_store::state::VmRecord;
 
 use super::ask_node;
@@ -120,7 +121,7 @@ pub(super) async fn arrive(
         super::rounds::accept(context, &state, &mut plan, &disks).await;
         admit(context, &state, &theirs, &mut plan).await;
     } else if plan.blockers.is_empty() {
-        large::begin(&context.node, plan.run.clone()).await?;
+        large::begin(&context.node, plan.run.clone(), &RunChoices::default()).await?;
     }
     Ok(within_a_frame(plan))
 }
@@ -141,7 +142,9 @@ async fn admit(context: &AgentContext, state: &State, theirs: &SiteRun, plan: &m
         Some(Start { vm: row.vm, host, stays_off: theirs.row(row.vm)?.progress.stays_off })
     };
     let starts: Vec<Start> = plan.run.vms.iter().filter_map(start).collect();
-    for (start, admitted) in starts.iter().zip(context.failover.admit(&starts, theirs.options.force).await) {
+    for (start, admitted) in
+        starts.iter().zip(context.failover.admit(&starts, choices_of(&context.node.state(), theirs).overcommit).await)
+    {
         let Some(row) = plan.run.row(start.vm) else { continue };
         plan.notes.extend(admission::warnings(&admitted).into_iter().map(|text| (row.vm, text)));
         let named = |why: Refusal| Refusal { message: format!("{}: {}", row.name, why.message), ..why };

@@ -5,17 +5,18 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus};
-use landfall_proto::feature;
 use landfall_proto::id::{ClusterName, Fqdn, VmId};
+use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteRequest};
 use landfall_proto::model::{Goal, PromotionId, PromotionState, RunOptions, SiteChange, SiteRun};
 use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::check_start;
 use tokio::time::{sleep, timeout};
 
+use super::choices::{DISCARD_WARNING, refuse_older, refuse_other_choices};
 use super::homeward::{self, Homeward};
 use super::starting::{self, Selection};
 use super::{ask_peer, commit, large, minutes, moving, overview};
@@ -153,6 +154,7 @@ pub(super) async fn resolve_all(node: &Node, vms: &[String]) -> Result<Vec<VmId>
 pub async fn begin(
     context: &AgentContext,
     RunStart { request, overcommit, to, with }: RunStart,
+    choices: RunChoices,
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
@@ -162,12 +164,14 @@ pub async fn begin(
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
     let options = options(node, goal, &request, overcommit)?;
+    refuse_older(&state, &peer, &choices)?;
     let overcommit = overcommit || request.force;
     let begun_at = node.outside.clock.wall();
     let is_open = |run: &SiteRun| !run.cancelled && run.vms.iter().any(|row| !row.progress.step.is_over());
     if let Some(under_way) = state.site.active().find(|(_, run)| run.goal == goal && run.peer == peer && is_open(run)) {
         let asked = Asked { options, overcommit, only: &selection.only, except: &selection.except };
         repeating::refuse_other(&state, under_way, &asked, begun_at)?;
+        refuse_other_choices(&state, under_way.0, &choices)?;
         if homeward.with.iter().any(|vm| under_way.1.row(*vm).is_none()) {
             state.refuse_run(&peer, goal)?;
         }
@@ -197,44 +201,66 @@ pub async fn begin(
         findings,
     };
     let plan = if is_home {
-        Box::pin(at_home(context, run, &selection, check)).await?
+        Box::pin(at_home(context, run, &selection, choices.clone(), check)).await?
     } else if goal.has_two_halves() {
-        Box::pin(moving::leave(context, run, (&selection, &homeward), check)).await?
+        Box::pin(moving::leave(context, run, (&selection, &homeward), choices.clone(), check)).await?
     } else {
-        let mut plan = starting::plan(context, run, &selection, overcommit).await;
-        plan.blockers.extend(started_too_late(context, &state, &plan.run).await);
-        plan.blockers.extend(repeating::time_within_outage(&state, &plan.run));
-        if check && goal == Goal::Failover {
-            // Memory was counted when the hosts were chosen.
-            plan.notes.extend(context.failover.forewarn(&starting::starts(&state, &plan.run), true).await);
-        }
-        plan
+        plan_start(context, run, &selection, overcommit, check).await
     };
     if check {
         return Ok(RunStatus { confirm_with: named, ..planned(context, &state, plan) });
     }
-    commit_plan(context, plan).await
+    commit_plan(context, plan, &choices).await
+}
+
+/// The plan of a failover or a drill.
+async fn plan_start(
+    context: &AgentContext,
+    run: SiteRun,
+    selection: &Selection,
+    overcommit: bool,
+    check: bool,
+) -> RunPlan {
+    let state = context.node.state();
+    let mut plan = starting::plan(context, run, selection, overcommit).await;
+    plan.blockers.extend(started_too_late(context, &state, &plan.run).await);
+    plan.blockers.extend(repeating::time_within_outage(&state, &plan.run));
+    if check && plan.run.goal == Goal::Failover {
+        // Memory was counted when the hosts were chosen.
+        plan.notes.extend(context.failover.forewarn(&starting::starts(&state, &plan.run), true).await);
+    }
+    plan
 }
 
 /// A failback that is typed at the VMs' home. Those that run here again come first.
-async fn at_home(context: &AgentContext, run: SiteRun, selection: &Selection, check: bool) -> Result<RunPlan, Refusal> {
+async fn at_home(
+    context: &AgentContext,
+    run: SiteRun,
+    selection: &Selection,
+    choices: RunChoices,
+    check: bool,
+) -> Result<RunPlan, Refusal> {
     if let Some(plan) = homeward::protect_again(context, &run, selection).await {
         if !check && plan.blockers.is_empty() {
-            large::begin(&context.node, plan.run.clone()).await?;
+            large::begin(&context.node, plan.run.clone(), &choices).await?;
         }
         return Ok(plan);
     }
-    let asked = moving::from_home(&context.node.state(), &run, selection, check);
+    let asked = moving::from_home(&context.node.state(), &run, selection, choices, check);
     let theirs = moving::ask_for_plan(context, &run.peer, asked).await?;
     Ok(RunPlan { run: SiteRun { vms: theirs.run.vms, ..run }, ..theirs })
 }
 
-pub(super) async fn commit_plan(context: &AgentContext, plan: RunPlan) -> Result<RunStatus, Refusal> {
+pub(super) async fn commit_plan(
+    context: &AgentContext,
+    plan: RunPlan,
+    choices: &RunChoices,
+) -> Result<RunStatus, Refusal> {
     plan.blockers.into_iter().next().map_or(Ok(()), Err)?;
     let node = &context.node;
     let SiteRun { goal, peer, token, .. } = plan.run.clone();
     if !goal.has_two_halves() {
-        large::begin(node, plan.run).await?;
+        large::begin(node, plan.run, choices).await?;
     }
     // Another node of this site may have committed this half.
     drop(
@@ -294,8 +320,10 @@ pub(super) fn planned(
         warnings.extend((by_replica > 0).then(|| {
             format!("The failovers{which} become final {when}, which deletes the hourly points from before them.")
         }));
-        warnings.push("What the old copies wrote stays as a branch.".to_owned());
-        warnings.push("The images of old copies that wrote nothing stay as a branch for a week.".to_owned());
+        if !warnings.iter().any(|warning| warning == DISCARD_WARNING) {
+            warnings.push("What the old copies wrote stays as a branch.".to_owned());
+            warnings.push("The images of old copies that wrote nothing stay as a branch for a week.".to_owned());
+        }
     }
     RunStatus { warnings, blockers: blockers.into_iter().map(Into::into).collect(), ..status }
 }
@@ -371,7 +399,9 @@ async fn drill_on_schedule(context: &AgentContext) {
     let mut was_refused = false;
     for peer in state.peers.keys().filter(|peer| site::is_drill_due(&node.state(), peer, node.outside.clock.wall())) {
         let request = RunRequest { goal: Some(Goal::Drill), peer: Some(peer.clone()), ..RunRequest::default() };
-        if let Err(refusal) = Box::pin(begin(context, request.into(), "the schedule".to_owned())).await {
+        if let Err(refusal) =
+            Box::pin(begin(context, request.into(), RunChoices::default(), "the schedule".to_owned())).await
+        {
             node.events.record(Happening::warning(
                 "drill_not_begun",
                 format!("the drill of {peer} does not begin: {refusal}"),

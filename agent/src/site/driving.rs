@@ -9,15 +9,15 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::run::RunState;
-use landfall_proto::feature;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, Signs, SiteAnswer, SiteRequest};
 use landfall_proto::model::{
     Command, FailoverStep, Goal, HistoryStep, Moment, Progress, RunStep, RunVm, SiteChange, SiteRun,
 };
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::choices_of;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
@@ -284,7 +284,9 @@ impl<'p> Driver<'p> {
         let replica =
             starting::source(self.context, state, vm).await.ok_or_else(|| crate::decide::vms::verb::no_replica(vm))?;
         let action = if is_drill { FailoverAction::Test } else { FailoverAction::Unplanned };
-        let chosen = failover::held_point(self.context, vm, action, run.options.force).await;
+        let chosen =
+            failover::held_point(self.context, vm, action, choices_of(&self.context.node.state(), run).may_run_twice)
+                .await;
         let point = starting::point_of(self.context, state, &replica, run.options.before, chosen).await?;
         // One that has arrived between the plan and its commit loses less. An older one is never taken.
         let planned = row.progress.point.map_or(0, |point| point.sequence);

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::Finding;
-use landfall_proto::Refusal;
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::room::{RoomNeed, VmLoad};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan, SiteAnswer, SiteRequest};
 use landfall_proto::model::{Goal, Primary};
+use landfall_proto::{Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::choices_of;
 
 use super::arriving::host_for;
 use super::large::in_turns;
@@ -63,7 +63,7 @@ pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunP
         Err(why) => plan.warnings.push(format!("the room at {peer} is not checked: {why}")),
     }
     match fit::refusal(&shortages) {
-        Some(refusal) if plan.run.options.force => plan.warnings.push(refusal.message),
+        Some(refusal) if choices_of(state, &plan.run).overcommit => plan.warnings.push(refusal.message),
         refusal => plan.blockers.extend(refusal),
     }
 }

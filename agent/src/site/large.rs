@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use landfall_proto::Refusal;
 use landfall_proto::id::VmName;
+use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Progress, RunVm, SiteChange, SiteRun};
+use landfall_proto::{Refusal, feature};
+use landfall_store::internal::with_force;
 
 use super::commit;
 use crate::node::Node;
@@ -38,17 +40,24 @@ pub(super) fn for_request(run: &SiteRun) -> Box<SiteRun> {
 }
 
 /// Commits the beginning of `run`.
-pub(super) async fn begin(node: &Node, run: SiteRun) -> Result<(), Refusal> {
-    if run.vms.len() <= SiteRun::VMS_MAX {
-        return commit(node, SiteChange::Begin(Box::new(run))).await;
+pub(super) async fn begin(node: &Node, run: SiteRun, choices: &RunChoices) -> Result<(), Refusal> {
+    let choices = (node.state().level_with(&run.peer) >= feature::RECOVERY).then(|| with_force(&run, choices.clone()));
+    let all = run.vms.len();
+    let change = |part: SiteRun, before: usize| match choices.clone() {
+        Some(choices) => SiteChange::BeginWith(Form, Box::new(part), before as u32, all as u32, choices),
+        None if all <= SiteRun::VMS_MAX => SiteChange::Begin(Box::new(part)),
+        None => SiteChange::BeginPart(Form, Box::new(part), before as u32, all as u32),
+    };
+    if all <= SiteRun::VMS_MAX {
+        return commit(node, change(run, 0)).await;
     }
     let mut run = run.bounded();
     let rows = std::mem::take(&mut run.vms);
     let mut before = 0;
-    while before < rows.len() {
+    while before < all {
         let part = SiteRun { vms: rows[before..][..fits(&rows[before..]).max(1)].to_vec(), ..run.clone() };
         let count = part.vms.len();
-        commit(node, SiteChange::BeginPart(Form, Box::new(part), before as u32, rows.len() as u32)).await?;
+        commit(node, change(part, before)).await?;
         before += count;
     }
     Ok(())

@@ -10,8 +10,8 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::restart::LostHost;
 use landfall_api::shapes::run::{RunSelector, RunStatus};
-use landfall_proto::feature;
 use landfall_proto::id::{MemberId, NodeName, VmId};
+use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::site::{MemberRequest, RunPlan};
@@ -19,7 +19,7 @@ use landfall_proto::model::{
     Goal, PromotionId, Replica, RunOptions, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
 };
 use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 
 use super::ask_node;
@@ -292,6 +292,6 @@ async fn carry_out(context: &AgentContext, state: &State, mut plan: RunPlan) -> 
             }));
             Ok(run)
         }
-        None => commit_plan(context, plan).await,
+        None => commit_plan(context, plan, &RunChoices::default()).await,
     }
 }

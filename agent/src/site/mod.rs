@@ -13,6 +13,7 @@
 pub mod adopting;
 pub mod answers;
 mod arriving;
+pub(crate) mod choices;
 pub mod commands;
 pub mod connecting;
 pub mod consent;

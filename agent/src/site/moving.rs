@@ -98,6 +98,7 @@ pub(super) async fn leave(
     context: &AgentContext,
     mut run: SiteRun,
     asked: (&Selection, &Homeward),
+    mut choices: RunChoices,
     check: bool,
 ) -> Result<RunPlan, Refusal> {
     let (state, peer) = (context.node.state(), run.peer.clone());
@@ -144,7 +145,7 @@ pub(super) async fn leave(
         plan.blockers = ask_for_plan(context, &peer, arrive).await?.blockers;
     }
     if !check && plan.blockers.is_empty() {
-        large::begin(&context.node, run).await?;
+        large::begin(&context.node, run, &choices).await?;
     }
     Ok(plan)
 }
@@ -257,10 +258,21 @@ pub(super) async fn blockers(context: &AgentContext, state: &State, row: &RunVm,
 }
 
 /// The request of a failback that is typed at home: `run` names the VMs, since the other site makes the plan.
-pub(super) fn from_home(state: &State, run: &SiteRun, selection: &Selection, check: bool) -> SiteRequest {
+pub(super) fn from_home(
+    state: &State,
+    run: &SiteRun,
+    selection: &Selection,
+    choices: RunChoices,
+    check: bool,
+) -> SiteRequest {
     let own = related(state, &run.peer).into_iter().filter(|vm| vm.is_home);
     let vms = own.filter_map(|vm| Some(selection.row(state, vm.spec()?))).collect();
-    SiteRequest::Failback { run: for_request(&SiteRun { vms, ..run.clone() }), check }
+    let run = for_request(&SiteRun { vms, ..run.clone() });
+    if state.level_with(&run.peer) >= feature::RECOVERY {
+        SiteRequest::FailbackWith(Form, run, check, choices)
+    } else {
+        SiteRequest::Failback { run, check }
+    }
 }
 
 /// `home` wants its VMs back.
@@ -268,6 +280,7 @@ pub(super) async fn called_home(
     context: &AgentContext,
     home: &Fqdn,
     theirs: &SiteRun,
+    RunChoices { in_place, discard_old_copy, .. }: RunChoices,
     check: bool,
 ) -> Result<RunPlan, Refusal> {
     let state = context.node.state();
@@ -286,5 +299,6 @@ pub(super) async fn called_home(
     let left_out = theirs.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
     let selection = Selection { only: Vec::new(), except: left_out.map(|row| row.vm).collect() };
     let run = SiteRun { goal: Goal::Failback, ..own_half(home, theirs) };
-    leave(context, run, (&selection, &homeward), check).await.map(within_a_frame)
+    let choices = RunChoices { in_place, discard_old_copy, ..RunChoices::default() };
+    leave(context, run, (&selection, &homeward), choices, check).await.map(within_a_frame)
 }

@@ -9,15 +9,15 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::rewind::{PointChoice, VmRestore};
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Goal, HistoryStep, Progress, PromotionId, RunOptions, SiteRun};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 
+use super::choices::{refuse_older, refuse_other_choices};
 use super::commands::{commit_plan, planned, status};
 use super::starting::Selection;
 use crate::codes;
@@ -41,21 +41,12 @@ struct Way {
     notes: Vec<String>,
 }
 
-/// What a restore does if its log fits nowhere.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WithoutRoom {
-    /// It ends before the VM is stopped.
-    Refuse,
-    /// It writes piece by piece.
-    InPlace,
-}
-
 /// Plans a restore and begins it. If the same one is under way, that is the answer.
 pub async fn begin(
     context: &AgentContext,
     vm: &VmSelector,
     request: VmRestore,
-    without_room: WithoutRoom,
+    choices: RunChoices,
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let node = &context.node;
@@ -70,6 +61,7 @@ pub async fn begin(
         return Err(Refusal::invalid("before", &Utc(time).to_string(), "give a time that has passed"));
     }
     if let Some(number) = way_back::under_way(&state, vm, request.point, before)? {
+        refuse_other_choices(&state, number, &choices)?;
         return status(context, RunSelector(Some(number)));
     }
     let arrival = way_back::arrival(&state, vm).filter(|arrival| arrival.may_have(before));
@@ -78,12 +70,13 @@ pub async fn begin(
         state.refuse_restore(vm)?;
     }
     let (spec, peer) = state.vm(vm).spec().zip(state.vm(vm).peer()).ok_or_else(|| no_replica(vm))?;
+    refuse_older(&state, peer, &choices)?;
     confirm_name(spec.name.as_str(), request.name.as_deref(), request.yes || request.dry_run)?;
     let way = match arrival {
         Some(arrival) => Box::pin(from_here(context, &state, vm, arrival, which)).await?,
         None => Box::pin(from_there(context, &state, vm, which)).await?,
     };
-    let in_place = without_room == WithoutRoom::InPlace && way.goal == Goal::Restore;
+    let in_place = choices.in_place && way.goal == Goal::Restore;
     if in_place && state.level_with(peer) < feature::ROUNDS {
         let message = format!("--in-place needs Landfall 0.5.0 on every host of this site and of {peer}");
         return Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
@@ -107,7 +100,7 @@ pub async fn begin(
     };
     let notes = way.notes.into_iter().map(|note| (vm, note)).collect();
     let plan = RunPlan { run, notes, warnings: Vec::new(), blockers: Vec::new() };
-    if request.dry_run { Ok(planned(context, &state, plan)) } else { commit_plan(context, plan).await }
+    if request.dry_run { Ok(planned(context, &state, plan)) } else { commit_plan(context, plan, &choices).await }
 }
 
 fn progress_to(point: &Point) -> Progress {

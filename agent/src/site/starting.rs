@@ -14,6 +14,7 @@ use landfall_proto::model::{Goal, Progress, Replica, RunStep, RunVm, SiteRun, Vm
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::choices_of;
 use tokio::time::Instant;
 
 use super::large::in_turns;
@@ -300,7 +301,7 @@ async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan)
             .silent_since(&site)
             .map_or("does not answer".to_owned(), |since| format!("has been silent since {}", Utc(since)));
         plan.warnings.push(format!("{site} {since}. If only the line is down, these VMs will run twice."));
-        if !plan.run.options.force && heard::is_heard(node, &site, asked_at).await {
+        if !choices_of(state, &plan.run).may_run_twice && heard::is_heard(node, &site, asked_at).await {
             let message = format!(
                 "{site} does not answer requests, but has just sent data to this site: its VMs may still run there"
             );
@@ -308,7 +309,7 @@ async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan)
         }
         return;
     }
-    let (site, force) = (&site, plan.run.options.force);
+    let (site, force) = (&site, choices_of(state, &plan.run).may_run_twice);
     let waiting =
         plan.run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting && !state.has_vm_itself(row.vm));
     let asked = waiting.map(|row| async { (ask_peer(node, site, &question::runs(row.vm), DEADLINE).await, row) });

@@ -74,6 +74,8 @@ pub enum SiteRequest {
     Room(Form<7>),
     /// Have you started this VM during its failback? The flag says whether we believe so.
     Takeover(Form<8>, VmId, bool),
+    /// As `Failback`, with options. The flag asks only for the plan.
+    FailbackWith(Form<8>, Box<SiteRun>, bool, crate::internal::RunChoices),
 }
 
 /// A run as it would begin, with what a person should know before.

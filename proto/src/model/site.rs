@@ -402,4 +402,6 @@ pub enum SiteChange {
     TakenOver(Form<8>, VmId, PromotionId, Option<UnixMillis>),
     /// An operator allows this for the return of a VM to this site, its home.
     Allow(Form<8>, VmId, crate::internal::Consent),
+    /// As `BeginPart`, with the options of the run.
+    BeginWith(Form<8>, Box<SiteRun>, u32, u32, crate::internal::RunChoices),
 }

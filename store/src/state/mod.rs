@@ -8,6 +8,7 @@ mod archive;
 mod authorization;
 mod belongings;
 mod ca;
+pub(crate) mod choices;
 mod cluster;
 pub(crate) mod consent;
 mod debts;

@@ -5,17 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{
     Answer, DepartureState, FailoverStep, Goal, Progress, PromotionId, Proven, Rewind, RunStep, RunVm, SiteRun,
     StepOutcome,
 };
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 
 use super::{Entry, SiteState, State};
-use crate::codes;
-use crate::limits;
+use crate::{codes, limits};
 
 /// When a VM that was handed over to this cluster starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,7 +140,12 @@ impl State {
         Err(refused(codes::SITE_RUN, format!("site run {number} with {peer} has not ended"), remedy))
     }
 
-    pub(super) fn begin_run(&mut self, entry: Entry, run: &SiteRun) -> Result<(), Refusal> {
+    pub(super) fn begin_run(
+        &mut self,
+        entry: Entry,
+        run: &SiteRun,
+        choices: Option<&RunChoices>,
+    ) -> Result<(), Refusal> {
         if self.site.half(&run.peer, run.token).is_some() {
             return Ok(());
         }
@@ -176,6 +179,7 @@ impl State {
             }
         }
         self.begin_rounds(entry, &run);
+        choices.into_iter().for_each(|choices| self.site.choices.put(number, choices.clone()));
         self.site.runs.put(number, run);
         Ok(())
     }
@@ -221,6 +225,7 @@ impl State {
         part: &SiteRun,
         before: usize,
         all: usize,
+        choices: Option<&RunChoices>,
     ) -> Result<(), Refusal> {
         if self.site.half(&part.peer, part.token).is_some() {
             return Ok(());
@@ -239,7 +244,7 @@ impl State {
             self.site.beginning.0.put(part.peer.clone(), run);
             return Ok(());
         }
-        self.begin_run(entry, &run)?;
+        self.begin_run(entry, &run, choices)?;
         self.site.beginning.0.take(&part.peer);
         Ok(())
     }
@@ -393,6 +398,7 @@ impl State {
         let Some(run) = self.site.runs.edit(&number) else { return };
         run.ended_at.get_or_insert(entry.at);
         self.site.in_place.take(&run.token);
+        self.site.choices.take(&number);
         for row in &run.vms {
             if self.site.outbound.get(&row.vm).is_some_and(|outbound| outbound.token == run.token) {
                 self.site.outbound.take(&row.vm);

@@ -119,6 +119,8 @@ site_tables! {
     43, level 8: pub(super) taken_over: Table<VmId, (PromotionId, UnixMillis)>,
     /// What an operator has allowed for the return of each VM that is away from this site, its home.
     44, level 8: pub(super) consents: Table<VmId, BTreeSet<Consent>>,
+    /// The options of the runs that are under way, by their numbers.
+    45, level 8: pub(super) choices: Table<u64, RunChoices>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -198,7 +200,10 @@ impl State {
             }
             SiteChange::Unprotected(from, _) => return Err(Refusal::not_found("peer", from.as_str())),
             SiteChange::Proofs(from, proofs) => self.take_proofs(from, proofs),
-            SiteChange::Begin(run) => self.begin_run(entry, run)?,
+            SiteChange::Begin(run) => self.begin_run(entry, run, None)?,
+            SiteChange::BeginWith(_, part, before, all, choices) => {
+                self.begin_part(entry, part, *before as usize, *all as usize, Some(choices))?
+            }
             SiteChange::Advance { run, vm, from, progress, step } => {
                 self.advance(entry, (*run, *vm, *from), progress, step.as_deref())?;
             }
@@ -222,7 +227,7 @@ impl State {
             SiteChange::History(_, vm, step) => return self.history(entry, *vm, step),
             SiteChange::GoBack(_, run, vm, progress, rewind) => self.go_back(entry, *run, *vm, progress, rewind)?,
             SiteChange::BeginPart(_, part, before, all) => {
-                self.begin_part(entry, part, *before as usize, *all as usize)?;
+                self.begin_part(entry, part, *before as usize, *all as usize, None)?;
             }
             SiteChange::Gone(_, site, vms) => self.record_gone(entry, site, vms),
             SiteChange::Transient(_, vm, true) if self.primaries.contains(vm) => self.site.transient.put(*vm, ()),

@@ -34,6 +34,7 @@ pub mod places;
 pub mod point;
 pub mod readiness;
 pub mod reading;
+pub mod recovery;
 pub mod recovery_points;
 pub mod restart;
 pub mod rewind;

@@ -30,6 +30,7 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::pause::*;
     pub(crate) use crate::shapes::peer::*;
     pub(crate) use crate::shapes::point::*;
+    pub(crate) use crate::shapes::recovery::*;
     pub(crate) use crate::shapes::restart::*;
     pub(crate) use crate::shapes::rewind::*;
     pub(crate) use crate::shapes::run::*;
@@ -299,8 +300,12 @@ macro_rules! site_operations {
         POST "/v1/site/runs/{run}/cancel" => "site cancel"
         call run_cancel(path run: RunSelector, body request: RunCancel) -> Result<RunStatus, Refusal>;
         /// Lets a failback write piece by piece what home has no room to log whole.
-        POST "/v1/site/runs/{run}/in-place" => "site failback --in-place"
+        POST "/v1/site/runs/{run}/in-place"
         call run_in_place(path run: RunSelector) -> Result<RunStatus, Refusal> { Err(not_supported()) }
+        /// Begins a failback with options.
+        POST "/v1/site/failback" => "site failback --in-place"
+        call failback_start(body request: FailbackStart, caller caller: Caller)
+            -> Result<RunStatus, Refusal> { Err(not_supported()) }
         /// The report of a run that has its result.
         GET "/v1/site/runs/{run}/report" => "site report"
         call run_report(path run: RunSelector) -> Result<RunReport, Refusal>;
@@ -363,6 +368,10 @@ macro_rules! site_operations {
         /// The same, but differences that its host has no room to log whole are written piece by piece.
         POST "/v1/vms/{vm}/restore/in-place" => "vm restore --in-place"
         read vm_restore_in_place(path vm: VmSelector, body request: VmRestore, caller caller: Caller)
+            -> Result<RunStatus, Refusal> { Err(not_supported()) }
+        /// The same with any options.
+        PUT "/v1/vms/{vm}/restore" => "vm restore --no-undo"
+        read restore_start(path vm: VmSelector, body request: RestoreStart, caller caller: Caller)
             -> Result<RunStatus, Refusal> { Err(not_supported()) }
         /// Why each point of a VM stays. The site that sends the VM asks the other one too.
         GET "/v1/vms/{vm}/points/holds"

@@ -8,8 +8,7 @@ use landfall_api::shapes::restart::LostHost;
 use landfall_api::shapes::run::{Goal, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
 use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteStatus};
 use landfall_api::shapes::vm::{RecoveryPoints, VmSelector};
-use landfall_proto::id::Fqdn;
-use landfall_proto::id::NodeName;
+use landfall_proto::id::{Fqdn, NodeName};
 use landfall_proto::model::Frequency;
 
 use super::site_run::{self, Confirmation, path};
@@ -59,10 +58,8 @@ pub(crate) enum Verb {
         /// --with wiki
         #[arg(long, value_name = "VM")]
         with: Vec<VmSelector>,
-        /// Writes piece by piece what home has no room to log whole. Such a VM exists only where it runs until that is done.
-        /// Default: off.
-        #[arg(long)]
-        in_place: bool,
+        #[command(flatten)]
+        flags: site_run::FailbackFlags,
         /// The same as --overcommit. Default: off.
         #[arg(long)]
         force: bool,
@@ -198,7 +195,7 @@ async fn paired(peer: Option<PeerName>, option: &str, session: &mut Session<'_>)
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     let of = |goal| RunRequest { goal: Some(goal), ..RunRequest::default() };
-    let in_place = matches!(verb, Verb::Failback { in_place: true, .. });
+    let flags = if let Verb::Failback { flags, .. } = verb { flags } else { Default::default() };
     let mut further = RunStart::default();
     let (request, Points { before, skip_verify }, common, Confirmation { yes, name }) = match verb {
         Verb::Failover { lost_host: Some(host), common, sure, .. } => {
@@ -230,7 +227,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     let Common { except, peer, dry_run, overcommit, no_wait, .. } = common;
     let peer = paired(peer, "peer", session).await?;
     let request = RunRequest { before, skip_verify, except: names(&except), peer, dry_run, yes, name, ..request };
-    site_run::begin(RunStart { request, overcommit, ..further }, in_place, !no_wait, session).await
+    site_run::begin(RunStart { request, overcommit, ..further }, flags, !no_wait, session).await
 }
 
 async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended> {

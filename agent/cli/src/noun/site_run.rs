@@ -51,24 +51,42 @@ fn typed_name(plan: &RunStatus, session: &mut Session<'_>) -> Result<Option<Stri
     Ok(Some(console.prompt(&format!("Type {site} to continue:"))).filter(|typed| !typed.is_empty()))
 }
 
+/// The flags that only `site failback` has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Args)]
+pub(crate) struct FailbackFlags {
+    /// Writes differences in parts if home has no space for their log. The VM exists only where it runs until that is done.
+    /// Default: off.
+    #[arg(long)]
+    in_place: bool,
+    /// Overwrites the old copies at home without saving them. What they had not replicated is lost. Default: off.
+    #[arg(long)]
+    discard_old_copy: bool,
+}
+
+async fn ask(start: &RunStart, flags: FailbackFlags, session: &mut Session<'_>) -> Result<Answer, Ended> {
+    let doing = if start.request.dry_run { "checking" } else { "beginning" };
+    if flags == FailbackFlags::default() {
+        return session.ask_to_end(Method::POST, "/v1/site/runs", Some(start), None, doing).await;
+    }
+    let mut start = FailbackStart::from(start.clone());
+    (start.in_place, start.discard_old_copy) = (flags.in_place, flags.discard_old_copy);
+    session.ask_to_end(Method::POST, "/v1/site/failback", Some(&start), None, doing).await
+}
+
 pub(super) async fn begin(
     mut start: RunStart,
-    in_place: bool,
+    flags: FailbackFlags,
     waits: bool,
     session: &mut Session<'_>,
 ) -> Result<(), Ended> {
-    const PATH: &str = "/v1/site/runs";
     let RunRequest { yes, dry_run, .. } = start.request;
     if !yes && !dry_run && start.request.name.is_none() && session.console().can_ask() {
         let mut check = start.clone();
         check.request.dry_run = true;
-        let plan = session.ask_to_end(Method::POST, PATH, Some(&check), None, "checking").await?.shape()?;
+        let plan = ask(&check, flags, session).await?.shape()?;
         start.request.name = typed_name(&plan, session)?;
     }
-    let answer = session.ask_to_end(Method::POST, PATH, Some(&start), None, "beginning").await?;
-    if in_place && let Some(run) = answer.shape::<RunStatus>()?.id {
-        session.ask(Method::POST, &format!("{PATH}/{run}/in-place"), None::<&()>, None, "beginning").await?;
-    }
+    let answer = ask(&start, flags, session).await?;
     if dry_run || !waits {
         return session.print::<RunStatus>(&answer);
     }

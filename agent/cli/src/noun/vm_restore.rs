@@ -1,8 +1,12 @@
 //! `vm restore`: its plan, the confirmation, and watching its run. `vm unbar` gives up one that cannot end.
 
+use std::path::PathBuf;
+
 use clap::Args;
 use hyper::Method;
+use landfall_api::client::Answer;
 use landfall_api::shapes::Utc;
+use landfall_api::shapes::recovery::RestoreStart;
 use landfall_api::shapes::rewind::{VmRestore, VmUnbar, VmUnbarred};
 use landfall_api::shapes::run::{RunState, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
@@ -29,6 +33,15 @@ pub(crate) struct Restoring {
     /// cannot be cancelled. Default: off.
     #[arg(long)]
     in_place: bool,
+    /// Does not upload the VM's present state first. What it has not replicated is lost. Default: off.
+    #[arg(long)]
+    no_undo: bool,
+    /// The folder on the VM's host for images that replace damaged ones. Default: beside them. Example: --image-dir /srv/vms
+    #[arg(long, value_name = "DIR")]
+    image_dir: Option<PathBuf>,
+    /// Deletes damaged images, to free space for the new ones. Default: off.
+    #[arg(long)]
+    discard_damaged: bool,
     #[command(flatten)]
     sure: Confirmation,
     /// Only shows what would be done. Default: off.
@@ -42,13 +55,28 @@ pub(crate) struct Restoring {
     wait: bool,
 }
 
+impl Restoring {
+    /// Uses the oldest route that has the options, so that it works with an older agent.
+    async fn ask(&self, request: &VmRestore, session: &mut Session<'_>) -> Result<Answer, Ended> {
+        let doing = if request.dry_run { "checking" } else { "beginning" };
+        if !self.no_undo && !self.discard_damaged && self.image_dir.is_none() {
+            let path = at(&self.vm, if self.in_place { &["restore", "in-place"] } else { &["restore"] });
+            return session.ask_to_end(Method::POST, &path, Some(request), None, doing).await;
+        }
+        let mut start = RestoreStart::default();
+        start.restore = request.clone();
+        (start.in_place, start.no_undo, start.discard_damaged) = (self.in_place, self.no_undo, self.discard_damaged);
+        start.image_dir = self.image_dir.as_deref().map(crate::amount::folder).transpose()?;
+        session.ask_to_end(Method::PUT, &at(&self.vm, &["restore"]), Some(&start), None, doing).await
+    }
+}
+
 pub(super) async fn restore(asked: Restoring, session: &mut Session<'_>) -> Result<(), Ended> {
-    let Restoring { vm, before, point, in_place, sure: Confirmation { yes, name }, dry_run, no_wait, wait: _ } = asked;
-    let path = if in_place { at(&vm, &["restore", "in-place"]) } else { at(&vm, &["restore"]) };
-    let mut request = VmRestore { before, point, name, yes, dry_run };
+    let Restoring { before, point, sure: Confirmation { yes, ref name }, dry_run, no_wait, .. } = asked;
+    let mut request = VmRestore { before, point, name: name.clone(), yes, dry_run };
     if !yes && !dry_run && request.name.is_none() && session.console().can_ask() {
         let check = VmRestore { dry_run: true, ..request.clone() };
-        let plan: RunStatus = session.ask_to_end(Method::POST, &path, Some(&check), None, "checking").await?.shape()?;
+        let plan: RunStatus = asked.ask(&check, session).await?.shape()?;
         if let Some(row) = plan.vms.first().filter(|_| plan.state == RunState::Planned) {
             let console = session.console();
             console.message(&plan.text(&console.style));
@@ -63,7 +91,7 @@ pub(super) async fn restore(asked: Restoring, session: &mut Session<'_>) -> Resu
             };
         }
     }
-    let answer = session.ask_to_end(Method::POST, &path, Some(&request), None, "beginning").await?;
+    let answer = asked.ask(&request, session).await?;
     if dry_run || no_wait {
         return session.print::<RunStatus>(&answer);
     }

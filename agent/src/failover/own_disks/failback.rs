@@ -21,6 +21,7 @@ use landfall_replica::folder::export::PinnedPoint;
 use landfall_replica::folder::run::OwnDisks;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
+use landfall_store::internal::choices_of;
 use landfall_vm::admission::Candidate;
 use landfall_vm::launching::is_disk_of_guest;
 use parking_lot::Mutex;
@@ -162,7 +163,8 @@ impl Failover {
     /// The same, if it is known whether the VM `stays_off`.
     pub(super) async fn admit_here(&self, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
         self.change_home(vm, |home| home.will_start = !stays_off);
-        let overcommit = self.node.state().site.run_of(vm).is_some_and(|(run, _)| run.options.force);
+        let overcommit =
+            self.node.state().site.run_of(vm).is_some_and(|(run, _)| choices_of(&self.node.state(), run).overcommit);
         let admitted =
             admission::require(self.admit_one(Start { vm, host: self.node.me, stays_off }, overcommit).await);
         self.change_home(vm, |home| home.signs.fault = admitted.clone().err());

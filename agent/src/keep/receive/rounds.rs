@@ -17,6 +17,7 @@ use landfall_replica::folder::{Offer, Upload};
 use landfall_replica::image::change_set::logged_bytes;
 use landfall_replica::image::{LEAF_BYTES, extent};
 use landfall_replica::pack::{Packer, Unpacker, carried_bytes};
+use landfall_store::internal::choices_of;
 use landfall_store::state::Outbound;
 use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream};

@@ -1,12 +1,12 @@
 //! A site command that meets an earlier run: whether it asks for the same, and what `site cancel` takes back.
 
 use landfall_api::shapes::Utc;
-use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Goal, Promotion, PromotionState, RunOptions, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::choices_of;
 
 use crate::codes;
 use crate::site::run_view::noun;
@@ -102,7 +102,9 @@ pub fn may_go_back(state: &State, run: &SiteRun, vm: VmId) -> bool {
     let since =
         record.promotion.filter(is_final).map(|one| one.started_at).or(record.primary.map(|one| one.created_at));
     let is_asked = run.goal == Goal::Failover && run.options.before.is_some() && state.level >= feature::HISTORY;
-    is_asked && since.is_some_and(|since| since <= run.begun_at) && (run.options.force || !state.is_recovered(vm))
+    is_asked
+        && since.is_some_and(|since| since <= run.begun_at)
+        && (choices_of(state, run).may_run_twice || !state.is_recovered(vm))
 }
 
 /// Why `run` cannot keep to its `--before`: a VM was running here at that time, and a site's failover does not go back

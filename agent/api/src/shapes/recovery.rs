@@ -1,0 +1,53 @@
+//! Restores and failbacks with the options that get past damaged or full storage.
+
+use std::path::PathBuf;
+
+use landfall_proto::id::Fqdn;
+use serde::{Deserialize, Serialize};
+
+use super::rewind::VmRestore;
+use super::run::{RunRequest, RunStart, RunStatus};
+
+/// `site failback` with all its options.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct FailbackStart {
+    /// The VMs, the time and the confirmation.
+    pub run: RunRequest,
+    /// Starts VMs although memory is short.
+    pub overcommit: bool,
+    /// The paired site that becomes the VMs' home.
+    pub to: Option<Fqdn>,
+    /// VMs of this site that go along, by name or UUID.
+    pub with: Vec<String>,
+    /// Writes differences that fit into no log in parts.
+    pub in_place: bool,
+    /// Overwrites the old copies without saving them at the other site.
+    pub discard_old_copy: bool,
+}
+
+impl From<RunStart> for FailbackStart {
+    fn from(RunStart { request, overcommit, to, with }: RunStart) -> Self {
+        Self { run: request, overcommit, to, with, ..Self::default() }
+    }
+}
+
+/// `vm restore` with all its options.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RestoreStart {
+    /// The point and the confirmation.
+    pub restore: VmRestore,
+    /// Writes differences that fit into no log in parts.
+    pub in_place: bool,
+    /// Does not save the VM's present state first.
+    pub no_undo: bool,
+    /// Deletes damaged images, to free space for the new ones.
+    pub discard_damaged: bool,
+    /// The folder on the VM's host for the images that replace damaged ones.
+    pub image_dir: Option<PathBuf>,
+}
