@@ -1,6 +1,7 @@
 //! Asks the nodes of both sites which room a move or a failback needs, before anything of it is committed.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use landfall_api::shapes::doctor::Finding;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
@@ -9,6 +10,7 @@ use landfall_proto::message::room::{RoomNeed, VmLoad};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan, SiteAnswer, SiteRequest};
 use landfall_proto::model::{Goal, Primary};
 use landfall_proto::{Refusal, feature};
+use landfall_replica::image::indirect::{network_name, stored_in};
 use landfall_store::State;
 use landfall_store::internal::choices_of;
 
@@ -17,6 +19,7 @@ use super::large::in_turns;
 use super::moving::DEADLINE;
 use super::{ask_node, ask_peer};
 use crate::decide::keep::placement::NodeState;
+use crate::decide::keep::share::size;
 use crate::decide::site::fit;
 use crate::node::answers::{fits, mismatched};
 use crate::node::{question, sight};
@@ -40,6 +43,7 @@ pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunP
     for answer in in_turns(plan.run.taking_part().map(|row| ask(row.vm)).collect()).await {
         if let Some(MemberAnswer::Departure(_, load, here)) = answer {
             let in_rounds = plan.run.row(load.vm).is_some_and(|row| plan.run.plans_rounds(row));
+            plan.notes.extend(writes_to_volumes(state, &load).map(|note| (load.vm, note)));
             loads.push(VmLoad { in_rounds, ..load });
             needs.extend(here.into_iter().filter(|_| !in_rounds));
         }
@@ -66,6 +70,18 @@ pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunP
         Some(refusal) if choices_of(state, &plan.run).overcommit => plan.warnings.push(refusal.message),
         refusal => plan.blockers.extend(refusal),
     }
+}
+
+/// Landfall cannot see the free space of a thin pool, so the plan says how much it writes to a VM's volumes at home.
+fn writes_to_volumes(state: &State, load: &VmLoad) -> Option<String> {
+    let images = &state.replicas.get(&load.vm)?.vm.launch.images;
+    let is_volume = |path: &Path| network_name(path).is_some() || stored_in(path).starts_with("/dev");
+    let on_volumes = load
+        .disks
+        .iter()
+        .filter(|one| images.iter().any(|image| image.target == one.disk.target && is_volume(Path::new(&image.path))));
+    let bytes = on_volumes.map(|one| one.written_bytes).reduce(u64::saturating_add)?;
+    Some(format!("about {} are written to its volumes; a thin pool needs that much free space", size(bytes)))
 }
 
 /// For `doctor`: the VMs that would need a replica at this site to come home, if it has no room for them.

@@ -87,6 +87,8 @@ pub struct File {
     pub allocated_bytes: u64,
     /// Whether a base or a snapshot keeps what is overwritten.
     pub keeps_old_data: bool,
+    /// How much of it the file system keeps when it is overwritten, as after a reflink.
+    pub shared_bytes: u64,
     /// Its file system.
     pub room: Room,
 }
@@ -214,7 +216,11 @@ impl File {
         match content.change {
             Change::Grows(bytes) => bytes,
             Change::Estimated(overlap) if self.keeps_old_data => overlap.differing_bytes,
-            Change::Estimated(overlap) => overlap.new_bytes.min(unallocated),
+            Change::Estimated(overlap) => overlap
+                .new_bytes
+                .min(unallocated)
+                .saturating_add(self.shared_bytes)
+                .min(overlap.differing_bytes.max(overlap.new_bytes)),
             Change::None | Change::Unknown => 0,
         }
     }
@@ -311,7 +317,7 @@ impl Survey {
             size(room.free_bytes)
         );
         Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(format!(
-            "free space there or delete the image's internal snapshots, and repeat the restore; or {START_THERE}"
+            "free space there or delete snapshots and copies of the image, and repeat the restore; or {START_THERE}"
         )))
     }
 }

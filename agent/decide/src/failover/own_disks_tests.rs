@@ -17,7 +17,7 @@ fn disk(name: &str, new_bytes: u64) -> (Disk, Findings) {
         Image { target: target.clone(), path: format!("/{name}").into(), format: ImageFormat::Raw, bytes: 1000 };
     let change = Change::Estimated(Overlap { kept_bytes: 0, differing_bytes: 500, new_bytes });
     let disk = Disk { target, is_excluded: false, wanted: Some(Content { bytes: 1000, change }), image: Some(image) };
-    let file = Some(File { allocated_bytes: 0, keeps_old_data: false, room: ROOM });
+    let file = Some(File { allocated_bytes: 0, keeps_old_data: false, shared_bytes: 0, room: ROOM });
     let place = Some(Place { path: "/pool/new".into(), free_bytes: LEFT_MAX });
     (disk, Findings { file, place, ..Findings::default() })
 }
@@ -41,9 +41,15 @@ fn images_share_their_file_system_and_leave_some_of_it_whatever_they_are_written
         assert_eq!(fits(&[disk("vda", 101)]), Err("no_room".to_owned()));
         assert_eq!(fits(&[disk("vda", 60), disk("vdb", 60)]), Err("no_room".to_owned()));
         let file = |file: File| changed("vda", |_, found| found.file = Some(file));
-        let full = File { allocated_bytes: 1000, keeps_old_data: false, room: Room { free_bytes: 0, ..ROOM } };
+        let full = File {
+            allocated_bytes: 1000,
+            keeps_old_data: false,
+            shared_bytes: 0,
+            room: Room { free_bytes: 0, ..ROOM },
+        };
         assert_eq!(fits(&[file(full)]), Ok(()), "it is written in place");
         assert_eq!(fits(&[file(File { keeps_old_data: true, ..full })]), Err("no_room".to_owned()));
+        assert_eq!(fits(&[file(File { shared_bytes: 1000, ..full })]), Err("no_room".to_owned()));
     }
 }
 

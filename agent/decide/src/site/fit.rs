@@ -95,7 +95,11 @@ pub fn no_way_home(site: &Fqdn, vms: &[ByReplica]) -> Option<Finding> {
 /// The most by which the old image `file` grows if it gets the writes of an outage.
 pub fn growth(load: &DiskLoad, file: &File) -> u64 {
     let unallocated = load.data_bytes.saturating_sub(file.allocated_bytes);
-    if file.keeps_old_data { load.written_bytes } else { load.written_bytes.min(unallocated) }
+    if file.keeps_old_data {
+        load.written_bytes
+    } else {
+        load.written_bytes.min(unallocated.saturating_add(file.shared_bytes))
+    }
 }
 
 /// What a plan says if the log of a round may fit nowhere at `site`.

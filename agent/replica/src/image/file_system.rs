@@ -25,6 +25,20 @@ pub fn may_be_shared(path: &Path) -> bool {
         || is_exported(&path.canonicalize().unwrap_or_default(), &std::fs::read_to_string(EXPORTS).unwrap_or_default())
 }
 
+/// How many bytes of the file at `path` need new space when they are overwritten, because a reflink or a snapshot keeps them.
+pub fn shared_bytes(path: &Path) -> u64 {
+    // These never overwrite in place, and a snapshot can be taken at any time.
+    if matches!(kind(path), Some(BTRFS | ZFS)) {
+        return u64::MAX;
+    }
+    // A file system without FIEMAP, such as NFS, does not tell.
+    let extents = fiemap::fiemap(path).into_iter().flatten().map_while(Result::ok);
+    extents
+        .filter(|extent| extent.fe_flags.contains(fiemap::FiemapExtentFlags::SHARED))
+        .map(|extent| extent.fe_length)
+        .sum()
+}
+
 fn is_exported(path: &Path, exports: &str) -> bool {
     exports
         .lines()

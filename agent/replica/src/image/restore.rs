@@ -258,8 +258,10 @@ impl RestoredDisk {
         let keeps_old_data = links::keeps_old_data(file)?;
         let disk = Writable::open(&self.image, volumes)?;
         let mut bytes = 0;
+        let mut written_bytes = 0;
         let mut last_counted = None;
         self.each_extent(log, |extent| {
+            written_bytes += extent::length(extent);
             if matches!(extent.content, Content::Zero(_)) && !keeps_old_data {
                 return Ok(());
             }
@@ -274,7 +276,11 @@ impl RestoredDisk {
             }
             Ok(())
         })?;
-        Ok(if keeps_old_data { bytes } else { bytes.min(self.image.bytes.saturating_sub(allocated)) })
+        if keeps_old_data {
+            return Ok(bytes);
+        }
+        let in_holes = bytes.min(self.image.bytes.saturating_sub(allocated));
+        Ok(in_holes.saturating_add(super::file_system::shared_bytes(file)).min(in_holes.max(written_bytes)))
     }
 
     /// Writes the `log` into an image that has passed [`RestoredDisk::check`] and has been barred since, and reads it back.

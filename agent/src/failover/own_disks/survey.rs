@@ -12,6 +12,7 @@ use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::indirect::{is_encrypted, stored_in};
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Image, durable, links, mounts, room};
+use landfall_replica::internal::shared_bytes;
 
 use super::encryption::{encrypted_disks, refuse_plain_disk};
 use super::failback::arriving;
@@ -144,7 +145,12 @@ pub(super) fn file_of(image: &Image) -> Result<Option<File>, Refusal> {
     let Some(file) = std::fs::metadata(path).ok().filter(|found| found.is_file()) else { return Ok(None) };
     let room =
         Room { file_system: file.dev(), free_bytes: room::available(path)?, total_bytes: durable::total_bytes(path)? };
-    Ok(Some(File { allocated_bytes: 512 * file.blocks(), keeps_old_data: links::keeps_old_data(path)?, room }))
+    Ok(Some(File {
+        allocated_bytes: 512 * file.blocks(),
+        keeps_old_data: links::keeps_old_data(path)?,
+        shared_bytes: shared_bytes(path),
+        room,
+    }))
 }
 
 /// A path in `folder` that no file has and no definition names. Another site has chosen the VM's name. Blocks.
