@@ -14,4 +14,5 @@ pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {
     let is_partial = |test| folder.join(partial_name(id, test)).exists();
     is_partial(true) || tests_in(folder).contains(&id) || is_partial(false)
 }
+pub use crate::image::damage::{check_header, is_damage, name_disk};
 pub use crate::image::file_system::shared_bytes;

@@ -12,8 +12,14 @@ use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::PinnedPoint;
+use landfall_replica::image::{Blocks, Export, FileStamp, Image, Readable, Source, Stretch};
+use landfall_replica::internal::name_disk;
 use landfall_store::State;
 use landfall_vm::aside::wait;
+use landfall_vm::instant::View;
+use landfall_vm::service::{FreezeMethod, VmReport, VmService};
+use landfall_vm::standstill::Standstill;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -25,11 +31,6 @@ use crate::node::Node;
 use crate::send::busy::BusyWait;
 use crate::send::capture::image_of;
 use crate::send::direct::{Direct, Pass};
-use landfall_replica::folder::PinnedPoint;
-use landfall_replica::image::{Blocks, Export, FileStamp, Image, Readable, Source, Stretch};
-use landfall_vm::instant::View;
-use landfall_vm::service::{FreezeMethod, VmReport, VmService};
-use landfall_vm::standstill::Standstill;
 
 /// For how long a slice is read. It is held for two seconds more, so that a read that has begun can end.
 const READ_FOR: Duration = Duration::from_secs(8);
@@ -43,9 +44,12 @@ const SLOW_READ: Duration = Duration::from_millis(10);
 /// Opens `disk` as it was at an instant: from the server that shows it, else from its image.
 pub(super) fn open_at(images: &[Image], views: &[View], disk: &DiskSpec) -> Result<Source, Refusal> {
     let image = image_of(images, disk)?;
-    let Some(view) = views.iter().find(|view| view.target == disk.target) else { return Source::open(image) };
+    let named = |source| name_disk(source, &disk.target);
+    let Some(view) = views.iter().find(|view| view.target == disk.target) else {
+        return Source::open(image).map(named);
+    };
     let export = Export { socket: view.socket.clone(), name: view.export.clone(), changed: view.changed.clone() };
-    Source::view(&export, disk.bytes)
+    Source::view(&export, disk.bytes).map(named)
 }
 
 /// What was written to `disk` since the mark of the instant at which `source` was opened, if that is known.
@@ -132,7 +136,7 @@ impl Origin {
     /// Opens the disk. Blocks.
     pub fn open(&self) -> Result<Reading, Refusal> {
         match self {
-            Self::Image(image) => Source::open(image).map(Reading::Image),
+            Self::Image(image) => Source::open(image).map(|source| Reading::Image(name_disk(source, &image.target))),
             Self::Direct(direct) => Ok(Reading::Direct(direct.clone())),
             Self::Point(point, target) => point.open_unverified(target).map(Reading::Point),
             Self::Instants(instants) => {
@@ -162,7 +166,7 @@ impl Reading {
     /// Releases the VM, so that the next instant can be taken.
     pub fn close(self) {
         if let Self::Slices(slices) = &self {
-            slices.end(&mut slices.now.lock());
+            slices.close();
         }
     }
 }
@@ -221,12 +225,17 @@ impl Slices {
         wait(future)
     }
 
+    /// Releases the VM.
+    pub(super) fn close(&self) {
+        self.end(&mut self.now.lock());
+    }
+
     fn pause(&self, pause: Duration) {
         self.wait(async { sleep(pause).await });
     }
 
     /// Reads in the present slice, or in a new one if that is over. One read at a time leaves the guest its share.
-    fn read<T>(&self, work: &mut dyn FnMut(&Source) -> Result<T, Refusal>) -> Result<T, Refusal> {
+    pub(super) fn read<T>(&self, work: &mut dyn FnMut(&Source) -> Result<T, Refusal>) -> Result<T, Refusal> {
         let (mut now, mut tries) = (self.now.lock(), 0);
         loop {
             if now.as_ref().is_some_and(|slice| slice.until <= self.instants.clock.now()) {

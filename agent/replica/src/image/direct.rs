@@ -125,7 +125,7 @@ impl Readable for DirectFile {
         let file = self.open()?;
         let is_aligned = [buffer.as_ptr().addr(), offset as usize, buffer.len()].iter().all(|it| it % ALIGNMENT == 0);
         let read = if is_aligned { file.read_exact_at(buffer, offset) } else { read_unaligned(&file, offset, buffer) };
-        read.map_err(|error| fault("read", &self.path, &error))
+        read.map_err(|error| fault(&format!("read offset {offset} of"), &self.path, &error))
     }
 
     fn is_direct(&self) -> bool {

@@ -20,6 +20,7 @@ pub(crate) mod clusters;
 mod coalescer;
 pub mod compare;
 mod cut;
+pub(crate) mod damage;
 pub(crate) mod digest;
 mod direct;
 pub mod durable;

@@ -36,6 +36,7 @@ const STATUS_BYTES: u64 = (1 << 32) - (1 << 16);
 const REQUEST: u32 = 0x2560_9513;
 const READ: u16 = 0;
 const WRITE: u16 = 1;
+const DONT_FRAGMENT: u16 = 1 << 2;
 const DISCONNECT: u16 = 2;
 const FLUSH: u16 = 3;
 const WRITE_ZEROES: u16 = 6;
@@ -132,7 +133,13 @@ impl Link {
         drop(self.stream.shutdown(Shutdown::Both));
     }
 
-    fn ask(&self, (command, offset, length): Head, data: &[u8], request: Request) -> io::Result<Receiver<Request>> {
+    fn ask(
+        &self,
+        (command, offset, length): Head,
+        flags: u16,
+        data: &[u8],
+        request: Request,
+    ) -> io::Result<Receiver<Request>> {
         let (answer, answered) = channel();
         let mut next = self.next.lock();
         *next += 1;
@@ -143,15 +150,15 @@ impl Link {
             }
             open.requests.insert(*next, (request, answer));
         }
-        (&self.stream).write_all(&message(command, *next, offset, length))?;
+        (&self.stream).write_all(&message(flags, command, *next, offset, length))?;
         (&self.stream).write_all(data)?;
         Ok(answered)
     }
 }
 
-fn message(command: u16, handle: u64, offset: u64, length: u32) -> Vec<u8> {
+fn message(flags: u16, command: u16, handle: u64, offset: u64, length: u32) -> Vec<u8> {
     let mut message = REQUEST.to_be_bytes().to_vec();
-    message.extend(0u16.to_be_bytes());
+    message.extend(flags.to_be_bytes());
     message.extend(command.to_be_bytes());
     message.extend(handle.to_be_bytes());
     message.extend(offset.to_be_bytes());
@@ -192,7 +199,9 @@ impl Nbd {
     }
 
     fn ask(&self, head: Head, data: &[u8], request: Request) -> Result<Receiver<Request>, Refusal> {
-        self.link.ask(head, data, request).map_err(|error| {
+        // Without this flag, QEMU closes the connection after a read error instead of reporting it.
+        let flags = if head.0 == READ && self.agreed.reads_whole { DONT_FRAGMENT } else { 0 };
+        self.link.ask(head, flags, data, request).map_err(|error| {
             self.link.end(error.to_string());
             fault(&self.export, &error.to_string())
         })
@@ -205,11 +214,15 @@ impl Nbd {
             let why = self.link.open.lock().ended.clone().unwrap_or_default();
             fault(&self.export, &why)
         })?;
+        let unreadable = request.has_read_error;
         let finished = request.finish().map_err(|error| {
             self.link.end(error.to_string());
             fault(&self.export, &error.to_string())
         })?;
-        finished.map_err(|why| fault(&self.export, &format!("the server reports: {why}")))
+        finished.map_err(|why| {
+            let failed = fault(&self.export, &format!("the server reports: {why}"));
+            if unreadable { Refusal { code: codes::IO_ERROR.into(), message: why, ..failed } } else { failed }
+        })
     }
 
     /// Fills `buffer` from `offset` on.
@@ -319,7 +332,7 @@ impl Nbd {
 impl Drop for Nbd {
     fn drop(&mut self) {
         // A server that is gone needs no farewell.
-        drop((&self.link.stream).write_all(&message(DISCONNECT, 0, 0, 0)));
+        drop((&self.link.stream).write_all(&message(0, DISCONNECT, 0, 0, 0)));
         self.link.end("the disk is no longer read".to_owned());
         if let Some(listener) = self.listener.take() {
             drop(listener.join());

@@ -22,6 +22,7 @@ const UNSUPPORTED: u32 = 0x8000_0001;
 const ANSWER_MAX: u32 = 4096 + 64;
 /// Answers to one option: more than there are kinds of them.
 const ANSWERS_MAX: usize = 64;
+const SEND_DF: u16 = 1 << 7;
 const CAN_MULTI_CONN: u16 = 1 << 8;
 
 const ALLOCATION: &str = "base:allocation";
@@ -37,6 +38,8 @@ pub(super) struct Agreed {
     pub changed: Option<u32>,
     /// Whether the server takes a second connection.
     pub is_shared: bool,
+    /// Whether a read can ask for its data in one chunk.
+    pub reads_whole: bool,
 }
 
 /// A stream whose reads must all be done at one time: a server that says a byte now and then gains nothing by it.
@@ -108,7 +111,9 @@ pub(super) fn shake_hands(
     let end = ask(stream, &mut from, GO, &question, &mut |kind, mut body| {
         if kind == INFO && body.len() == 12 && number16(&mut body)? == 0 {
             size = Some(number64(&mut body)?);
-            agreed.is_shared = number16(&mut body)? & CAN_MULTI_CONN != 0;
+            let flags = number16(&mut body)?;
+            agreed.is_shared = flags & CAN_MULTI_CONN != 0;
+            agreed.reads_whole = flags & SEND_DF != 0;
         }
         Ok(())
     })?;

@@ -35,6 +35,8 @@ pub(super) struct Request {
     length: u32,
     found: Found,
     failed: Option<String>,
+    /// Whether the server's disk has failed, and not the server.
+    pub has_read_error: bool,
 }
 
 /// What a request has brought.
@@ -74,17 +76,17 @@ impl Request {
     /// For the bytes at `offset`, into a `buffer` that may have served before.
     pub fn read(offset: u64, length: u32, mut buffer: Vec<u8>) -> Self {
         buffer.resize(length as usize, 0);
-        Self { offset, length, found: Found::Bytes(buffer, Vec::new()), failed: None }
+        Self { offset, length, found: Found::Bytes(buffer, Vec::new()), failed: None, has_read_error: false }
     }
 
     /// For how the bytes at `offset` are stored.
     pub fn status(offset: u64, length: u32) -> Self {
-        Self { offset, length, found: Found::Status(Vec::new()), failed: None }
+        Self { offset, length, found: Found::Status(Vec::new()), failed: None, has_read_error: false }
     }
 
     /// For a command that changes the disk.
     pub fn change() -> Self {
-        Self { offset: 0, length: 0, found: Found::Done, failed: None }
+        Self { offset: 0, length: 0, found: Found::Done, failed: None, has_read_error: false }
     }
 
     /// Takes in one chunk of an answer.
@@ -136,6 +138,7 @@ impl Request {
     }
 
     fn fail(&mut self, number: u32, text: &str) {
+        self.has_read_error = self.found != Found::Done && number as i32 == rustix::io::Errno::IO.raw_os_error();
         let number = io::Error::from_raw_os_error(number.min(4095) as i32);
         self.failed = Some(if text.is_empty() { number.to_string() } else { format!("{text} ({number})") });
     }

@@ -45,7 +45,7 @@ const SECTOR: u64 = 512;
 
 /// Incompatible features. The first one says that reference counts may be wrong, which a reader does not need.
 const DIRTY: u64 = 1 << 0;
-const CORRUPT: u64 = 1 << 1;
+pub(super) const CORRUPT: u64 = 1 << 1;
 const EXTERNAL_DATA: u64 = 1 << 2;
 const COMPRESSION_TYPE: u64 = 1 << 3;
 const EXTENDED_L2: u64 = 1 << 4;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use landfall_proto::id::DiskTarget;
 use landfall_proto::{Class, Refusal};
 use serde_json::{Value, json};
 
@@ -189,6 +190,7 @@ const CLOSING_POLLS: u32 = 24_000;
 
 /// An image that is open for writing, under QEMU's exclusive lock.
 pub(crate) struct Writable {
+    target: DiskTarget,
     path: PathBuf,
     // Dropped before the server, which ends with this connection.
     disk: Nbd,
@@ -209,13 +211,18 @@ impl Drop for Closing {
 impl Writable {
     pub(crate) fn open(image: &Image, volumes: &Volumes) -> Result<Self, Refusal> {
         if let Some(export) = volumes.export(&image.path) {
-            return Ok(Self { path: image.path.clone(), disk: Nbd::open(&export, WRITE_DEADLINE)?, _server: None });
+            return Ok(Self {
+                target: image.target.clone(),
+                path: image.path.clone(),
+                disk: Nbd::open(&export, WRITE_DEADLINE)?,
+                _server: None,
+            });
         }
         let mut command = Command::new("/bin/sh");
         command.args(["-c", WHILE_INPUT_IS_OPEN, "sh", QEMU_NBD]).stdin(Stdio::piped());
         command.arg(format!("json:{}", described(&image.path, image.format, false)));
         let (disk, server) = Server::serve(command, image, WRITE_DEADLINE)?;
-        Ok(Self { path: image.path.clone(), disk, _server: Some(Closing(server)) })
+        Ok(Self { target: image.target.clone(), path: image.path.clone(), disk, _server: Some(Closing(server)) })
     }
 
     /// Writes `data` at `offset`, or `length` zeroes.
@@ -241,11 +248,11 @@ impl Readable for Writable {
     }
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        self.disk.run_at(offset, max)
+        self.disk.run_at(offset, max).map_err(|why| super::damage::at_offset(self.target.as_str(), offset, why))
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
-        self.disk.read_at(offset, buffer)
+        self.disk.read_at(offset, buffer).map_err(|why| super::damage::at_offset(self.target.as_str(), offset, why))
     }
 }
 

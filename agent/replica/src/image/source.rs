@@ -17,12 +17,11 @@ use landfall_proto::refusal::{Class, quoted};
 use super::blocks::Blocks;
 use super::durable::fault;
 use super::file::{Image, ImageFormat};
-use super::holes;
 pub use super::layers::Layers;
 use super::nbd::{self, Export, Nbd};
 use super::qemu::{self, Server};
 use super::skip::FileStamp;
-use super::tree;
+use super::{holes, tree};
 use crate::codes;
 
 /// How the bytes from an offset on are stored.
@@ -90,6 +89,8 @@ pub struct Source {
     path: PathBuf,
     bytes: u64,
     form: Form,
+    /// The disk that its read errors name.
+    pub(super) disk: Option<String>,
 }
 
 enum Form {
@@ -114,7 +115,7 @@ impl Source {
             }
             _ => open_raw(&image.path, image.bytes)?,
         };
-        Ok(Self { path: image.path.clone(), bytes: image.bytes, form })
+        Ok(Self { disk: None, path: image.path.clone(), bytes: image.bytes, form })
     }
 
     /// As [`Source::open`], for a VM that is kept off: its qcow2 image may stand in front of a volume.
@@ -125,12 +126,24 @@ impl Source {
         }
     }
 
+    fn locate(&self, offset: u64, why: Refusal) -> Refusal {
+        match &self.disk {
+            Some(disk) => super::damage::at_offset(disk, offset, why),
+            None => why,
+        }
+    }
+
     fn served(image: &Image) -> Result<Self, Refusal> {
         let (view, _server) = Server::open(image)?;
         if view.bytes() != image.bytes {
             return Err(resized(&image.path, view.bytes(), image.bytes));
         }
-        Ok(Self { path: image.path.clone(), bytes: image.bytes, form: Form::Served { view: Box::new(view), _server } })
+        Ok(Self {
+            disk: None,
+            path: image.path.clone(),
+            bytes: image.bytes,
+            form: Form::Served { view: Box::new(view), _server },
+        })
     }
 
     /// Opens what an NBD server shows as a disk of `bytes`.
@@ -139,7 +152,7 @@ impl Source {
         if view.bytes() != bytes {
             return Err(resized(&export.socket, view.bytes(), bytes));
         }
-        Ok(Self { path: export.socket.clone(), bytes, form: Form::View(Box::new(view)) })
+        Ok(Self { disk: None, path: export.socket.clone(), bytes, form: Form::View(Box::new(view)) })
     }
 
     /// What was written since the mark that the instant was asked for with, in whole blocks and in order: perhaps more,
@@ -211,6 +224,7 @@ impl Readable for Source {
             Form::Qcow2(layers) => layers.run_at(offset, max),
             Form::View(view) | Form::Served { view, .. } => view.run_at(offset, max),
         }
+        .map_err(|why| self.locate(offset, why))
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
@@ -222,6 +236,7 @@ impl Readable for Source {
                 _ => fault("read", &self.path, &error),
             }),
         }
+        .map_err(|why| self.locate(offset, why))
     }
 }
 
@@ -230,9 +245,10 @@ mod tests {
     use std::fs::OpenOptions;
     use std::process::Command;
 
+    use landfall_kit::content::{random_bytes, with_qemu_img};
+
     use super::*;
     use crate::image::test_disk::whole;
-    use landfall_kit::content::{random_bytes, with_qemu_img};
 
     fn image(path: &Path, format: ImageFormat, bytes: u64) -> Image {
         Image { target: "vda".parse().unwrap(), path: path.to_owned(), format, bytes }

@@ -1,0 +1,52 @@
+//! Tells a damaged image from other reasons for which a read fails.
+
+use std::fs::File;
+use std::io::Read;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
+use landfall_proto::refusal::Class;
+
+use super::durable::fault;
+use super::indirect::is_indirect;
+use super::{Image, ImageFormat, Source, qcow2};
+use crate::codes;
+
+/// Whether the storage or the image has failed, so that repeating the read is unlikely to help.
+pub fn is_damage(why: &Refusal) -> bool {
+    [codes::IO_ERROR, codes::BAD_IMAGE, codes::IMAGE_UNUSABLE, codes::MISSING_FILE].contains(&why.code.as_str())
+}
+
+/// Adds the `disk` and the place to the reason `why` a read at `offset` has failed, if that is damage.
+pub(super) fn at_offset(disk: &str, offset: u64, why: Refusal) -> Refusal {
+    if !is_damage(&why) {
+        return why;
+    }
+    let message = format!("disk {disk} has a read error at or after offset {offset}: {}", why.message);
+    let remedy = "check the kernel's log for errors of its storage; `landfall vm restore` gives the disk a new image";
+    Refusal { message, ..why }.field(&format!("disk.{disk}")).remedy(remedy)
+}
+
+/// Has the read errors of `source` name this `disk`.
+pub fn name_disk(mut source: Source, disk: &DiskTarget) -> Source {
+    source.disk = Some(disk.to_string());
+    source
+}
+
+/// Refuses an image that is missing, unreadable, or marked as corrupt. Only its header is read. Blocks.
+pub fn check_header(image: &Image) -> Result<(), Refusal> {
+    let path = &image.path;
+    if is_indirect(path) {
+        return Ok(());
+    }
+    let mut header = [0; 80];
+    File::open(path).and_then(|mut file| file.read_exact(&mut header)).map_err(|error| fault("read", path, &error))?;
+    let why = match image.format {
+        ImageFormat::Qcow2 if !header.starts_with(&qcow2::MAGIC) => "has a damaged header",
+        ImageFormat::Qcow2 if qcow2::be32(&header, 4) >= 3 && qcow2::be64(&header, 72) & qcow2::CORRUPT != 0 => {
+            "is marked as corrupt"
+        }
+        _ => return Ok(()),
+    };
+    Err(Refusal::new(Class::Refused, codes::BAD_IMAGE, format!("the image {} {why}", path.display())))
+}
