@@ -35,6 +35,7 @@ landfall_proto::declare_codes! {
     COPY_FAULT = "copy_fault", Stays, "A second copy cannot be made or kept up.";
     CYCLES_MISSED = "cycles_missed", Stays, "Cycles took longer than their interval.";
     DECLINED = "declined", Stays, "The other site has declined the VM, which stays here.";
+    DISK_DAMAGED = "disk_damaged", Stays, "A disk's image is missing, corrupt or unreadable. `landfall vm restore` gives it a new one.";
     DISK_RESIZED = "disk_resized", Stays, "A disk has shrunk, so nothing is sent.";
     DRILL_FAILED = "drill_failed", Stays, "The last drill has failed.";
     DRILL_OVERDUE = "drill_overdue", Stays, "A scheduled drill has not run.";

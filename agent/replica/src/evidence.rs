@@ -54,8 +54,13 @@ impl FileUse {
 
     /// `by` has the image `path`: the uses of that file, and of all that it needs.
     pub fn of_image(path: &Path, by: &User) -> Result<Vec<Self>, Refusal> {
-        let own = links::written(path)?.into_iter().map(|path| Self::named(path, by));
-        let bases = links::bases(path)?.into_iter().map(|path| Self { is_base: true, ..Self::named(path, by) });
+        let (own, bases) = match links::written(path).and_then(|own| Ok((own, links::bases(path)?))) {
+            // One VM on failed storage must not block the recovery of all others.
+            Err(why) if why.code == codes::IO_ERROR => (vec![path.to_owned()], Vec::new()),
+            found => found?,
+        };
+        let own = own.into_iter().map(|path| Self::named(path, by));
+        let bases = bases.into_iter().map(|path| Self { is_base: true, ..Self::named(path, by) });
         Ok(own.chain(bases).collect())
     }
 }

@@ -137,8 +137,9 @@ pub fn beside(path: &Path) -> Result<Vec<(PathBuf, Vec<PathBuf>)>, Refusal> {
             let other = entry.map_err(|error| fault("list", folder, &error))?.path();
             if identity(&other) != identity(path) {
                 let needed = bases(&other).and_then(|bases| Ok([written(&other)?.split_off(1), bases].concat()));
-                // A volume that is not active here cannot be opened.
-                let needed = if other.is_file() { needed? } else { needed.unwrap_or_default() };
+                // A volume that is not active here cannot be opened, and neither can an image that is being replaced for its damage.
+                let is_damaged = needed.as_ref().is_err_and(|why| why.code == crate::codes::IO_ERROR);
+                let needed = if other.is_file() && !is_damaged { needed? } else { needed.unwrap_or_default() };
                 found.push((other, needed));
             }
         }

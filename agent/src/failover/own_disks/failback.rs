@@ -58,6 +58,8 @@ pub(in crate::failover) struct Homecoming {
     pub(super) growth: Growth,
     /// Its disks, between the rounds of its failback.
     pub(super) rounds: Option<super::rounds::Rounds>,
+    /// The images that could not be read to their end, and why.
+    pub(super) unreadable: BTreeMap<PathBuf, Refusal>,
     /// What is tried of it in place of a replica.
     pub(in crate::failover) candidate: Option<Candidate>,
 }

@@ -5,11 +5,13 @@
 //! - `failback` does that by `writing`, for a VM that has a replica here;
 //! - `moving_in` does that for a VM that was failed over to its home;
 //! - `restore` gives them an older state, and `log` finds room for its differences and for those of a round;
+//! - `damage` finds the images that cannot be read;
 //! - `needs` says beforehand which room a move takes, and `growth` reserves that of the images;
 //! - `volumes` has the other hosts bar the disks that they can reach;
 //! - `pending_starts` starts a VM again that was stopped for any of this.
 
 pub(super) mod choice;
+mod damage;
 pub(super) mod encryption;
 pub(super) mod failback;
 mod growth;

@@ -58,14 +58,18 @@ fn to_write(disk: &Disk) -> Option<&Image> {
 impl Failover {
     /// Makes the plan. `volumes` are those that have been held since an earlier writing.
     pub(super) async fn plan_disks(&self, mut request: Request, mut volumes: Volumes) -> Result<Planned, Refusal> {
-        let images: Vec<Image> = request.disks.iter().filter_map(to_write).cloned().collect();
+        let vm = request.vm.id;
+        let mut images: Vec<Image> = request.disks.iter().filter_map(to_write).cloned().collect();
+        request
+            .objections
+            .extend(images.iter().filter_map(|image| Some((image.target.clone(), self.read_error(vm, &image.path)?))));
+        images.retain(|image| !request.is_damaged(&image.target));
         let pool = async {
             match request.purpose {
                 Purpose::Homecoming => self.node.vms.service()?.image_folder().await,
                 _ => Ok(None),
             }
         };
-        let vm = request.vm.id;
         let (uses, remote, pool) =
             tokio::join!(uses_of_others(&self.node, vm), self.remote_uses(vm, images.clone()), pool);
         let remote = remote?;
@@ -106,6 +110,10 @@ impl Failover {
 }
 
 impl Request {
+    fn is_damaged(&self, target: &DiskTarget) -> bool {
+        self.objections.get(target).is_some_and(|why| why.code == codes::DISK_DAMAGED)
+    }
+
     /// Blocks.
     fn examine(&self, disk: &Disk, uses: &Uses, volumes: &mut Volumes) -> Result<Findings, Refusal> {
         let Some((image, content)) = to_write(disk).zip(disk.wanted) else { return Ok(Findings::default()) };
@@ -113,6 +121,7 @@ impl Request {
         let bytes = if matches!(self.purpose, Purpose::Restore(_)) { image.bytes } else { content.bytes };
         let wanted = DiskSpec { target: image.target.clone(), bytes };
         let unfit = match refuse_unfit(std::slice::from_ref(image), &[wanted], uses, volumes) {
+            _ if self.is_damaged(&disk.target) => None,
             Err(why) if why.code == USE_UNKNOWN || why.class != Class::Refused => return Err(why),
             found => found.err(),
         };

@@ -21,6 +21,7 @@ use crate::folder::reading::diff::disk_difference;
 use crate::folder::reading::export::{PinnedPoint, Progress};
 use crate::folder::reading::read_back::{self, sound_leaves};
 use crate::folder::store::ReplicaStore;
+use crate::image::damage::{check_header, is_damage};
 use crate::image::durable::{self, fault};
 use crate::image::indirect::{network_name, stored_in};
 use crate::image::qemu::{self, Writable};
@@ -113,6 +114,9 @@ pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: 
         let Some(disk) = disks.iter().find(|disk| disk.target == image.target) else { continue };
         if network_name(&image.path).is_none() && !stored_in(&image.path).exists() {
             return Err(unusable(image, "is missing"));
+        }
+        if let Some(why) = check_header(image).err().filter(is_damage) {
+            return Err(Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, why.message));
         }
         if image.bytes > disk.bytes {
             return Err(unusable(image, "is larger than the disk is now"));

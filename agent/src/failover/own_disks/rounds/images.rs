@@ -42,7 +42,7 @@ fn refuse_leaving_images(plan: &Plan, images: &[Image]) -> Result<(), Refusal> {
         if images.iter().any(|image| image.target == *target && image.path.exists()) {
             refuse_new_image(folder, room::available(folder)?, *bytes).map_err(|short| {
                 Refusal { message: format!("{why}, and {}", short.message), ..short }
-                    .remedy("repair the old image, and repeat the failback")
+                    .remedy("free space there, or repair or delete the old image; then repeat the failback")
             })?;
         }
     }
@@ -142,16 +142,16 @@ impl Failover {
         let mut fetch = fetch.clone();
         let mut packer = Packer::new(self.node.state().resolved_settings().compression);
         let preparing = rounds.with(move |disks| {
-            let clock = this.node.outside.clock.as_ref();
+            let vm = fetch.rounds.vm;
             for disk in &wanted {
-                disks.read(&disk.target, clock, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
+                this.read_image(vm, disks, &disk.target, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
             }
             let of_guest =
                 wanted.iter().map(|disk| disk.target.clone()).filter(|target| is_disk_of_guest(target.as_str()));
             disks.keep_old_copy(&of_guest.collect::<Vec<_>>(), &mut fetch.line, &mut packer)?;
             for disk in &wanted {
                 disks.grow(disk, &uses)?;
-                disks.read(&disk.target, clock, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
+                this.read_image(vm, disks, &disk.target, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
             }
             Ok(())
         });
@@ -162,6 +162,7 @@ impl Failover {
         let old_copy = self.old_copy(rounds.vm).await?;
         let mut chosen = rounds.choice.lock().chosen.clone();
         chosen.retain(|disk| old_copy.as_ref().is_none_or(|report| is_defined(disk, report)));
+        chosen.retain(|disk| self.read_error(rounds.vm, &disk.image.path).is_none());
         // Any other objection to an image that is chosen may pass, and the round waits for that.
         let is_settled = |disk: &DiskSpec| {
             let is_there =

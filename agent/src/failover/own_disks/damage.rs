@@ -1,0 +1,99 @@
+//! Finds the disks of a VM on this host whose images are missing, corrupt or unreadable.
+
+use std::path::Path;
+
+use landfall_api::shapes::Utc;
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::home::HomeDisks;
+use landfall_replica::internal::{check_header, is_damage};
+use landfall_vm::faults::concerns;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{VmReport, VmState};
+
+use super::choice::excluded;
+use super::survey::Objections;
+use crate::codes;
+use crate::failover::Failover;
+use crate::node::blocking::blocking;
+
+fn damaged(why: &Refusal) -> Refusal {
+    Refusal::new(Class::Refused, codes::DISK_DAMAGED, why.message.clone())
+}
+
+impl Failover {
+    /// The replicated disks of `report` that cannot be read, and why.
+    pub(super) async fn damaged_disks(&self, report: &VmReport) -> Result<Objections, Refusal> {
+        let vm = report.vm.id;
+        let state = self.node.state();
+        let of_sender = self.senders.any_figures(vm).and_then(|figures| figures.fault).filter(is_damage);
+        let (this, report) = (self.clone(), report.clone());
+        blocking(move || {
+            let damage = |target: &DiskTarget| match report
+                .images
+                .iter()
+                .find(|image| image.target == *target && image.bytes > 0)
+            {
+                Some(image) => {
+                    let of_reading =
+                        this.read_error(vm, &image.path).or(of_sender.clone().filter(|why| concerns(why, target)));
+                    check_header(image).err().filter(is_damage).or(of_reading)
+                }
+                None => report.fault.clone().filter(is_damage),
+            };
+            let targets = report.vm.disks.iter().map(|disk| &disk.target);
+            let sent =
+                targets.filter(|target| is_disk_of_guest(target.as_str()) && !excluded(&state, vm).contains(target));
+            Ok(sent.filter_map(|target| Some((target.clone(), damaged(&damage(target)?)))).collect())
+        })
+        .await
+    }
+
+    /// Why the present run could not read the image at `path`, if it could not.
+    pub(super) fn read_error(&self, vm: VmId, path: &Path) -> Option<Refusal> {
+        self.homecomings.lock().get(&vm)?.unreadable.get(path).cloned()
+    }
+
+    /// Reads the image of `target`. If that fails for damage, the next try gives the disk a new image. Blocks.
+    pub(super) fn read_image(
+        &self,
+        vm: VmId,
+        disks: &mut HomeDisks,
+        target: &DiskTarget,
+        progress: &mut dyn FnMut(u64) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        let Err(why) = disks.read(target, self.node.outside.clock.as_ref(), progress) else { return Ok(()) };
+        let is_of_image = why.code == codes::IMAGE_UNUSABLE || concerns(&why, target);
+        let Some(disk) = disks.disk(target).filter(|disk| is_of_image && disk.new_because.is_none()) else {
+            return Err(why);
+        };
+        self.change_home(vm, |home| _ = home.unreadable.insert(disk.image.path.clone(), damaged(&why)));
+        Err(Refusal { class: Class::Failed, ..why })
+    }
+
+    /// Refuses a VM of this host that cannot make a last recovery point, because a disk is damaged or the storage is full.
+    pub(crate) async fn check_storage(&self, vm: VmId) -> Result<(), Refusal> {
+        if self.senders.lacks_space(vm) {
+            return Err(Refusal::new(Class::Failed, codes::DISK_FULL, "no recovery point fits"));
+        }
+        let state = self.node.state();
+        let Some((primary, report)) = state.primaries.get(&vm).zip(self.node.vms.vm(vm)) else { return Ok(()) };
+        let Some((target, why)) = self.damaged_disks(&report).await?.pop_first() else { return Ok(()) };
+        let last = self.senders.figures(vm).and_then(|figures| figures.acknowledged);
+        let since = last.map_or("its last recovery point".to_owned(), |point| Utc(point.taken_at).to_string());
+        let host = &self.node.name;
+        let message = format!(
+            "its disk {target} on {host} is unreadable, so a failover loses its writes since {since} ({})",
+            why.message
+        );
+        let power_off = if report.state == VmState::Running {
+            format!("`virsh destroy {vm}` on {host}, and then ")
+        } else {
+            String::new()
+        };
+        Err(Refusal { message, ..why }.remedy(format!(
+            "to start it from its last point, run {power_off}`landfall failover unplanned {vm}` at {}",
+            primary.to
+        )))
+    }
+}
