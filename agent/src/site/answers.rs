@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{FilesRequest, FoundFiles, MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
 use landfall_proto::model::SiteChange;
@@ -92,6 +93,7 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
         MemberRequest::IsFree(_, vm) => pauses::check_free(context, vm).await.map(|()| done())?,
         MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| done())?,
         MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimating::usage_here(context, vm)).await?),
+        MemberRequest::CheckStorage(_, vm) => context.failover.check_storage(vm).await.map(|()| done())?,
         MemberRequest::LastRun(_, vm) => super::last_run::here(&context.node, vm).await?,
         MemberRequest::ImageUsers(_, vm, files) => context.failover.image_users(vm, files).await?,
         MemberRequest::HasTestFiles(_, vm, id) => {
@@ -163,7 +165,10 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
         SiteRequest::Boot(vm, boot) if state.vm(vm).peer() == Some(from) => Some(SiteChange::Boot(vm, boot)),
         SiteRequest::Boot(vm, _) => return Err(not_replicated(vm, from)),
         SiteRequest::Stuck(_, vms) => record_stuck(context, from, &vms).await.map(|()| None)?,
-        SiteRequest::Obeys(_, vm) if state.vm(vm).peer() != Some(from) => None,
+        SiteRequest::Obeys(_, vm) | SiteRequest::CheckStorage(_, vm) if state.vm(vm).peer() != Some(from) => None,
+        SiteRequest::CheckStorage(_, vm) => {
+            return super::storage_faults::damage(context, vm).await.map_or(Ok(None), Err);
+        }
         SiteRequest::Obeys(_, vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
         report => news_in(&state, from, report)?,
     };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
 use landfall_proto::model::{Goal, HistoryStep, Primary, RunStep, RunVm, SiteRun};
@@ -18,7 +19,7 @@ use super::arriving::{own_half, within_a_frame};
 use super::homeward::{self, Homeward};
 use super::large::{self, for_request, in_turns, scaled};
 use super::starting::{self, Selection};
-use super::{ask_peer, fitting, is_new_enough, protecting, rerouting};
+use super::{ask_peer, fitting, is_new_enough, protecting, rerouting, storage_faults};
 use crate::codes;
 use crate::decide::failover::obstacles;
 use crate::decide::site;
@@ -104,6 +105,7 @@ pub(super) async fn leave(
     let (state, peer) = (context.node.state(), run.peer.clone());
     run.vms = rows(context, &state, &run, asked).await?;
     run.arrives = false;
+    storage_faults::leave_out_damaged(context, &mut run).await?;
     if run.taking_part().next().is_none() {
         let message = format!("no VM runs at {} that would move to {peer}", state.cap().unwrap_or(&peer));
         return Err(Refusal::new(Class::NotFound, codes::NOTHING_TO_MOVE, message)
@@ -138,6 +140,7 @@ pub(super) async fn leave(
     plan.notes.extend(ending_snapshots(context, &run).await);
     if run.goal == Goal::Failback {
         plan.warnings.extend(homeward::offer(context, &run).await);
+        storage_faults::warn_of_failback(context, &mut plan, &mut choices).await;
     }
     if !check && plan.blockers.is_empty() {
         introduce(context, &run, &unknown).await?;
@@ -223,6 +226,20 @@ async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown:
     Ok(plan)
 }
 
+/// A host that has just returned needs a few seconds to list its VMs.
+async fn patient_prospect(context: &AgentContext, state: &State, vm: VmId, to: &Fqdn) -> Result<Prospect, Refusal> {
+    let deadline = tokio::time::Instant::now() + DEADLINE / 4;
+    loop {
+        let found = rerouting::prospect(context, state, vm, to).await?;
+        if found.blockers.iter().all(|why| why.code != codes::PRIMARY_UNKNOWN)
+            || tokio::time::Instant::now() >= deadline
+        {
+            return Ok(found);
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
 /// What keeps the VM of `row` from moving to `to`. One that is sent there counts as having its copy.
 pub(super) async fn blockers(context: &AgentContext, state: &State, row: &RunVm, to: &Fqdn) -> Prospect {
     let vm = state.vm(row.vm);
@@ -237,7 +254,7 @@ pub(super) async fn blockers(context: &AgentContext, state: &State, row: &RunVm,
             }
             known(blockers)
         }
-        _ => rerouting::prospect(context, state, row.vm, to).await.unwrap_or_else(|silent| known(vec![silent])),
+        _ => patient_prospect(context, state, row.vm, to).await.unwrap_or_else(|silent| known(vec![silent])),
     };
     if !vm.is_home && (vm.peer() != Some(to) || state.home_of(row.vm) != Some(to)) && state.has_vm_itself(row.vm) {
         found.blockers.extend(known_everywhere(&context.node, "another destination for a VM", feature::ORIGINS).err());

@@ -18,6 +18,7 @@ use landfall_store::internal::choices_of;
 use tokio::time::Instant;
 
 use super::large::in_turns;
+use super::storage_faults::damage_at;
 use super::{ask_node, ask_peer, room};
 use crate::codes;
 use crate::decide::keep::dating;
@@ -312,18 +313,23 @@ async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan)
     let (site, force) = (&site, choices_of(state, &plan.run).may_run_twice);
     let waiting =
         plan.run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting && !state.has_vm_itself(row.vm));
-    let asked = waiting.map(|row| async { (ask_peer(node, site, &question::runs(row.vm), DEADLINE).await, row) });
-    for (runs, row) in in_turns(asked.collect()).await {
+    let asked = waiting.map(|row| async {
+        let question = question::runs(row.vm);
+        (tokio::join!(ask_peer(node, site, &question, DEADLINE), damage_at(node, site, row.vm)), row)
+    });
+    for ((runs, damage), row) in in_turns(asked.collect()).await {
         let note = match runs {
             Ok(Some(true)) if !force => {
-                leave_out(
-                    row,
-                    Refusal::new(Class::Refused, codes::PRIMARY_RUNS, format!("it runs at {site}")).remedy(&planned),
-                );
+                let running =
+                    Refusal::new(Class::Refused, codes::PRIMARY_RUNS, format!("it runs at {site}")).remedy(&planned);
+                leave_out(row, damage.unwrap_or(running));
                 continue;
             }
             Ok(Some(true)) => format!("it runs at {site}: it will run twice"),
-            Ok(Some(false)) => format!("it is off at {site}, which answers: a planned failover would lose nothing"),
+            Ok(Some(false)) => damage.map_or_else(
+                || format!("it is off at {site}, which answers: a planned failover would lose nothing"),
+                |why| why.message,
+            ),
             _ => format!("{site} answers, but cannot say whether it runs"),
         };
         plan.notes.push((row.vm, note));

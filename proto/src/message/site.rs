@@ -76,6 +76,8 @@ pub enum SiteRequest {
     Takeover(Form<8>, VmId, bool),
     /// As `Failback`, with options. The flag asks only for the plan.
     FailbackWith(Form<8>, Box<SiteRun>, bool, crate::internal::RunChoices),
+    /// Refuse if a disk of this VM is unreadable.
+    CheckStorage(Form<8>, VmId),
 }
 
 /// A run as it would begin, with what a person should know before.
@@ -184,6 +186,8 @@ pub enum MemberRequest {
     LastRun(Form<8>, VmId),
     /// Which of your other VMs use these images of this VM?
     ImageUsers(Form<8>, VmId, Vec<crate::internal::SharedFile>),
+    /// Refuse if damaged or full storage keeps this VM from making a recovery point.
+    CheckStorage(Form<8>, VmId),
 }
 
 /// An export or a seed that is under way.

@@ -160,6 +160,8 @@ fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMil
     let progress = &row.progress;
     let ready_seconds = progress.started_at.zip(progress.proof.as_ref()).map(|(start, (at, _))| seconds(start, *at));
     let if_died = progress.taken_at.zip(silent_since).and_then(|(taken_at, since)| loss_if_died(taken_at, since));
+    let way_out =
+        progress.fault.as_ref().filter(|fault| fault.code == codes::DISK_DAMAGED && progress.step == RunStep::LeftOut);
     RunVmStatus {
         uuid: row.vm,
         name: row.name.to_string(),
@@ -180,7 +182,7 @@ fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMil
         proof: progress.proof.as_ref().map(|(_, proof)| proof.clone()),
         verify_seconds: progress.verified.map(|(_, millis)| millis.div_ceil(1000)),
         branch: progress.branch.map(|branch| branch.to_string()),
-        notes: progress.note.iter().cloned().collect(),
+        notes: progress.note.iter().cloned().chain(way_out.and_then(|fault| fault.remedy.clone())).collect(),
         obstacle: progress.obstacle.as_ref().map(|(obstacle, _)| obstacle.clone().into()),
         fault: progress.fault.clone().map(Into::into),
     }

@@ -2,27 +2,26 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest};
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::SenderFigures;
 use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_vm::instant::Note;
+use landfall_vm::launching::Starter;
+use landfall_vm::naming;
+use landfall_vm::service::PACEMAKER_GROUP;
 
 use crate::codes;
 use crate::decide::failover::{admission, obstacles, paused};
 use crate::failover::admission::{Start, peer};
-use crate::node::Node;
-use crate::node::{notes, question, sightings};
+use crate::node::{Node, notes, question, sightings};
 use crate::send::left_out;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use crate::vms::status::notes::ending_snapshots;
 use crate::vms::status::reports::if_down;
-use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest};
-use landfall_vm::instant::Note;
-use landfall_vm::launching::Starter;
-use landfall_vm::naming;
-use landfall_vm::service::PACEMAKER_GROUP;
 
 /// How long the VM's node may take to ask its hypervisor for the VM's state.
 const NOTES_DEADLINE: Duration = Duration::from_secs(10);
@@ -84,6 +83,10 @@ pub(crate) async fn prepare_there(
     }
     let (notes, figures, silence) =
         tokio::join!(sender_notes(node, primary), sender_figures(context, primary), sightings::silence(node));
+    if let Some(damage) = crate::site::storage_faults::damage(context, vm).await {
+        (plan.loss_seconds, plan.loss_bytes) = (None, None);
+        return blockers.push(damage);
+    }
     let left_out = figures.as_ref().and_then(|figures| figures.reading.0.left_out.as_ref());
     blockers.extend(left_out.map(|reason| left_out::obstacle(primary, reason)));
     match figures.and_then(|figures| figures.fault) {

@@ -10,8 +10,8 @@ use super::Prepared;
 use crate::codes;
 use crate::decide::operations::silence;
 use crate::node::heard::is_heard;
-use crate::node::peers;
-use crate::node::question;
+use crate::node::{peers, question};
+use crate::site::storage_faults::damage_at;
 use crate::vms::context::AgentContext;
 
 /// Asks the primary's site, and puts what that shows into the plan.
@@ -25,7 +25,13 @@ pub(super) async fn ask(
     let (site, name, asked_at) = (&replica.primary, &replica.vm.name, Instant::now());
     let Some(peer) = state.peers.get(site) else { return };
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
-    let found = match peers::first_answer(&context.node, peer, &question::runs(replica.vm.id)).await {
+    let runs = peers::first_answer(&context.node, peer, &question::runs(replica.vm.id)).await;
+    let damage = if matches!(runs, Ok(Ok(Some(_)))) && !force {
+        damage_at(&context.node, site, replica.vm.id).await
+    } else {
+        None
+    };
+    let found = match runs {
         Ok(Ok(Some(true))) if force => Ok(format!("the VM runs at {site}: it will run twice")),
         Ok(Ok(Some(true))) => Err(refusal(codes::PRIMARY_RUNS, format!("{name} runs at {site}, which answers"))
             .remedy("run `landfall failover planned VM` at the primary's site; with --force, the VM runs twice")),
@@ -45,6 +51,15 @@ pub(super) async fn ask(
             count_as_dead(context, site, prepared);
             Ok(format!("{site} does not answer: it is unknown whether the VM is off there"))
         }
+    };
+    // A planned failover is no alternative then.
+    let found = match damage {
+        Some(why) => found.map(|_| why.message.clone()).map_err(|runs| Refusal {
+            message: format!("{}; {}", runs.message, why.message),
+            remedy: why.remedy,
+            ..runs
+        }),
+        None => found,
     };
     match found {
         Ok(warning) => prepared.plan.warnings.push(warning),
