@@ -45,6 +45,7 @@ landfall_proto::declare_codes! {
     GIVEN_BACK = "given_back", Stays, "The VM did not start on its new host, and has returned to where it was.";
     HOLDER_SILENT = "holder_silent", Stays, "The replica's host does not report.";
     IDENTITY_TWICE = "identity_twice", Stays, "Two machines use the key of one host.";
+    IMAGES_NEWER = "images_newer", Stays, "A failback has left images at a full site that are newer than all its recovery points.";
     IMAGES_REDEFINED = "images_redefined", Stays, "The VM's definition at home no longer names the images that its failback has written, or one of them has changed.";
     INITIAL_COPY_INCOMPLETE = "initial_copy_incomplete", Stays, "The first copy is not complete.";
     INITIAL_COPY_SCHEDULED = "initial_copy_scheduled", Passes, "The first copy begins later.";
@@ -111,6 +112,7 @@ landfall_proto::declare_codes! {
     ROOM_SHORT = "room_short", Stays, "The storage lacks room for a failover.";
     RUN_GIVEN_UP = "run_given_up", Stays, "A run was taken back because it could not go on, or one of your steps has failed in it.";
     RUN_LOST = "run_lost", Stays, "The host of a failed-over VM no longer has its images.";
+    RUN_STALLED = "run_stalled", Stays, "A VM has blocked a run for more than five minutes.";
     RUN_TOO_LARGE = "run_too_large", Stays, "More VMs replicate than one run takes.";
     RUNS_FROM_LATER = "runs_from_later", Stays, "The VM is at this site already, with writes from after that time.";
     RUNS_TWICE = "runs_twice", Stays, "The VM runs at both sites.";
@@ -134,6 +136,7 @@ landfall_proto::declare_codes! {
     TIME_SHOWN_TWICE = "time_shown_twice", Stays, "The clock of the replica's host was set back, so that time does not name one state.";
     TOO_FEW_ISSUERS = "too_few_issuers", Stays, "Too few hosts can receive the new CA's key.";
     TRANSIENT_OFF = "transient_off", Stays, "The VM is transient and off. Its last writes are sent once it starts.";
+    UNDO_PENDING = "undo_pending", Passes, "A restore is still uploading the VM's present state. `--no-undo` skips that.";
     UNKNOWN_STORAGE = "unknown_storage", Stays, "A rule names a storage location that no host has.";
     UNREACHABLE_CONTROL = "unreachable_control", Stays, "One host cannot reach the control port of another.";
     UNREACHABLE_DATA = "unreachable_data", Stays, "One host cannot reach the data port of another.";

@@ -59,6 +59,9 @@ pub(super) fn of(context: &AgentContext, vm: VmId) -> Signs {
     let left_out = leaving.zip(left_out).map(|(primary, reason)| left_out::obstacle(primary, reason));
     let not_sending = leaving.and_then(paused).or(left_out).or(sender.and_then(|sender| sender.fault));
     let home = context.failover.home_signs(vm);
+    let waits_for_backlog =
+        !run.arrives && row.progress.step < RunStep::Stopping && (is_outbound || run.goal == Goal::Move);
+    let not_sending = not_sending.or_else(|| context.senders.backlog(vm).filter(|_| waits_for_backlog));
     Signs {
         step: figures.step,
         running: running.filter(|running| *running || !may_start_again),

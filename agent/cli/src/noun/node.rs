@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 
 use clap::Subcommand;
 use hyper::Method;
+use landfall_api::client::route;
+use landfall_api::shapes::node::{NodeDetail, NodeDrained, NodeRemoved, NodeState, NodeStatus};
+use landfall_api::shapes::restart::Restart;
 use landfall_proto::id::NodeName;
 
 use crate::amount::{HOUR, MINUTE, Waiting, bytes, query};
@@ -11,9 +14,6 @@ use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::summary::{Summary, counted};
 use crate::table::{Facts, Table, ToText, or_dash, printable, word};
-use landfall_api::client::route;
-use landfall_api::shapes::node::{NodeDetail, NodeDrained, NodeRemoved, NodeState, NodeStatus};
-use landfall_api::shapes::restart::Restart;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -63,7 +63,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::List => session.read::<Vec<NodeStatus>>("/v1/nodes").await,
         Verb::Show { node } => session.read::<NodeDetail>(&route(&["nodes", node.as_str()])).await,
         Verb::Remove { node, waiting } => {
-            let wait = waiting.limit();
+            let wait = waiting.for_transfer(session);
             let path = route(&["nodes", node.as_str()]) + &query(wait);
             let answer = session.ask(Method::DELETE, &path, None::<&()>, wait, "removing").await?;
             session.print::<NodeRemoved>(&answer)

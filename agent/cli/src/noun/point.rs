@@ -4,15 +4,6 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use hyper::Method;
-use landfall_proto::message::control::PointState;
-
-use super::point_remove::{self, Removal};
-use super::rewind::{self, Chosen, Creation, Listing};
-use crate::amount::{HOUR, Waiting, bytes, folder, timeout};
-use crate::session::{Ended, Session};
-use crate::style::Style;
-use crate::summary::{Summary, vm_argument};
-use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
 use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::branch::{BranchExport, BranchExported};
@@ -22,6 +13,15 @@ use landfall_api::shapes::point::{
 };
 use landfall_api::shapes::site::{GuestFiles, PointFiles};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::message::control::PointState;
+
+use super::point_remove::{self, Removal};
+use super::rewind::{self, Chosen, Creation, Listing};
+use crate::amount::{HOUR, Waiting, bytes, folder, timeout};
+use crate::session::{Ended, Session};
+use crate::style::Style;
+use crate::summary::{Summary, vm_argument};
+use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -123,7 +123,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             })
         }
         Verb::Verify { vm, point, waiting } => {
-            let request = PointVerify { point, wait_seconds: waiting.limit() };
+            let request = PointVerify { point, wait_seconds: waiting.for_transfer(session) };
             let path = route(&["vms", &vm.to_string(), "points", "verify"]);
             let answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, "verifying").await?;
             session.report(&answer, |PointProof { uuid, point, bytes: size, copies, .. }| {

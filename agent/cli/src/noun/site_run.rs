@@ -165,7 +165,12 @@ async fn follow(mut run: RunStatus, session: &mut Session<'_>) -> Result<RunStat
             run.vms.iter().filter(|vm| !matches!(vm.step, RunStep::Waiting | RunStep::LeftOut) || vm.obstacle.is_some())
         {
             let held = vm.obstacle.as_ref().map(|obstacle| format!(", but {}", obstacle.message)).unwrap_or_default();
-            let line = printable(&format!("{:width$}  {}{held}", vm.name, vm.words));
+            let remedy = vm
+                .obstacle
+                .as_ref()
+                .and_then(|obstacle| Some(format!("; {}", obstacle.remedy.as_ref()?)))
+                .unwrap_or_default();
+            let line = printable(&format!("{:width$}  {}{held}{remedy}", vm.name, vm.words));
             if said.insert(vm.uuid, line.clone()).as_ref() != Some(&line) {
                 session.console().hint(&format!("{}  {line}", jiff::Zoned::now().strftime("%T")));
             }

@@ -2,18 +2,6 @@
 
 use clap::Subcommand;
 use hyper::Method;
-use landfall_proto::Refusal;
-use landfall_proto::id::{DiskTarget, NodeName};
-use landfall_proto::model::{Bandwidth, Frequency};
-
-use super::vm_brief;
-use super::{rewind, vm_pause, vm_restore};
-use crate::amount::{HOUR, MINUTE, Waiting, duration, query};
-use crate::moment;
-use crate::peer_name::PeerName;
-use crate::session::{Ended, Session};
-use crate::summary::{Summary, vm_argument};
-use crate::table::word;
 use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::disabled::VmDisabled;
@@ -24,6 +12,17 @@ use landfall_api::shapes::vm::{
     RecoveryPoints, VmDetail, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmStatus, replication_target,
 };
 use landfall_api::shapes::vm_set::VmSet;
+use landfall_proto::Refusal;
+use landfall_proto::id::{DiskTarget, NodeName};
+use landfall_proto::model::{Bandwidth, Frequency};
+
+use super::{rewind, vm_brief, vm_pause, vm_restore};
+use crate::amount::{HOUR, MINUTE, Waiting, duration, query};
+use crate::moment;
+use crate::peer_name::PeerName;
+use crate::session::{Ended, Session};
+use crate::summary::{Summary, vm_argument};
+use crate::table::word;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -245,7 +244,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 take_over,
                 untracked,
                 decrypted,
-                wait_seconds: waiting.limit(),
+                wait_seconds: waiting.for_transfer(session),
             };
             enable(&vm, &request, recovery_points, session).await
         }
@@ -257,11 +256,12 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::Move { vm, to, restart: true, overcommit, waiting } => {
             let mut request = Restart::default();
             request.overcommit = overcommit;
-            (request.vm, request.to, request.wait_seconds) = (Some(vm.to_string()), Some(to), waiting.limit());
+            (request.vm, request.to, request.wait_seconds) =
+                (Some(vm.to_string()), Some(to), waiting.for_transfer(session));
             super::restart::move_vm(request, session).await
         }
         Verb::Move { vm, to, restart: false, waiting, .. } => {
-            move_replica(&vm, VmMove { to, wait_seconds: waiting.limit() }, session).await
+            move_replica(&vm, VmMove { to, wait_seconds: waiting.for_transfer(session) }, session).await
         }
         Verb::Pause(asked) => vm_pause::run(asked, session).await,
         Verb::Resume { vm } => change(session, Method::POST, &at(&vm, &["resume"]), "replication is resumed").await,

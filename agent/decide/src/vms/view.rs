@@ -17,6 +17,7 @@ use super::next_step::{Observed, command, next_step};
 use super::reason::{Reasons, Verdict};
 use crate::codes;
 use crate::operations::causes::span;
+use crate::site::run::obstacles::stalled;
 
 /// The reasons that only say where a VM is. Their remedy is its next step.
 const OF_PHASE: [&str; 6] = [
@@ -68,7 +69,7 @@ pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
     };
     let replication = without_node(state, vm, replication);
     let sender_is_down = replication.details.iter().any(says_down);
-    let mut verdict = in_phase(state, vm, reports, replication);
+    let mut verdict = with_stalled_run(state, vm.id, in_phase(state, vm, reports, replication));
     if reports.runs_twice {
         let mut reasons = Reasons::of(vm.id);
         let name = vm.spec().map_or("it", |spec| spec.name.as_str());
@@ -170,6 +171,20 @@ pub fn step<'a>(vm: &VmRecord<'_>, run: Option<&'a RunFigures>) -> &'a str {
         VmRecord { .. } => (Step::None, true),
     };
     run.map(|run| run.step.as_str()).filter(|step| !is_final && !step.is_empty()).unwrap_or(committed.word())
+}
+
+/// Adds an alert to the `verdict` of a VM that blocks a run.
+fn with_stalled_run(state: &State, vm: VmId, verdict: Verdict) -> Verdict {
+    let Some(why) = state.site.run_of(vm).and_then(|(run, row)| stalled(state, run, row)) else { return verdict };
+    let mut reasons = Reasons::of(vm);
+    reasons.critical(
+        codes::RUN_STALLED,
+        format!("it blocks a run, because {}", why.message),
+        "landfall site status".to_owned(),
+    );
+    reasons.mended_by(why.remedy);
+    reasons.extend(verdict.details);
+    reasons.verdict(verdict.state)
 }
 
 /// The verdict in the VM's phase. As in Hyper-V, a failover is a Warning until its replication is reversed.

@@ -4,6 +4,7 @@
 
 mod moving;
 pub mod moving_in;
+pub mod obstacles;
 pub mod repeating;
 pub mod restoring;
 mod rounds;
@@ -241,9 +242,10 @@ impl Situation<'_> {
     /// Records what holds a VM up, and fails it once that has lasted for `minutes`.
     fn held_up(&self, row: &RunVm, obstacle: &Refusal, minutes: u64) -> Option<Order> {
         match &row.progress.obstacle {
-            Some((known, since)) if known.code == obstacle.code => {
-                self.fail(row, obstacle.clone()).filter(|_| self.has_passed(*since, minutes))
-            }
+            Some((known, since)) if obstacles::is_same(known, obstacle) => self
+                .fail(row, obstacle.clone())
+                .filter(|_| self.has_passed(*since, minutes))
+                .or_else(|| self.flag_stall(row, minutes)),
             _ => advance(row, Progress { obstacle: Some((obstacle.clone(), self.now)), ..row.progress.clone() }, None),
         }
     }

@@ -8,6 +8,7 @@ use landfall_proto::message::site::Signs;
 use landfall_proto::model::{FailoverStep, Goal, Progress, PromotionState, RunStep, RunVm, SiteRun};
 use landfall_store::state::{Phase, departure_in};
 
+use super::obstacles::of_peer;
 use super::{
     FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, Other, SILENT_MINUTES, Situation, advance, ended_otherwise, failure,
     last_step, node_silent, see_status,
@@ -146,6 +147,9 @@ impl Situation<'_> {
                 )
             }
             RunStep::Prepared if signs.fault.is_none() && self.silence(FAULT_MINUTES).is_none() => {
+                if let Some(obstacle) = self.there(row).and_then(of_peer) {
+                    return self.held_up(row, &obstacle, FOR_EVER);
+                }
                 let percent = self.there(row).and_then(|there| there.percent);
                 advance(row, Progress { percent, obstacle: None, ..row.progress.clone() }, None)
             }
@@ -173,7 +177,7 @@ impl Situation<'_> {
     /// VMs stop in reverse boot order, and only if all of them could move now.
     fn may_stop(&self, row: &RunVm) -> bool {
         let is_current = |one: &RunVm| {
-            let is_behind = self.there(one).is_some_and(|there| there.percent.is_some() || there.obstacle.is_some());
+            let is_behind = self.there(one).is_some_and(|there| there.percent.is_some() || of_peer(there).is_some());
             self.signs.get(&one.vm).is_some_and(|signs| signs.is_sent)
                 && !(is_behind && self.state.outbound(one.vm).is_some())
         };
@@ -247,7 +251,7 @@ impl Situation<'_> {
             _ => {
                 let own =
                     self.signs.get(&row.vm).and_then(|signs| signs.fault.as_ref()).filter(|_| vm.returning.is_some());
-                self.unless(row, own.or(there.obstacle.as_ref().map(|(obstacle, _)| obstacle)), FOR_EVER)
+                self.unless(row, own.or(of_peer(there).as_ref()), FOR_EVER)
             }
         }
     }
@@ -269,6 +273,9 @@ impl Situation<'_> {
             signs.fault.as_ref().filter(|fault| fault.code == codes::TRIAL_PENDING && signs.written_percent.is_none())
         {
             return self.held_up(row, pending, FOR_EVER);
+        }
+        if let Some(fault) = signs.fault.as_ref().filter(|_| signs.written_percent != Some(100)) {
+            return self.held_up(row, fault, FOR_EVER);
         }
         let progress = match signs.written_percent {
             Some(100) => Progress { note: signs.note.clone(), branch: signs.branch, ..self.at(row, RunStep::Prepared) },

@@ -8,6 +8,7 @@ use landfall_store::internal::refuse_takeover;
 use landfall_store::state::departure_in;
 
 use super::moving::PERCENT_STEP;
+use super::obstacles::of_peer;
 use super::{FAULT_MINUTES, FOR_EVER, Order, Situation, advance, ended_otherwise, node_silent};
 use crate::codes;
 use crate::failover::admission;
@@ -72,7 +73,7 @@ impl Situation<'_> {
             };
         }
         if vm.may_run() || vm.is_right_unknown() || there.step < RunStep::Prepared {
-            let obstacle = self.fault_of(row).or(there.obstacle.clone().map(|(obstacle, _)| obstacle));
+            let obstacle = self.fault_of(row).or(of_peer(there));
             return self.unless(row, obstacle.as_ref(), FOR_EVER);
         }
         let node = self.state.members.get(&self.state.inbound_host(row.vm)?).map(|member| member.node.clone());
@@ -90,6 +91,9 @@ impl Situation<'_> {
             }
             Some(fault) => return self.held_up(row, &fault, FAULT_MINUTES),
             None => {}
+        }
+        if let Some(obstacle) = self.there(row).and_then(of_peer).filter(|_| row.progress.step == RunStep::Prepared) {
+            return self.held_up(row, &obstacle, FOR_EVER);
         }
         let signs = self.signs.get(&row.vm)?;
         let percent = Some(signs.written_percent.unwrap_or(0)).filter(|percent| *percent < 100);
