@@ -26,6 +26,7 @@ use landfall_api::shapes::site::{
 };
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::{Caller, WaitSeconds};
+use landfall_proto::internal::RunChoices;
 use landfall_proto::message::site::{FilesRequest, GuestSigns, MemberAnswer, MemberRequest};
 use landfall_proto::model::{SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal};
@@ -139,6 +140,14 @@ impl SiteOperations for Agent {
 
     async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
         commands::status(&self.context()?, run)
+    }
+
+    async fn run_detail(&self, run: RunSelector) -> Result<RunDetail, Refusal> {
+        let context = self.context()?;
+        let mut detail = RunDetail::from(commands::status(&context, run)?);
+        detail.downtime_seconds =
+            detail.run.id.and_then(|id| landfall_store::internal::downtime_seconds(&context.node.state(), id));
+        Ok(detail)
     }
 
     async fn run_in_place(&self, run: RunSelector) -> Result<RunStatus, Refusal> {

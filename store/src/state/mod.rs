@@ -13,6 +13,7 @@ mod cluster;
 pub(crate) mod consent;
 mod debts;
 mod disks;
+pub(crate) mod downtime;
 mod ended_runs;
 mod failed_over;
 mod farewell;

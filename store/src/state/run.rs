@@ -210,6 +210,10 @@ impl State {
             let oldest = self.site.runs.iter().find(|(_, old)| goes(old)).map(|(number, _)| *number);
             oldest.into_iter().for_each(|oldest| self.site.forget_steps(oldest));
             let Some(gone) = oldest.and_then(|oldest| self.site.runs.take(&oldest)) else { return };
+            gone.vms
+                .iter()
+                .filter_map(|row| Some((oldest?, row.vm)))
+                .for_each(|row| _ = self.site.shutdowns.take(&row));
             if self.level >= feature::LARGE_RUNS {
                 self.retain_recovered(&gone);
             }
@@ -278,6 +282,7 @@ impl State {
             Some(FailoverStep::Depart { id }) => progress.failover = Some(*id),
             _ => {}
         }
+        self.record_shutdown(entry, (number, vm), progress.step);
         if let (Goal::Drill, Some((at, _)), Some(started)) = (goal, &progress.proof, progress.started_at)
             && self.replicas.contains(&vm)
         {

@@ -121,6 +121,8 @@ site_tables! {
     44, level 8: pub(super) consents: Table<VmId, BTreeSet<Consent>>,
     /// The options of the runs that are under way, by their numbers.
     45, level 8: pub(super) choices: Table<u64, RunChoices>,
+    /// When each VM of a run was asked to shut down, by the number of the run.
+    46, level 8: pub(super) shutdowns: Table<(u64, VmId), UnixMillis>,
 }
 
 /// The options of a primary that its replica does not have.

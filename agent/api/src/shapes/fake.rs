@@ -97,6 +97,9 @@ macro_rules! for_site {
         async fn site_status(&self) -> Result<SiteStatus, Refusal> {
             panic!("no route leads here")
         }
+        async fn run_status(&self, _: RunSelector) -> Result<RunStatus, Refusal> {
+            panic!("no route leads here")
+        }
         async fn run_begin(&self, _: RunRequest, _: Caller) -> Result<RunStatus, Refusal> {
             panic!("no route leads here")
         }
@@ -196,6 +199,7 @@ answers! { fake, asked;
         unprotected: Vec::new(),
         warnings: Vec::new(),
     };
+    RunDetail => RunStatus::sample(fake, asked).into();
     RunStatus => {
         let run = samples::run_status();
         Self { confirm_with: (asked[0]["dry_run"] == true).then(|| run.from.clone()), ..run }

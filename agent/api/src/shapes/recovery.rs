@@ -51,3 +51,22 @@ pub struct RestoreStart {
     /// The folder on the VM's host for the images that replace damaged ones.
     pub image_dir: Option<PathBuf>,
 }
+
+/// A [`RunStatus`] with further results. Its JSON is one object with the fields of both.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct RunDetail {
+    /// The run.
+    #[serde(flatten)]
+    pub run: RunStatus,
+    /// The longest time from a VM's shutdown until it was ready again. Left out if the run has restarted no VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub downtime_seconds: Option<u64>,
+}
+
+impl From<RunStatus> for RunDetail {
+    fn from(run: RunStatus) -> Self {
+        Self { run, downtime_seconds: None }
+    }
+}

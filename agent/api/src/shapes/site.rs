@@ -39,6 +39,8 @@ macro_rules! declare {
 
             /// [`Self::site_overview`] without the verdicts.
             async fn site_status(&self) -> Result<SiteStatus, Refusal>;
+            /// [`Self::run_detail`] without the downtime.
+            async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal>;
             /// [`Self::run_start`] without its further options.
             async fn run_begin(&self, request: RunRequest, caller: Caller) -> Result<RunStatus, Refusal>;
         }

@@ -295,7 +295,7 @@ macro_rules! site_operations {
         call vms_restart(body request: Restart) -> Result<Vec<RestartedVm>, Refusal> { Err(not_supported()) }
         /// How far a run is.
         GET "/v1/site/runs/{run}" => "site status ID"
-        call run_status(path run: RunSelector) -> Result<RunStatus, Refusal>;
+        call run_detail(path run: RunSelector) -> Result<RunDetail, Refusal> { Ok(self.run_status(run).await?.into()) }
         /// Takes a run back.
         POST "/v1/site/runs/{run}/cancel" => "site cancel"
         call run_cancel(path run: RunSelector, body request: RunCancel) -> Result<RunStatus, Refusal>;

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use clap::Args;
 use hyper::Method;
+use landfall_api::client::Answer;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::next::Phase;
+use landfall_api::shapes::recovery::{FailbackStart, RunDetail};
 use landfall_api::shapes::run::{
     RunCancel, RunRequest, RunResult, RunSelector, RunStart, RunState, RunStatus, RunStep,
 };
@@ -111,7 +113,8 @@ pub(super) async fn cancel(
         return session.print::<RunStatus>(&answer);
     }
     let ended = follow(answer.shape()?, session).await?;
-    let faults = ended.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(site_text::fault_of).collect();
+    let faults =
+        ended.run.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(site_text::fault_of).collect();
     finish(&ended, faults, session)
 }
 
@@ -133,8 +136,8 @@ pub(super) async fn first_points(limit: WaitSeconds, session: &mut Session<'_>) 
 /// Exits with 1 unless the run succeeds.
 pub(super) async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result<(), Ended> {
     let ended = follow(begun, session).await?;
-    let of_vms = ended.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::fault_of);
-    let faults = match (ended.state, &ended.fault) {
+    let of_vms = ended.run.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::fault_of);
+    let faults = match (ended.run.state, &ended.run.fault) {
         (RunState::Cancelled, _) => {
             vec![Refusal::new(Class::Failed, codes::CANCELLED, "another command has cancelled the run")]
         }
@@ -148,19 +151,27 @@ pub(super) async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result
     finish(&ended, faults, session)
 }
 
-fn finish(ended: &RunStatus, faults: Vec<Refusal>, session: &mut Session<'_>) -> Result<(), Ended> {
+impl ToText for RunDetail {
+    fn text(&self, style: &crate::style::Style) -> String {
+        self.run.text(style)
+    }
+}
+
+fn finish(ended: &RunDetail, faults: Vec<Refusal>, session: &mut Session<'_>) -> Result<(), Ended> {
     session.show(ended)?;
     if faults.is_empty() { Ok(()) } else { Err(Ended::Failed(faults)) }
 }
 
 /// Tells a person each change of a VM until the run has its result.
-async fn follow(mut run: RunStatus, session: &mut Session<'_>) -> Result<RunStatus, Ended> {
+async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, Ended> {
     let (path, mut said, mut heard) = (path(RunSelector(run.id), ""), BTreeMap::new(), Instant::now());
     if run.state == RunState::Running {
         session.console().hint("Ctrl-C stops only this display. `landfall site cancel` takes the run back.");
     }
     let width = run.vms.iter().map(|vm| vm.name.chars().count()).max().unwrap_or_default().min(24);
-    while run.state == RunState::Running {
+    let mut detail = RunDetail::from(run);
+    while detail.run.state == RunState::Running {
+        let run = &detail.run;
         for vm in
             run.vms.iter().filter(|vm| !matches!(vm.step, RunStep::Waiting | RunStep::LeftOut) || vm.obstacle.is_some())
         {
@@ -177,7 +188,7 @@ async fn follow(mut run: RunStatus, session: &mut Session<'_>) -> Result<RunStat
         }
         tokio::time::sleep(POLL).await;
         match session.fetch(&path).await {
-            Ok(now) => (run, heard) = (now, Instant::now()),
+            Ok(now) => (detail, heard) = (now, Instant::now()),
             // An agent that has just started does not know the run yet.
             Err(_) if heard.elapsed() < AGENT_PATIENCE => {}
             Err(refusal) => {
@@ -185,5 +196,5 @@ async fn follow(mut run: RunStatus, session: &mut Session<'_>) -> Result<RunStat
             }
         }
     }
-    Ok(run)
+    Ok(detail)
 }

@@ -6,6 +6,7 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::downtime_seconds;
 use landfall_store::state::departure_in;
 
 use super::run::obstacles::stalled;
@@ -94,6 +95,9 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
         Some(row) => summary_of_restore(run, row, status.state, state.primaries.contains(&row.vm)),
         None => summary(run, &status),
     };
+    let downtime = id.and_then(|id| downtime_seconds(state, id)).filter(|_| status.state != RunState::Running);
+    let which = if run.taking_part().count() > 1 { "longest " } else { "" };
+    status.summary.extend(downtime.map(|seconds| format!(" The {which}downtime was {}.", exact(seconds))));
     status
 }
 

@@ -1,0 +1,26 @@
+//! For how long a move, a failback or a restore has kept its VMs down.
+
+use landfall_proto::feature;
+use landfall_proto::id::VmId;
+use landfall_proto::model::{RunStep, RunVm};
+
+use super::{Entry, State};
+
+/// The longest time in the run `number` from a VM's shutdown until its guest answered, or else until its start.
+pub fn downtime_seconds(state: &State, number: u64) -> Option<u64> {
+    let of_vm = |row: &RunVm| {
+        let up = row.progress.proof.as_ref().map(|(at, _)| *at).or(row.progress.started_at)?;
+        Some(up.0.saturating_sub(state.site.shutdowns.get(&(number, row.vm))?.0).div_ceil(1000))
+    };
+    state.site.runs.get(&number)?.taking_part().filter_map(of_vm).max()
+}
+
+impl State {
+    /// The VM of a run has reached `step`.
+    pub(super) fn record_shutdown(&mut self, entry: Entry, row: (u64, VmId), step: RunStep) {
+        let is_down = matches!(step, RunStep::Stopping | RunStep::Stopped);
+        if is_down && self.level >= feature::RECOVERY && !self.site.shutdowns.contains(&row) {
+            self.site.shutdowns.put(row, entry.at);
+        }
+    }
+}
