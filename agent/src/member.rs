@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use landfall_api::events::{Events, Happening};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Calls;
 use landfall_proto::endpoint::TurnedAway;
@@ -21,6 +22,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::consensus::{self, Consensus};
 use landfall_store::kv::{Health, Kv};
+use landfall_vm::config::NodeConfig;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -32,37 +34,28 @@ use crate::cluster::membership::{
     gossiping, group, readdressing, renewal, returning, rollback, rotation, trust_view, twins,
 };
 use crate::cluster::owner;
-use crate::cluster::owner::draining;
-use crate::cluster::owner::farewells;
-use crate::cluster::owner::flapping;
-use crate::cluster::owner::levels;
-use crate::cluster::owner::loss;
+use crate::cluster::owner::{draining, farewells, flapping, levels, loss};
 use crate::codes;
 use crate::decide::cluster::node_loss::DownSince;
 use crate::failover::Failover;
 use crate::failover::two_versions::rights;
 use crate::gossip::GossipInbox;
-use crate::keep::copies;
 use crate::keep::receive::Receiver;
-use crate::keep::replicas::Replicas;
-use crate::keep::replicas::leftovers;
-use crate::keep::transfer;
+use crate::keep::replicas::{Replicas, leftovers};
+use crate::keep::{copies, transfer};
 use crate::node::confirm::Confirmed;
 use crate::node::exclusion::Exclusion;
 use crate::node::gate::Gate;
 use crate::node::lease::Owner;
-use crate::node::peers;
 use crate::node::placements::Placements;
 use crate::node::propose::Proposer;
 use crate::node::tasks::TaskSet;
 use crate::node::vm_side::VmSide;
 use crate::node::workers::Supervisor;
-use crate::node::{Handles, Node};
+use crate::node::{Handles, Node, peers};
 use crate::send::senders::Senders;
 use crate::serve::{self, Services};
 use crate::vms::context::AgentContext;
-use landfall_api::events::{Events, Happening};
-use landfall_vm::config::NodeConfig;
 
 /// What a membership needs.
 pub struct MemberSetup {
@@ -216,7 +209,8 @@ impl Membership {
         let membership =
             Self { enrolment, control: control.clone(), kv: store, tasks, broken: watch::Sender::new(None) };
         let confirmed = Confirmed::new(Arc::clone(&node.outside.clock), timing.lease());
-        let receiver = Receiver::new(node.clone(), control.replicas.clone(), confirmed.clone());
+        let receiver =
+            Receiver::new(node.clone(), control.replicas.clone(), control.senders.clone(), confirmed.clone());
         let gossip = GossipInbox::new(Arc::clone(&node.outside.clock));
         let services = services_of(control, &gossip, &receiver, &identity_files);
         membership.start_vital_workers(health);

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::message::rounds::OldCopyBranch;
+use crate::model::{DiskSpec, PointName, PromotionId};
+
 /// Something that a failback does to a VM only if an operator at its home has allowed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Consent {
@@ -49,3 +52,6 @@ pub struct RunChoices {
     /// The plan of a failback has announced that it reads the disks of running VMs.
     pub reads_live_disks: bool,
 }
+
+/// Stands in for the branch of images that need none: an operator has discarded their content, or a point has it.
+pub const NO_BRANCH: OldCopyBranch = OldCopyBranch { id: PromotionId(0), was_sent: true, is_whole: true };

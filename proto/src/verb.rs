@@ -235,7 +235,7 @@ impl Verb {
         match hello {
             Hello::Send { .. } | Hello::Fetch(..) | Hello::FetchFrom(..) | Hello::Rounds(..) => Self::Send,
             Hello::Copy { .. } => Self::Copy,
-            Hello::Pass(_) | Hello::SendOwn { .. } => Self::Pass,
+            Hello::Pass(_) | Hello::SendOwn { .. } | Hello::Branch(..) => Self::Pass,
             Hello::Leaves { .. } => Self::Leaves,
         }
     }

@@ -65,6 +65,8 @@ pub enum Hello {
     Rounds(Form<7>, VmId),
     /// As `Fetch`, from a place on.
     FetchFrom(Form<7>, Box<FetchHello>, FetchPlace, FetchUse),
+    /// The holder passes the upload of this VM's old copy on to the host of the second copy.
+    Branch(Form<8>, VmId),
 }
 
 /// The answer to [`Hello`].

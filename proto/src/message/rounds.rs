@@ -45,6 +45,8 @@ pub enum RoundRequest {
     Verify,
     /// The old copy is about to be overwritten. Refused unless this branch is whole.
     Overwrite(PromotionId),
+    /// The upload will have this many bytes. Refused unless they fit.
+    Reserve(Form<8>, u64),
 }
 
 /// What home has of one leaf.

@@ -70,6 +70,15 @@ impl State {
         let Some(branch) = self.site.overwritten.get(&vm).filter(|_| !self.site.taken_over.contains(&vm)) else {
             return Ok(());
         };
+        if *branch == landfall_proto::internal::NO_BRANCH.id {
+            return Err(Refusal::new(
+                Class::Refused,
+                codes::OLD_COPY_OVERWRITTEN,
+                format!("a failback has discarded the old copy of VM {vm}"),
+            )
+            .field("vm")
+            .remedy("`landfall site failback` brings the VM home as it is now"));
+        }
         let message =
             format!("a failback has overwritten the old copy of VM {vm}; branch {branch} here keeps what that held");
         Err(Refusal::new(Class::Refused, codes::OLD_COPY_OVERWRITTEN, message).field("vm").remedy(format!(

@@ -20,6 +20,11 @@ pub trait Holder {
     /// One answer for each request. A refusal among them is the error.
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal>;
 
+    /// Whether it wants the size of an upload beforehand.
+    fn sizes_uploads(&self) -> bool {
+        false
+    }
+
     /// The same for one.
     fn ask_one(&mut self, request: RoundRequest) -> Result<RoundAnswer, Refusal> {
         self.ask(vec![request])?.pop().ok_or_else(unexpected)
@@ -37,11 +42,18 @@ pub(super) type Each<'a> = &'a mut dyn FnMut(&mut dyn Holder, &[u64]) -> Result<
 pub(super) struct Comparing<'a> {
     pub(super) target: &'a DiskTarget,
     pub(super) index: &'a HashIndex,
+    /// Where the comparison ends. An image may be larger than the disk of the point.
+    pub(super) bytes: u64,
     /// Whether all before this offset has been dealt with.
     pub(super) is_done: &'a dyn Fn(u64) -> bool,
 }
 
-impl Comparing<'_> {
+impl<'a> Comparing<'a> {
+    /// Compares all that `index` covers.
+    pub(super) fn whole(target: &'a DiskTarget, index: &'a HashIndex) -> Self {
+        Self { target, index, bytes: index.disk_bytes(), is_done: &|_| false }
+    }
+
     /// Returns whether it has reached the end of the disk.
     pub(super) fn run(&self, holder: &mut dyn Holder, each: Each<'_>) -> Result<bool, Refusal> {
         let above: Vec<u64> = (0..self.index.disk_bytes().div_ceil(HASHES * SECTION_BYTES)).collect();
@@ -83,7 +95,8 @@ impl Comparing<'_> {
                 // An overlay shows zeroes where its base ends.
                 let other = theirs.next().unwrap_or_else(|| zeroes::node(disk_bytes, node_bytes, node));
                 let end = node * node_bytes + tree::node_length(disk_bytes, node_bytes, node);
-                differing.extend((ours != other && !(self.is_done)(end)).then_some(node));
+                differing
+                    .extend((ours != other && node * node_bytes < self.bytes && !(self.is_done)(end)).then_some(node));
             }
         }
         Ok(differing)

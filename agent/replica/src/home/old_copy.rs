@@ -1,6 +1,7 @@
 //! Has the other site keep what the images hold, before they are overwritten (R15). Only what it lacks is uploaded.
 
 use landfall_proto::id::DiskTarget;
+use landfall_proto::level::Form;
 use landfall_proto::message::data::{Content, DataRequest, Extent};
 use landfall_proto::message::rounds::{OldCopyBranch, RoundAnswer, RoundRequest};
 use landfall_proto::model::DiskSpec;
@@ -39,6 +40,10 @@ impl HomeDisks {
         let RoundAnswer::Branch(branch) = holder.ask_one(RoundRequest::OpenBranch { disks, are_recent })? else {
             return Err(unexpected());
         };
+        if holder.sizes_uploads() && !branch.is_whole {
+            let bytes = kept.iter().map(|disk| self.upload_bytes(&disk.image, holder)).sum::<Result<_, _>>()?;
+            holder.ask_one(RoundRequest::Reserve(Form, bytes))?;
+        }
         let mut done =
             self.uploaded.take().filter(|(id, _)| *id == branch.id).map(|(_, done)| done).unwrap_or_default();
         for (number, HomeDisk { image, .. }) in (0..).zip(&kept).filter(|_| !branch.is_whole) {
@@ -66,6 +71,20 @@ impl HomeDisks {
         self.save()
     }
 
+    /// The space that `image` takes in a branch: its leaves that differ from the open point, unless they are zeroes.
+    fn upload_bytes(&self, image: &Image, holder: &mut dyn Holder) -> Result<u64, Refusal> {
+        let index = self.index(&image.target)?;
+        let mut bytes = 0;
+        Comparing::whole(&image.target, &index).run(holder, &mut |_, leaves| {
+            for leaf in leaves {
+                bytes += LEAF_BYTES
+                    * u64::from(index.read(*leaf, 1)? != [crate::image::zeroes::node(image.bytes, LEAF_BYTES, *leaf)]);
+            }
+            Ok(true)
+        })?;
+        Ok(bytes)
+    }
+
     fn upload(
         &self,
         disk: u16,
@@ -78,7 +97,7 @@ impl HomeDisks {
         let index = self.index(&image.target)?;
         let mut opened = None;
         let comparing =
-            Comparing { target: &image.target, index: &index, is_done: &|end| before.has_passed(disk, end) };
+            Comparing { is_done: &|end| before.has_passed(disk, end), ..Comparing::whole(&image.target, &index) };
         let mut send = |holder: &mut dyn Holder, leaves: &[u64]| {
             let content = match &opened {
                 Some(content) => content,

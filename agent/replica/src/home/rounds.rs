@@ -52,14 +52,22 @@ pub(super) struct OpenLog {
 }
 
 /// A disk whose image differs from a point.
-struct Due {
-    number: u16,
-    image: Image,
-    from: Root,
+pub(super) struct Due {
+    pub(super) number: u16,
+    pub(super) image: Image,
+    pub(super) from: Root,
     to: Root,
+    /// The size of the point's disk.
+    bytes: u64,
 }
 
-fn requests(
+impl Due {
+    pub(super) fn comparing<'a>(&'a self, index: &'a HashIndex) -> Comparing<'a> {
+        Comparing { bytes: self.bytes, ..Comparing::whole(&self.image.target, index) }
+    }
+}
+
+pub(super) fn requests(
     index: &HashIndex,
     leaves: &[u64],
     request: impl Fn(Vec<KnownLeaf>) -> RoundRequest,
@@ -119,7 +127,13 @@ impl HomeDisks {
             let disk = self.disk(&spec.target).filter(|disk| disk.image.bytes == spec.bytes);
             let (disk, from) =
                 disk.zip(self.root(&spec.target)).ok_or_else(|| Refusal::not_found("image", spec.target.as_str()))?;
-            due.extend((from != *to).then(|| Due { number, image: disk.image.clone(), from, to: *to }));
+            due.extend((from != *to).then(|| Due {
+                number,
+                image: disk.image.clone(),
+                from,
+                to: *to,
+                bytes: spec.bytes,
+            }));
         }
         Ok(due)
     }
@@ -134,7 +148,7 @@ impl HomeDisks {
         let mut bytes = 2 * HEADER_BYTES;
         for disk in self.due(point, &Scope::Whole)? {
             let index = self.index(&disk.image.target)?;
-            let comparing = Comparing { target: &disk.image.target, index: &index, is_done: &|_| false };
+            let comparing = disk.comparing(&index);
             comparing.run(holder, &mut |_, leaves| {
                 bytes += leaves.len() as u64 * LEAF_LOGGED;
                 Ok(true)
@@ -153,7 +167,7 @@ impl HomeDisks {
         let mut bytes = 2 * HEADER_BYTES;
         for disk in self.due(point, &Scope::Whole)? {
             let index = self.index(&disk.image.target)?;
-            let comparing = Comparing { target: &disk.image.target, index: &index, is_done: &|_| false };
+            let comparing = disk.comparing(&index);
             let fits = comparing.run(holder, &mut |holder, leaves| {
                 for answer in
                     holder.ask(requests(&index, leaves, |known| RoundRequest::Measure(disk.number, known))?)?
@@ -243,7 +257,7 @@ impl HomeDisks {
                 }
                 Ok(leaves.is_empty())
             };
-            if !(Comparing { target: &disk.image.target, index: &index, is_done: &is_done }).run(holder, &mut take)? {
+            if !(Comparing { is_done: &is_done, ..disk.comparing(&index) }).run(holder, &mut take)? {
                 return Ok(false);
             }
         }

@@ -6,7 +6,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Target;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::Fqdn;
-use landfall_proto::level::Form;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::message::data::Hello;
 use landfall_proto::message::rounds::{RoundAnswer, RoundRequest};
 use landfall_proto::model::Primary;
@@ -36,12 +36,19 @@ struct Exchange {
 
 /// The session of a failback, for work that blocks. It ends with its last clone, or with the rounds.
 #[derive(Clone)]
-pub(super) struct Line(mpsc::Sender<Exchange>);
+pub(super) struct Line {
+    exchanges: mpsc::Sender<Exchange>,
+    level: Level,
+}
 
 impl Holder for Line {
+    fn sizes_uploads(&self) -> bool {
+        self.level >= feature::RECOVERY
+    }
+
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal> {
         let (answers, answered) = oneshot::channel();
-        wait(self.0.send(Exchange { requests, answers })).map_err(|_| run_ended())?;
+        wait(self.exchanges.send(Exchange { requests, answers })).map_err(|_| run_ended())?;
         wait(answered).map_err(|_| run_ended())?
     }
 }
@@ -78,7 +85,7 @@ impl Failover {
                 _ = states.wait_for(|state| !state.fetches_rounds(vm)) => {}
             }
         });
-        Ok(Line(line))
+        Ok(Line { exchanges: line, level: self.node.state().level_with(&primary.to) })
     }
 
     async fn exchange(

@@ -6,6 +6,7 @@
 pub(crate) mod barred;
 mod fetch;
 mod landing;
+mod old_copy;
 mod own;
 mod refusing;
 mod rounds;
@@ -17,8 +18,6 @@ use std::time::Duration;
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
-use landfall_proto::feature;
-use landfall_proto::frame;
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, SenderEpoch, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::limits::DATA_STREAMS;
@@ -28,7 +27,8 @@ use landfall_proto::message::rewind::FetchUse;
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::Verb;
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Code, Refusal, feature, frame};
+use landfall_replica::folder::{Epochs, ReplicaState, ReplicaStore};
 use landfall_vm::aside::aside;
 use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream};
@@ -42,16 +42,11 @@ use crate::codes;
 use crate::keep::copies::passing::Passing;
 use crate::keep::copies::{Pending, keep};
 use crate::keep::replicas::applying::Applying;
-use crate::keep::replicas::mending;
-use crate::keep::replicas::{Replicas, SharedStore};
+use crate::keep::replicas::{Replicas, SharedStore, mending};
 use crate::keep::transfer;
-use crate::node::Node;
-use crate::node::admission;
-use crate::node::assignment;
 use crate::node::blocking::blocking;
-use crate::node::confirm;
-use crate::node::peers;
-use landfall_replica::folder::{Epochs, ReplicaState, ReplicaStore};
+use crate::node::{Node, admission, assignment, confirm, peers};
+use crate::send::senders::Senders;
 
 /// How long an opener may take to say what it wants.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
@@ -67,6 +62,7 @@ const FRAMES_AHEAD: usize = 4;
 pub struct Receiver {
     pub(crate) node: Node,
     pub(crate) replicas: Replicas,
+    senders: Senders,
     pub(crate) pending: Pending,
     pub(crate) applying: Applying,
     confirmed: confirm::Confirmed,
@@ -98,9 +94,9 @@ struct Admitted {
 
 impl Receiver {
     /// A receiver for `replicas`.
-    pub fn new(node: Node, replicas: Replicas, confirmed: confirm::Confirmed) -> Self {
+    pub fn new(node: Node, replicas: Replicas, senders: Senders, confirmed: confirm::Confirmed) -> Self {
         let (pending, applying) = (Pending::default(), Applying::default());
-        Self { node, replicas, pending, applying, confirmed, sessions: Arc::default(), rounds: Arc::default() }
+        Self { node, replicas, senders, pending, applying, confirmed, sessions: Arc::default(), rounds: Arc::default() }
     }
 
     /// Serves the sessions of one connection until it ends.
@@ -158,6 +154,9 @@ impl Receiver {
             }
             (Hello::Rounds(_, vm), Caller::PeerNode { cap, member }) if allowed => {
                 Box::pin(self.serve_rounds(rounds::Home { site: cap, key: member.key, vm }, send, receive)).await
+            }
+            (Hello::Branch(_, vm), Caller::Member { member }) if allowed => {
+                Box::pin(self.serve_branch(member.id, vm, send, receive)).await
             }
             (Hello::Copy { vm, epoch }, Caller::Member { member }) if allowed => {
                 let asked = transfer::CopyOrder { to: member.id, vm, epoch };

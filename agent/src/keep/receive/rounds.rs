@@ -1,33 +1,33 @@
-//! Serves the home of a failed-over VM, for as long as this site has committed its failback (R17).
+//! Serves a VM's data to its home. That needs a failback which this site has committed (R17), or the pin of a restore.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_api::events::Happening;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::frame::{self, FrameError};
-use landfall_proto::id::{Fingerprint, Fqdn, UnixMillis, VmId};
+use landfall_proto::id::{Fingerprint, Fqdn, Root, VmId};
+use landfall_proto::internal::RunChoices;
+use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
-use landfall_proto::message::data::DataRequest;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
-use landfall_proto::model::{FailbackStep, PointName, PromotionId, Replica, Round};
+use landfall_proto::model::{FailbackStep, PointName, Replica, Round};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{Offer, Upload};
 use landfall_replica::image::change_set::logged_bytes;
-use landfall_replica::image::{LEAF_BYTES, extent};
-use landfall_replica::pack::{Packer, Unpacker, carried_bytes};
-use landfall_store::internal::choices_of;
+use landfall_replica::internal::{RoundSource, offer_renamed};
+use landfall_replica::pack::{Packer, carried_bytes};
+use landfall_store::internal::{choices_of, pinned_points, serves_disks};
 use landfall_store::state::Outbound;
 use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::Receiver;
+use super::old_copy::{Reading, SecondCopy};
 use crate::codes;
 use crate::decide::keep::copies::has_all_copies;
-use crate::decide::keep::holds::BRANCH_DAYS;
 use crate::decide::send::pacing::{self, Bucket};
 use crate::decide::vms::verb::failback_command;
 use crate::node::blocking::blocking;
@@ -35,12 +35,6 @@ use crate::node::{assignment, peers};
 
 /// How long home may take no answer.
 const STALL: Duration = Duration::from_secs(60);
-
-/// How long one request waits for the reading of a branch.
-const VERIFY_WAIT: Duration = Duration::from_secs(5);
-
-/// The room for a branch is checked in steps of this size.
-const UPLOAD_STEP: u64 = 4 << 20;
 
 /// What the sessions of this node share.
 #[derive(Default)]
@@ -50,7 +44,7 @@ pub(super) struct Shared {
     /// Dropping a VM's sender ends its session.
     sessions: Mutex<BTreeMap<VmId, oneshot::Sender<()>>>,
     /// The branch of each VM that is read back. That may take hours, so it outlasts a broken line.
-    readings: Mutex<BTreeMap<VmId, Reading>>,
+    pub(super) readings: Mutex<BTreeMap<VmId, Reading>>,
 }
 
 impl Shared {
@@ -64,12 +58,6 @@ impl Shared {
     }
 }
 
-#[derive(Clone)]
-struct Reading {
-    branch: PromotionId,
-    outcome: watch::Receiver<Option<Result<(), Refusal>>>,
-}
-
 /// Who asks, as its certificate proved it, and about which VM.
 pub(super) struct Home<'a> {
     pub(super) site: &'a Fqdn,
@@ -78,21 +66,37 @@ pub(super) struct Home<'a> {
 }
 
 /// What one session has open.
-struct Opened {
-    offer: Option<Offer>,
-    upload: Option<Upload>,
+pub(super) struct Opened {
+    pub(super) offer: Option<Offer>,
+    /// Instead of `offer`: the state of the VM's own disks that is being served.
+    pub(super) live: Option<Root>,
+    pub(super) upload: Option<Upload>,
     packer: Packer,
     /// What may still be uploaded before the room is checked again.
-    credit: u64,
+    pub(super) credit: u64,
 }
 
-type Session = Arc<Mutex<Opened>>;
+pub(super) type Session = Arc<Mutex<Opened>>;
 
-fn out_of_order() -> Refusal {
+/// Closing an image waits for its server.
+pub(super) async fn close(session: Session) {
+    _ = blocking(move || {
+        drop(session);
+        Ok(())
+    })
+    .await;
+}
+
+pub(super) fn out_of_order() -> Refusal {
     Refusal::new(Class::Refused, codes::PROTOCOL, "the request does not follow from the earlier ones")
 }
 
 impl Receiver {
+    pub(super) fn new_session(&self) -> Session {
+        let packer = Packer::new(self.node.state().resolved_settings().compression);
+        Arc::new(Mutex::new(Opened { offer: None, live: None, upload: None, packer, credit: 0 }))
+    }
+
     pub(super) async fn serve_rounds(
         &self,
         home: Home<'_>,
@@ -100,19 +104,25 @@ impl Receiver {
         mut receive: RecvStream,
     ) -> Result<(), FrameError> {
         let most = Alpn::Data.frame_max();
-        if let Err(why) = self.failback_for(&home) {
+        let is_restore = self.restore_for(&home).is_ok();
+        if !is_restore && let Err(why) = self.failback_for(&home) {
             return frame::send(&mut send, &RoundAnswer::Refused(why), most).await;
         }
         let replaced = self.rounds.begin_session(home.vm);
-        let packer = Packer::new(self.node.state().resolved_settings().compression);
-        let session = Arc::new(Mutex::new(Opened { offer: None, upload: None, packer, credit: 0 }));
+        let session = self.new_session();
         let serving = async {
             let _reading = self.replicas.read(home.vm);
             let mut own_bucket = Bucket::default();
+            let mut second_copy = SecondCopy::default();
             loop {
                 let request = frame::receive(&mut receive, most).await?;
-                let answer = self.answer_home(&home, &session, request).await.unwrap_or_else(RoundAnswer::Refused);
-                if let RoundAnswer::Extents(extents) = &answer {
+                let answer = match is_restore {
+                    true => self.answer_restore(&home, &session, request).await,
+                    false => self.answer_home(&home, &session, &mut second_copy, request).await,
+                };
+                let answer = answer.unwrap_or_else(RoundAnswer::Refused);
+                // A restore is urgent, so no bandwidth limit applies.
+                if !is_restore && let RoundAnswer::Extents(extents) = &answer {
                     sleep(self.delay(
                         home.vm,
                         &mut own_bucket,
@@ -131,14 +141,10 @@ impl Receiver {
         let served = tokio::select! {
             served = serving => served,
             _ = replaced => Ok(()),
-            () = ended => Ok(()),
+            () = ended, if !is_restore => Ok(()),
         };
-        // Closing an image waits for its server.
-        _ = blocking(move || {
-            drop(session);
-            Ok(())
-        })
-        .await;
+        close(session).await;
+        self.senders.release_live(home.vm).await;
         served
     }
 
@@ -170,79 +176,94 @@ impl Receiver {
         Ok((replica.clone(), outbound))
     }
 
-    async fn answer_home(
+    /// The replica whose pinned points `home` may read.
+    fn restore_for(&self, home: &Home<'_>) -> Result<Replica, Refusal> {
+        peers::outdated(&self.node, home.site).map_or(Ok(()), Err)?;
+        let state = self.node.state();
+        let replica = assignment::replica_to_read(&state, home.site, home.vm)?;
+        let may_read = replica.in_sync.contains(&self.node.me)
+            && assignment::cluster_of(&state, home.site, &home.key).is_some()
+            && pinned_points(&state, home.vm).next().is_some();
+        may_read.then(|| replica.clone()).ok_or_else(|| Refusal::not_found("replica", &home.vm.to_string()))
+    }
+
+    async fn answer_restore(
         &self,
         home: &Home<'_>,
         session: &Session,
         request: RoundRequest,
     ) -> Result<RoundAnswer, Refusal> {
+        let replica = self.restore_for(home)?;
+        let RoundRequest::OpenTarget(_, point, names) = request else {
+            return self.read_open_point(home.vm, session, request).await;
+        };
+        let state = self.node.state();
+        pinned_points(&state, home.vm).find(|pinned| *pinned == point).ok_or_else(out_of_order)?;
+        let pinned = self.replicas.store(&replica).await?.lock().await.pin(Some(point.sequence))?;
+        session.lock().offer = Some(offer_renamed(pinned, &names)?);
+        Ok(RoundAnswer::Target(Form, has_all_copies(&state, &replica)))
+    }
+
+    async fn answer_home(
+        &self,
+        home: &Home<'_>,
+        session: &Session,
+        second_copy: &mut SecondCopy,
+        request: RoundRequest,
+    ) -> Result<RoundAnswer, Refusal> {
         let (replica, outbound) = self.failback_for(home)?;
-        let session = Arc::clone(session);
-        let until = UnixMillis(self.node.outside.clock.wall().0 + BRANCH_DAYS * self.node.config.testing.day_ms());
         match request {
-            RoundRequest::Open(wanted) => self.open_point(&replica, outbound, &session, wanted).await,
-            RoundRequest::OpenBranch { disks, are_recent } => {
-                let start = self.node.state().vm(home.vm).promotion.ok_or_else(out_of_order)?.point;
-                let near = if are_recent { outbound.point } else { Some(start) }.map(|point| point.sequence);
-                let mut store = self.replicas.store(&replica).await?.lock_owned().await;
-                let replicas = self.replicas.clone();
-                blocking(move || {
-                    let upload = store.begin_upload(disks, start, near, until)?;
-                    replicas.record(replica.vm.id, replica.epoch, &store);
-                    let mut session = session.lock();
-                    session.offer = Some(Offer::new(store.pin(Some(upload.base()))?));
-                    Ok(RoundAnswer::Branch(session.upload.insert(upload).branch))
-                })
-                .await
+            RoundRequest::Open(wanted) => self.open_point(&replica, outbound, session, wanted).await,
+            RoundRequest::Hashes { .. } | RoundRequest::Measure(..) | RoundRequest::Blocks(..) => {
+                self.read_open_point(home.vm, session, request).await
             }
-            RoundRequest::Verify => self.verify_branch(&replica, &session).await,
-            RoundRequest::Overwrite(branch) => {
-                let store = self.replicas.store(&replica).await?.lock_owned().await;
-                blocking(move || store.require_uploaded(branch, until)).await?;
-                self.node.proposer.commit(failback_command(home.vm, FailbackStep::Overwrite(branch))).await?;
-                Ok(RoundAnswer::Done)
-            }
+            RoundRequest::Overwrite(branch) => self.allow_overwrite(&replica, branch).await,
             request => {
-                let this = self.clone();
-                blocking(move || this.answer_from_files(&replica, &mut session.lock(), request)).await
+                let answer = self.answer_upload(&replica, session, request.clone()).await?;
+                second_copy.forward(&self.node, &replica, &request, &answer).await;
+                Ok(answer)
             }
         }
     }
 
-    /// Blocks.
-    fn answer_from_files(
+    async fn read_open_point(
         &self,
-        replica: &Replica,
-        session: &mut Opened,
+        vm: VmId,
+        session: &Session,
         request: RoundRequest,
     ) -> Result<RoundAnswer, Refusal> {
-        let offer = session.offer.as_mut().ok_or_else(out_of_order)?;
-        Ok(match request {
-            RoundRequest::Hashes { disk, node_bytes, first } => {
-                RoundAnswer::Hashes(offer.hashes(&disk, node_bytes, first)?)
-            }
-            RoundRequest::Measure(disk, known) => {
-                RoundAnswer::Bytes(offer.blocks(disk, &known)?.iter().map(logged_bytes).sum())
-            }
-            RoundRequest::Blocks(disk, known) => RoundAnswer::Extents(
-                offer.blocks(disk, &known)?.into_iter().map(|extent| session.packer.pack(extent).into()).collect(),
-            ),
-            RoundRequest::Upload(carried) => {
-                let DataRequest::Extent(extent) = Unpacker::default().whole(carried)? else {
-                    return Err(out_of_order());
-                };
-                let is_one_leaf = extent.offset.is_multiple_of(LEAF_BYTES) && extent::length(&extent) <= LEAF_BYTES;
-                let upload = session.upload.as_mut().filter(|_| is_one_leaf).ok_or_else(out_of_order)?;
-                if session.credit == 0 {
-                    self.replicas.check_upload(replica, UPLOAD_STEP)?;
-                    session.credit = UPLOAD_STEP;
+        let live = session.lock().live;
+        let mut live = match live {
+            Some(root) => Some(self.senders.live_disks_at(vm, root).await?),
+            None => None,
+        };
+        let session = Arc::clone(session);
+        blocking(move || {
+            let Opened { offer, packer, .. } = &mut *session.lock();
+            let source: &mut dyn RoundSource = match &mut live {
+                Some(live) => &mut **live,
+                None => offer.as_mut().ok_or_else(out_of_order)?,
+            };
+            Ok(match request {
+                RoundRequest::Hashes { disk, node_bytes, first } => {
+                    RoundAnswer::Hashes(source.hashes(&disk, node_bytes, first)?)
                 }
-                session.credit -= LEAF_BYTES;
-                self.rounds.readings.lock().remove(&replica.vm.id);
-                upload.write(&extent).map(|()| RoundAnswer::Done)?
-            }
-            _ => return Err(out_of_order()),
+                RoundRequest::Measure(disk, known) => {
+                    RoundAnswer::Bytes(source.blocks(disk, &known)?.iter().map(logged_bytes).sum())
+                }
+                RoundRequest::Blocks(disk, known) => RoundAnswer::Extents(
+                    source.blocks(disk, &known)?.into_iter().map(|extent| packer.pack(extent).into()).collect(),
+                ),
+                _ => return Err(out_of_order()),
+            })
         })
+        .await
+    }
+
+    /// What the failback of `vm` may do.
+    pub(super) fn choices(&self, vm: VmId) -> RunChoices {
+        let state = self.node.state();
+        state.site.run_of(vm).map(|(run, _)| choices_of(&state, run)).unwrap_or_default()
     }
 
     async fn open_point(
@@ -253,6 +274,19 @@ impl Receiver {
         wanted: Option<PointName>,
     ) -> Result<RoundAnswer, Refusal> {
         let vm = replica.vm.id;
+        let choices = self.choices(vm);
+        if !outbound.is_last {
+            self.senders.serve_disks_if_full(vm).await?;
+        }
+        if serves_disks(&self.node.state(), vm) {
+            let offered = self.senders.open_live(vm, outbound, wanted).await?;
+            let mut session = session.lock();
+            (session.offer, session.live) = (None, Some(offered.round.point.root));
+            return Ok(RoundAnswer::Point(Box::new(OfferedPoint {
+                may_tear: choices.in_place || choices.reads_live_disks,
+                ..offered
+            })));
+        }
         let pinned = {
             let store = self.replicas.store(replica).await?.lock_owned().await;
             let held = outbound.point.filter(|held| outbound.is_last || wanted == Some(*held));
@@ -271,45 +305,9 @@ impl Receiver {
             vm: state.sending(vm).ok_or_else(out_of_order)?.vm,
             was_off: entry.consistency == Consistency::Off,
             has_all_copies: has_all_copies(&state, replica),
-            may_tear: state.site.in_place.contains(&outbound.token),
+            may_tear: choices.in_place,
         };
         session.lock().offer = Some(Offer::new(pinned));
         Ok(RoundAnswer::Point(Box::new(offered)))
-    }
-
-    async fn verify_branch(&self, replica: &Replica, session: &Session) -> Result<RoundAnswer, Refusal> {
-        let vm = replica.vm.id;
-        let upload = session.lock().upload.take();
-        let under_way = self.rounds.readings.lock().get(&vm).cloned();
-        let mut reading =
-            match upload.filter(|upload| under_way.as_ref().is_none_or(|reading| reading.branch != upload.branch.id)) {
-                Some(upload) => self.begin_reading(replica, upload),
-                None => under_way.ok_or_else(out_of_order)?,
-            };
-        _ = timeout(VERIFY_WAIT, reading.outcome.wait_for(Option::is_some)).await;
-        let Some(outcome) = reading.outcome.borrow().clone() else { return Ok(RoundAnswer::Working) };
-        self.rounds.readings.lock().remove(&vm);
-        outcome.map(|()| RoundAnswer::Done)
-    }
-
-    fn begin_reading(&self, replica: &Replica, upload: Upload) -> Reading {
-        let vm = replica.vm.id;
-        let branch = upload.branch;
-        let (done, outcome) = watch::channel(None);
-        let reading = Reading { branch: branch.id, outcome };
-        self.rounds.readings.lock().insert(vm, reading.clone());
-        let message = format!(
-            "what the old copy of {} had written at {} stays here as branch {}",
-            replica.vm.name, replica.primary, branch.id
-        );
-        let node = self.node.clone();
-        self.node.tasks.spawn(async move {
-            let outcome = blocking(move || upload.verify()).await;
-            if outcome.is_ok() && !branch.was_sent {
-                node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&node.name));
-            }
-            done.send_replace(Some(outcome));
-        });
-        reading
     }
 }

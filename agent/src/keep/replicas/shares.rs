@@ -9,7 +9,7 @@ use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::site::StorageRoom;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::room::{self, Balance};
 use landfall_store::State;
@@ -189,7 +189,10 @@ impl Replicas {
         let Some(room) = limits.find(|room| room.bytes < bytes) else { return Ok(()) };
         let why = self.no_room(replica.vm.id, bytes, &room);
         let message = format!("what its old copy had never sent cannot be kept: {}", why.message);
-        Err(Refusal { class: Class::Refused, message, ..why })
+        let discard = "to overwrite the old copy without saving it, run `landfall site failback --discard-old-copy`";
+        let discard = (state.level_with(&replica.primary) >= feature::RECOVERY).then_some(discard);
+        let remedy = discard.into_iter().chain(why.remedy.as_deref()).collect::<Vec<_>>().join("; or ");
+        Err(Refusal { class: Class::Refused, message, ..why }.remedy(remedy))
     }
 
     /// Frees what a failover of `replica` can do without. Folding takes time, so it is done only near the reserve.

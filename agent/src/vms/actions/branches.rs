@@ -32,7 +32,11 @@ pub(super) struct Kept {
 
 async fn find(context: &AgentContext, vm: VmId, branch: &str) -> Result<Kept, Refusal> {
     let id = named(Some(branch))?;
-    let status = history::branches(context, vm).await.into_iter().find(|kept| kept.branch == id.to_string());
+    let state = context.node.state();
+    let holder = state.replicas.get(&vm).and_then(|replica| Some(&state.members.get(&replica.holder)?.node));
+    let copies = history::branches(context, vm).await.into_iter().filter(|kept| kept.branch == id.to_string());
+    // An upload that was not completed has no files.
+    let status = copies.max_by_key(|kept| (!kept.files.is_empty(), Some(&kept.node) == holder));
     let status = status.ok_or_else(|| unknown(id))?;
     let member = context.node.state().member_named(&status.node).ok_or_else(|| unknown(id))?.id;
     Ok(Kept { id, member, status })

@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use landfall_api::shapes::failover::FailoverPlan;
 use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::internal::RecoveryStep;
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
+use landfall_store::internal::last_images;
 
 use crate::codes;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
-use landfall_api::shapes::failover::FailoverPlan;
 
 /// How long a node may take to look for a branch.
 const CHECK_DEADLINE: Duration = Duration::from_millis(1_500);
@@ -25,8 +28,7 @@ pub(crate) async fn prepare(
     plan: &mut FailoverPlan,
 ) -> Result<(), Refusal> {
     let id = named(branch)?;
-    let keeper = keeper(context, vm, id).await?;
-    plan.node = Some(name(&context.node.state(), keeper));
+    plan.node = keepers(context, vm, id).await?.first().map(|host| name(&context.node.state(), *host));
     plan.steps.push(format!(
         "remove branch {id} with everything that was written in it; there is no other copy of this data"
     ));
@@ -36,11 +38,15 @@ pub(crate) async fn prepare(
 /// Removes a branch.
 pub(crate) async fn discard(context: &AgentContext, vm: VmId, branch: Option<&str>) -> Result<(), Refusal> {
     let id = named(branch)?;
-    let keeper = keeper(context, vm, id).await?;
-    if ask(context, keeper, vm, id, false).await? {
-        return Ok(());
+    let keepers = keepers(context, vm, id).await?;
+    if last_images(&context.node.state(), vm).is_some_and(|images| images.branch == id) {
+        context.node.proposer.commit(RecoveryStep::ForgetImages(id).command(vm)).await?;
     }
-    Err(unknown(id))
+    let mut was_removed = false;
+    for host in keepers {
+        was_removed |= ask(context, host, vm, id, false).await?;
+    }
+    was_removed.then_some(()).ok_or_else(|| unknown(id))
 }
 
 pub(super) fn named(branch: Option<&str>) -> Result<PromotionId, Refusal> {
@@ -55,15 +61,14 @@ pub(super) fn unknown(id: PromotionId) -> Refusal {
         .remedy("`landfall failover status VM` shows the branches; run the command at the site that has the branch")
 }
 
-/// The node that keeps it.
-async fn keeper(context: &AgentContext, vm: VmId, id: PromotionId) -> Result<MemberId, Refusal> {
+/// The hosts that keep it. The branch of an old copy can have two.
+async fn keepers(context: &AgentContext, vm: VmId, id: PromotionId) -> Result<Vec<MemberId>, Refusal> {
     let state = context.node.state();
-    for member in state.members.values().filter(|member| !member.witness) {
-        if ask(context, member.id, vm, id, true).await.unwrap_or(false) {
-            return Ok(member.id);
-        }
-    }
-    Err(unknown(id))
+    let has_it = async |host: MemberId| ask(context, host, vm, id, true).await.unwrap_or(false).then_some(host);
+    let asked: Vec<_> =
+        state.members.values().filter(|member| !member.witness).map(|member| has_it(member.id)).collect();
+    let hosts: Vec<MemberId> = join_all(asked).await.into_iter().flatten().collect();
+    if hosts.is_empty() { Err(unknown(id)) } else { Ok(hosts) }
 }
 
 /// Whether a node has removed the branch; with `look`, only whether it has it.
