@@ -2,8 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::id::{Epoch, Root, UnixMillis, VmId};
+use crate::level::Form;
 use crate::message::rounds::OldCopyBranch;
-use crate::model::{DiskSpec, PointName, PromotionId};
+use crate::model::{Command, DiskSpec, PointName, PromotionId, SiteChange};
 
 /// Something that a failback does to a VM only if an operator at its home has allowed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -55,3 +57,52 @@ pub struct RunChoices {
 
 /// Stands in for the branch of images that need none: an operator has discarded their content, or a point has it.
 pub const NO_BRANCH: OldCopyBranch = OldCopyBranch { id: PromotionId(0), was_sent: true, is_whole: true };
+
+/// What the site of a VM that is being restored asks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestoreRequest {
+    /// To the VM's own host: what would a restore of these disks do?
+    Plan(Vec<(DiskSpec, Root)>, RunChoices),
+    /// Keep this point until it is released.
+    Pin(PointName),
+    /// The disks hold this pinned point, so list it again as the newest.
+    Relist(PointName),
+    /// The restore to this point is complete.
+    Release(PointName),
+    /// It has ended early, and may be repeated: keep the point for another week.
+    Postpone(PointName),
+}
+
+/// What the site of a replica commits for a restore or a failback.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RecoveryStep {
+    /// A restore needs this point until that time. A time that has passed releases it.
+    Pin(PointName, UnixMillis),
+    /// A pinned point is listed again as the newest.
+    Relist {
+        /// The holder's assignment.
+        epoch: Epoch,
+        /// The point.
+        from: PointName,
+        /// Its new number.
+        number: u64,
+        /// The point that was the newest.
+        previous: PointName,
+        /// Until when that one stays.
+        until: UnixMillis,
+    },
+    /// The failback with this token reads the VM's own disks. The holder's newest point has this number.
+    ServeDisks(PromotionId, u64),
+    /// This branch is no longer the newest state of the VM at this site.
+    ForgetImages(PromotionId),
+}
+
+impl RecoveryStep {
+    /// The command that commits it for `vm`.
+    pub fn command(self, vm: VmId) -> Command {
+        Command::Site(Form, Box::new(SiteChange::Recovery(Form, vm, self)))
+    }
+}
+
+/// The number of a state that was read from a VM's own disks, and is in no recovery point.
+pub const UNSTORED: u64 = 0;

@@ -246,6 +246,10 @@ bugs! {
     LastRoundNotAwaited,
     /// A failback overwrites the version that home has started during an earlier failback.
     TakeoverIsOldCopy,
+    /// A restore does not pin its target at the other site.
+    TargetNotPinned,
+    /// After a failback from a full site, a failover starts from the newest point instead of the newer images.
+    LastImagesIgnored,
     /// A failback overwrites the old copy without uploading what that had never sent.
     UnsentNotKept,
     /// The hand-back returns the replica to its point from before the failover, as a cancel does.

@@ -3,6 +3,8 @@
 pub use crate::state::choices::{choices_of, committed_choices, with_force};
 pub use crate::state::consent::has_consent;
 pub use crate::state::downtime::downtime_seconds;
+pub use crate::state::restore::check_restore;
+pub use crate::state::restore_targets::{is_relisting, pinned_points};
 pub use crate::state::takeover::{
     awaits_choice, is_barred_by_takeover, may_be_taken_over, refuse_takeover, takeover_at_home, takeover_here,
     takeovers,

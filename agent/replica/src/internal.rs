@@ -16,3 +16,13 @@ pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {
 }
 pub use crate::image::damage::{check_header, is_damage, name_disk};
 pub use crate::image::file_system::shared_bytes;
+
+/// Lists the point `from` again as the newest, with this `number` and time. Repeating it is harmless. Blocks.
+pub fn relist(
+    store: &mut crate::folder::ReplicaStore,
+    from: PointName,
+    number: u64,
+    at: UnixMillis,
+) -> Result<(), Refusal> {
+    store.fork_at(from, number, &[], Some(at))
+}

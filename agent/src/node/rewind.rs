@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use landfall_proto::id::Root;
+use landfall_proto::internal::RestoreRequest;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Which};
@@ -60,4 +61,9 @@ where
             _ => return Err(mismatched("the holder")),
         }
     }
+}
+
+/// Tells that site of a step of the VM's restore.
+pub async fn tell(node: &Node, primary: &Primary, step: RestoreRequest) -> Result<(), Refusal> {
+    ask(node, primary, RewindRequest::Restore(Form, step)).await.map(drop)
 }

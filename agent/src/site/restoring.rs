@@ -10,23 +10,28 @@ use landfall_api::shapes::rewind::{PointChoice, VmRestore};
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::internal::{RestoreRequest, RunChoices};
+use landfall_proto::level::Form;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Goal, HistoryStep, Progress, PromotionId, RunOptions, SiteRun};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::planted::Bug;
+use landfall_proto::{Class, Refusal, feature, planted};
 use landfall_store::State;
+use landfall_store::internal::check_restore;
 
 use super::choices::{refuse_older, refuse_other_choices};
 use super::commands::{commit_plan, planned, status};
 use super::starting::Selection;
 use crate::codes;
+use crate::decide::failover::own_disks::NO_UNDO_NOTE;
 use crate::decide::keep::dating::{self, name_of};
 use crate::decide::site::way_back::{self, Arrival};
 use crate::decide::vms::verb::no_replica;
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
-use crate::node::rewind;
+use crate::node::{Node, rewind};
 use crate::vms::actions::failover::{confirm_name, history};
 use crate::vms::actions::rewinding;
 use crate::vms::context::AgentContext;
@@ -67,14 +72,14 @@ pub async fn begin(
     let arrival = way_back::arrival(&state, vm).filter(|arrival| arrival.may_have(before));
     if arrival.is_none() {
         rewinding::sent(&state, vm, "vm restore")?;
-        state.refuse_restore(vm)?;
+        check_restore(&state, vm, &choices)?;
     }
     let (spec, peer) = state.vm(vm).spec().zip(state.vm(vm).peer()).ok_or_else(|| no_replica(vm))?;
     refuse_older(&state, peer, &choices)?;
     confirm_name(spec.name.as_str(), request.name.as_deref(), request.yes || request.dry_run)?;
     let way = match arrival {
-        Some(arrival) => Box::pin(from_here(context, &state, vm, arrival, which)).await?,
-        None => Box::pin(from_there(context, &state, vm, which)).await?,
+        Some(arrival) => Box::pin(from_here(context, &state, vm, arrival, which, &choices)).await?,
+        None => Box::pin(from_there(context, &state, vm, which, &choices)).await?,
     };
     let in_place = choices.in_place && way.goal == Goal::Restore;
     if in_place && state.level_with(peer) < feature::ROUNDS {
@@ -100,7 +105,30 @@ pub async fn begin(
     };
     let notes = way.notes.into_iter().map(|note| (vm, note)).collect();
     let plan = RunPlan { run, notes, warnings: Vec::new(), blockers: Vec::new() };
-    if request.dry_run { Ok(planned(context, &state, plan)) } else { commit_plan(context, plan, &choices).await }
+    if request.dry_run {
+        return Ok(describe(context, &state, plan));
+    }
+    pin_target(node, &plan.run).await?;
+    commit_plan(context, plan, &choices).await
+}
+
+fn describe(context: &AgentContext, state: &State, plan: RunPlan) -> RunStatus {
+    let has_undo = plan.run.goal == Goal::Restore && plan.notes.iter().all(|(_, note)| note != NO_UNDO_NOTE);
+    let undo = has_undo.then(|| format!(" Its present state stays at {} for a week.", plan.run.peer));
+    let mut status = planned(context, state, plan);
+    status.summary.extend(undo);
+    status
+}
+
+/// Before the run begins, because its undo point would displace the target.
+async fn pin_target(node: &Node, run: &SiteRun) -> Result<(), Refusal> {
+    let state = node.state();
+    let pins = run.goal == Goal::Restore
+        && state.level_with(&run.peer) >= feature::RECOVERY
+        && !planted::is(Bug::TargetNotPinned);
+    let target = run.vms.first().and_then(|row| state.primaries.get(&row.vm).zip(row.progress.point));
+    let Some((primary, point)) = target.filter(|_| pins) else { return Ok(()) };
+    rewind::tell(node, primary, RestoreRequest::Pin(point)).await
 }
 
 fn progress_to(point: &Point) -> Progress {
@@ -108,16 +136,28 @@ fn progress_to(point: &Point) -> Progress {
 }
 
 /// A point of the other site.
-async fn from_there(context: &AgentContext, state: &State, vm: VmId, which: Which) -> Result<Way, Refusal> {
+async fn from_there(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    which: Which,
+    choices: &RunChoices,
+) -> Result<Way, Refusal> {
     let primary = rewinding::sent(state, vm, "vm restore")?;
     let sender = primary.sender.unwrap_or(context.node.me);
-    rewinding::check_label(context, primary, true).await?;
+    if !choices.no_undo {
+        rewinding::check_label(context, primary, true).await?;
+    }
     let (point, disks) = rewind::made(which, |asked| rewind::ask(&context.node, primary, asked)).await?;
     if point.state == PointState::Damaged {
         return Err(Refusal::new(Class::Refused, codes::DAMAGED, format!("point {} is damaged", point.sequence))
             .remedy(format!("choose another one: `landfall point list {vm}`")));
     }
-    let RewindAnswer::Notes(notes) = rewinding::ask(context, sender, vm, RewindRequest::Plan(disks)).await? else {
+    let asked = match state.level_with(&primary.to) >= feature::RECOVERY {
+        true => RewindRequest::Restore(Form, RestoreRequest::Plan(disks, choices.clone())),
+        false => RewindRequest::Plan(disks),
+    };
+    let RewindAnswer::Notes(notes) = rewinding::ask(context, sender, vm, asked).await? else {
         return Err(mismatched("its host"));
     };
     Ok(Way {
@@ -134,6 +174,7 @@ async fn from_here(
     vm: VmId,
     arrival: Arrival,
     which: Which,
+    choices: &RunChoices,
 ) -> Result<Way, Refusal> {
     let point = match which {
         Which::Before(time) => own_point(context, state, vm, arrival, time).await,
@@ -142,8 +183,8 @@ async fn from_here(
     let point = match point {
         // The other site may have had points of it before.
         Err(none) if none.class == Class::NotFound && !arrival.is_failed_over && matches!(which, Which::Before(_)) => {
-            state.refuse_restore(vm)?;
-            return from_there(context, state, vm, which).await;
+            check_restore(state, vm, choices)?;
+            return from_there(context, state, vm, which, choices).await;
         }
         found => found?,
     };

@@ -54,6 +54,8 @@ pub enum RewindRequest {
     SameDisks(Form<6>, Root),
     /// Why does each point stay?
     Holds(Form<6>),
+    /// A step of its restore.
+    Restore(Form<8>, crate::internal::RestoreRequest),
 }
 
 /// The answer to a [`RewindRequest`].

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DiskTarget, Root};
+use crate::level::Form;
 use crate::message::data::DataRequest;
 use crate::model::{DiskSpec, PointName, PromotionId, Round, VmSpec};
 use crate::refusal::Refusal;
@@ -47,6 +48,8 @@ pub enum RoundRequest {
     Overwrite(PromotionId),
     /// The upload will have this many bytes. Refused unless they fit.
     Reserve(Form<8>, u64),
+    /// Opens these disks of a pinned point for a restore. Each has its name in the point, and its present name.
+    OpenTarget(Form<8>, PointName, Vec<(DiskTarget, DiskTarget)>),
 }
 
 /// What home has of one leaf.
@@ -106,4 +109,6 @@ pub enum RoundAnswer {
     Done,
     /// Refused or failed; the session ends.
     Refused(Refusal),
+    /// To OpenTarget: whether all copies of the replica are in sync.
+    Target(Form<8>, bool),
 }

@@ -404,4 +404,6 @@ pub enum SiteChange {
     Allow(Form<8>, VmId, crate::internal::Consent),
     /// As `BeginPart`, with the options of the run.
     BeginWith(Form<8>, Box<SiteRun>, u32, u32, crate::internal::RunChoices),
+    /// A step of a restore or of a failback, at the site of the replica.
+    Recovery(Form<8>, VmId, crate::internal::RecoveryStep),
 }

@@ -6,6 +6,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Label, PointName};
 use landfall_proto::{Class, Refusal};
 
+use super::restore_targets::is_reserved;
 use super::{Entry, SiteState, State};
 use crate::codes;
 use crate::settings::value::parse_span;
@@ -17,6 +18,7 @@ const ASKED: usize = 5;
 
 /// Refuses one more label beside the `labels` of `vm`. None is displaced: it may be the only way back.
 pub fn check_room_for_label(vm: VmId, labels: &[Label], undoes: bool) -> Result<(), Refusal> {
+    let labels: Vec<&Label> = labels.iter().filter(|label| !is_reserved(label)).collect();
     let asked = || labels.iter().filter(|label| !label.undoes);
     let (count, first) = match labels.len() {
         _ if !undoes && asked().count() >= ASKED => (ASKED, asked().next()),
@@ -60,6 +62,9 @@ impl State {
         };
         let until = labels.iter().filter(|old| is_same(old)).map(|old| old.until).fold(label.until, Ord::max);
         labels.retain(|old| !is_same(old));
+        if is_reserved(label) {
+            return Err(Refusal::invalid("label", &label.text, "choose another text; restores use this one"));
+        }
         check_room_for_label(vm, &labels, label.undoes)?;
         labels.push(Label { until, ..label.clone() });
         self.site.labels.put(vm, labels);

@@ -4,15 +4,14 @@
 //! become a point. `Released` allows the first write, and ends the right to cancel. From then on both hold until the images are
 //! whole, also if the run or the replication ends.
 
-use landfall_proto::feature;
 use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::internal::RunChoices;
 use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 
 use super::{Entry, SiteState, State};
-use crate::codes;
-use crate::limits;
+use crate::{codes, limits};
 
 impl SiteState {
     /// The restores that have work left: the number of each run, the run, and its VM.
@@ -56,6 +55,11 @@ impl SiteState {
     }
 }
 
+/// Why a restore of `vm` with these `choices` cannot begin.
+pub fn check_restore(state: &State, vm: VmId, choices: &RunChoices) -> Result<(), Refusal> {
+    state.check_restore(vm, choices)
+}
+
 impl State {
     /// The restore of `vm` that only waits for the guest or for its first point. Another restore, such as its undo, ends it.
     pub fn restore_that_gives_way(&self, vm: VmId) -> Option<u64> {
@@ -64,8 +68,14 @@ impl State {
     }
 
     /// Prepares the beginning of a restore of `vm`, by either way.
-    pub(super) fn admit_restore(&mut self, entry: Entry, goal: Goal, vm: VmId) -> Result<(), Refusal> {
-        if goal == Goal::Restore { self.refuse_restore(vm) } else { self.refuse_rewind(vm) }?;
+    pub(super) fn admit_restore(
+        &mut self,
+        entry: Entry,
+        goal: Goal,
+        vm: VmId,
+        choices: &RunChoices,
+    ) -> Result<(), Refusal> {
+        if goal == Goal::Restore { self.check_restore(vm, choices) } else { self.refuse_rewind(vm) }?;
         self.cancel_failback(entry, vm);
         if let Some(number) = self.restore_that_gives_way(vm) {
             for row in self.site.runs.edit(&number).into_iter().flat_map(|run| &mut run.vms) {
@@ -112,6 +122,10 @@ impl State {
 
     /// Why a restore of `vm` cannot begin.
     pub fn refuse_restore(&self, vm: VmId) -> Result<(), Refusal> {
+        self.check_restore(vm, &RunChoices::default())
+    }
+
+    fn check_restore(&self, vm: VmId, choices: &RunChoices) -> Result<(), Refusal> {
         let (primary, record) = (self.require_primary(vm)?, self.vm(vm));
         self.refuse_unknown(vm)?;
         let booting = self.restore_that_gives_way(vm);
@@ -129,9 +143,11 @@ impl State {
             let why = "has images that an earlier restore or failback has not completed";
             return refused(codes::IMAGE_HALF_WRITTEN, why, "`landfall doctor` names the next step".to_owned());
         }
-        if primary.paused.is_some() {
+        if primary.paused.is_some() && !choices.no_undo {
             let why = "is paused, so its present state cannot be kept";
-            return refused(codes::NOT_REPLICATING, why, format!("resume it first: `landfall vm resume {vm}`"));
+            let skip =
+                if self.level >= feature::RECOVERY { "; or add --no-undo to restore without that state" } else { "" };
+            return refused(codes::NOT_REPLICATING, why, format!("resume it first: `landfall vm resume {vm}`{skip}"));
         }
         if !record.is_sent() {
             return refused(
@@ -159,7 +175,10 @@ impl State {
         self.advance(entry, (number, vm, from), progress, None)?;
         match progress.step {
             RunStep::Released if self.level >= feature::HALF_RESTORED => self.site.half_restored.put(vm, ()),
-            RunStep::Starting => _ = self.site.half_restored.take(&vm),
+            RunStep::Starting => {
+                self.site.half_restored.take(&vm);
+                self.site.consents.take(&vm);
+            }
             RunStep::Booting => _ = self.site.debts.take(&vm),
             _ => {}
         }

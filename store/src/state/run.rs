@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::RunChoices;
 use landfall_proto::model::{
     Answer, DepartureState, FailoverStep, Goal, Progress, PromotionId, Proven, Rewind, RunStep, RunVm, SiteRun,
     StepOutcome,
@@ -162,7 +163,9 @@ impl State {
             return Err(Refusal::not_found("replicated vm", &row.vm.to_string()).field("vm"));
         }
         if run.goal.is_restore() {
-            run.vms.iter().try_for_each(|row| self.admit_restore(entry, run.goal, row.vm))?;
+            run.vms.iter().try_for_each(|row| {
+                self.admit_restore(entry, run.goal, row.vm, &choices.cloned().unwrap_or_default())
+            })?;
         } else {
             self.refuse_run(&run.peer, run.goal)?;
             let other = self.site.active_with(&run.peer).map(|(number, _)| number);

@@ -136,6 +136,11 @@ impl State {
             let stay = Stay { from, since: since.unwrap_or(entry.at), next: Some(number) };
             self.site.change_stays(vm, |stays| stays.push(stay));
         }
+        self.inherit_disks(entry, vm, from, number);
+    }
+
+    /// The point `number` has the same disks as the point `from`.
+    pub(super) fn inherit_disks(&mut self, entry: Entry, vm: VmId, from: u64, number: u64) {
         if let Some(row) = self.site.disks_at(vm, from).filter(|row| !row.disks.is_empty()) {
             let same = |disk: &KnownDisk| SeenDisk { target: disk.target.clone(), image: disk.image, keeps_data: true };
             let seen: Vec<SeenDisk> = row.disks.iter().map(same).collect();

@@ -209,7 +209,7 @@ fn summary_of_restore(run: &SiteRun, RunVm { name, progress, .. }: &RunVm, state
         RunState::Failed if is_rewind && progress.note.is_some() => {
             format!("The restore of {name} to {point} has stopped the VM, and then failed.")
         }
-        RunState::Planned => format!("{name} would go back to {point}. Its present state stays at {peer} for a week."),
+        RunState::Planned => format!("{name} would go back to {point}."),
         RunState::Running => format!("{name} is being restored to {point}."),
         RunState::Succeeded => format!("{name} is restored to {point}, and protected by {peer}."),
         // The note names the point that undoes it, from just before the first write.

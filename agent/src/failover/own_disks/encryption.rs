@@ -43,7 +43,7 @@ pub(super) fn refuse_plain_disk(state: &State, vm: VmId, disk: &DiskTarget, reas
     let home = state.cap().map(ToString::to_string).unwrap_or_default();
     let message = format!("disk {disk} would lose its encryption, because {reason}");
     Err(Refusal::new(Class::Refused, codes::CONSENT_NEEDED, message).remedy(format!(
-"give the disk a usable encrypted image at home, and run `landfall site failback`; or accept that with `landfall failover \
+"give the disk a usable encrypted image at home, and repeat the command; or accept that with `landfall failover \
          allow {vm} --unencrypted` at {home}")))
 }
 

@@ -9,6 +9,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{PointName, Replica, StayStep};
 use landfall_replica::folder::RunFolder;
 use landfall_store::State;
+use landfall_store::internal::pinned_points;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -23,14 +24,17 @@ use crate::send::own;
 /// What a copy of a replica has to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Needs {
-    /// The point that the VM runs from, so that it could start here too.
+    /// The point that the VM runs from, so that it could start here too; or the target of its restore.
     start: Option<PointName>,
     /// The number of the fork.
     fork: Option<u64>,
 }
 
 fn needs(state: &State, vm: VmId) -> Needs {
-    Needs { start: state.runs_from(vm), fork: state.fork_of(vm).map(|fork| fork.number) }
+    Needs {
+        start: state.runs_from(vm).or_else(|| pinned_points(state, vm).last()),
+        fork: state.fork_of(vm).map(|fork| fork.number),
+    }
 }
 
 /// What the worker remembers between its steps.

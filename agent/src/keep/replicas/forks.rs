@@ -2,22 +2,23 @@
 
 use std::time::Duration;
 
-use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::{HolderFigures, Point};
 use landfall_proto::message::rewind::Which;
 use landfall_proto::model::{PointName, Replica};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::folder::leftover::manifest_of;
+use landfall_replica::internal::relist;
 use landfall_store::State;
+use landfall_store::internal::is_relisting;
 use tokio::sync::OwnedMutexGuard;
 
 use super::Replicas;
 use crate::codes;
 use crate::decide::vms::next_step::without_images;
 use crate::node::blocking::blocking;
-use crate::node::question;
-use crate::node::{rewind, sight};
+use crate::node::{question, rewind, sight};
 
 /// How long the holder may take to say whether it has lost a run: less than whoever asks this node waits.
 const HOLDER_DEADLINE: Duration = Duration::from_millis(700);
@@ -36,7 +37,12 @@ impl Replicas {
         let fork = self.node.state().fork_of(vm).filter(|fork| !store.has_fork(fork.number));
         // A node that is being filled has none of the earlier points.
         let Some(fork) = fork.filter(|_| replica.seeding.is_none()) else { return Ok(()) };
-        let made = store.fork(fork.from, fork.number);
+        let made = match is_relisting(&fork) {
+            // A copy that lacks the target gets the restored blocks from the primary instead.
+            true => relist(store, fork.from, fork.number, fork.at)
+                .or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) }),
+            false => store.fork(fork.from, fork.number),
+        };
         self.record(vm, replica.epoch, store);
         made
     }

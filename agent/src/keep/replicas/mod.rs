@@ -17,6 +17,7 @@ pub mod proving;
 pub mod readings;
 mod registration;
 mod replaying;
+mod restore_targets;
 mod scrubbing;
 pub(crate) mod shares;
 mod sightings;
@@ -32,12 +33,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_proto::id::{Epoch, StorageName, VmId};
 use landfall_proto::message::control::{Consistency, HolderFigures, Point, PointState, StagingFaults, Traffic};
 use landfall_proto::message::data::ChangeSet;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::layout::Pulse;
+use landfall_replica::folder::{Manifest, ReplicaStore, leftover};
+use landfall_store::internal::is_relisting;
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -51,9 +56,6 @@ use crate::keep::replicas::scrubbing::Unread;
 use crate::keep::replicas::spacing::Spacing;
 use crate::node::Node;
 use crate::node::blocking::blocking;
-use landfall_api::events::Happening;
-use landfall_replica::folder::layout::Pulse;
-use landfall_replica::folder::{Manifest, ReplicaStore, leftover};
 
 /// How long the VM service may take to register a replica.
 const REGISTER_DEADLINE: Duration = Duration::from_secs(10);
@@ -321,7 +323,7 @@ impl Replicas {
         // Until the fork is made here, the newest point may be one that must not be taken.
         let has_fork = |figures: &HolderFigures| {
             let newest = figures.points.last().map_or(u64::MAX, |point| point.sequence);
-            state.fork_of(vm).is_none_or(|fork| fork.run.is_some() || newest >= fork.number)
+            state.fork_of(vm).is_none_or(|fork| fork.run.is_some() || is_relisting(&fork) || newest >= fork.number)
         };
         if let Some(figures) = self.known(vm, replica.epoch).filter(has_fork) {
             return Some(figures);

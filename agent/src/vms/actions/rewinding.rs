@@ -5,14 +5,14 @@ use std::time::Duration;
 use landfall_api::shapes::point::PointStatus;
 use landfall_api::shapes::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, UnixMillis, VmId};
+use landfall_proto::internal::RestoreRequest;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, TrailListing, Which, Window};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Command, Label, Primary, SiteChange};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::check_room_for_label;
 use landfall_vm::launching::is_disk_of_guest;
@@ -26,8 +26,7 @@ use crate::node::levels::known_everywhere;
 use crate::node::{assignment, question, rewind};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::census;
-use crate::vms::status::census::resolve;
+use crate::vms::status::census::{census, resolve};
 use crate::vms::status::{history, notes};
 
 /// How long a node may take for a plan: its VM service looks at every VM.
@@ -43,6 +42,20 @@ pub(crate) async fn here(context: &AgentContext, vm: VmId, asked: RewindRequest)
         RewindRequest::SameDisks(_, root) => context.replicas.same_disks(vm, root).await?,
         RewindRequest::Holds(_) => RewindAnswer::Holds(Form, context.replicas.holds(vm).await?),
         RewindRequest::Plan(disks) => RewindAnswer::Notes(context.failover.plan_restore(vm, &disks).await?),
+        RewindRequest::Restore(_, asked) => {
+            match asked {
+                RestoreRequest::Plan(disks, choices) => {
+                    return context.failover.describe_restore(vm, &disks, &choices).await.map(RewindAnswer::Notes);
+                }
+                RestoreRequest::Pin(point) => context.replicas.pin_target(vm, point).await?,
+                RestoreRequest::Relist(point) => context.replicas.relist_target(vm, point).await?,
+                RestoreRequest::Release(point) => context.replicas.release_target(vm, point, None).await?,
+                RestoreRequest::Postpone(point) => {
+                    context.replicas.release_target(vm, point, Some(Label::DAYS)).await?
+                }
+            }
+            RewindAnswer::Done
+        }
         RewindRequest::Create(text, seconds) => {
             let (state, taken) = (context.node.state(), context.senders.point_now(vm, true).await?);
             let millis = seconds.saturating_mul(1000);
@@ -89,6 +102,13 @@ pub(crate) async fn for_primary(
         | RewindRequest::Make(_)
         | RewindRequest::Label(_)
         | RewindRequest::SameDisks(..)
+        | RewindRequest::Restore(
+            _,
+            RestoreRequest::Pin(_)
+            | RestoreRequest::Relist(_)
+            | RestoreRequest::Release(_)
+            | RestoreRequest::Postpone(_),
+        )
         | RewindRequest::Holds(_) => ask(context, holder, vm, asked).await,
         _ => Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only members of the site may send this request")),
     }
@@ -106,7 +126,7 @@ pub(crate) async fn ask(
     }
     let deadline = match asked {
         RewindRequest::Create(..) => POINT_DEADLINE,
-        RewindRequest::Plan(_) => PLAN_DEADLINE,
+        RewindRequest::Plan(_) | RewindRequest::Restore(_, RestoreRequest::Plan(..)) => PLAN_DEADLINE,
         _ => rewind::DEADLINE / 2,
     };
     let question = question::member(MemberRequest::Rewind(Form, vm, asked));

@@ -3,7 +3,7 @@
 //! No file of a point is written, so a VM that runs from one of them notices nothing. Everything blocks.
 
 use landfall_proto::Refusal;
-use landfall_proto::id::DiskTarget;
+use landfall_proto::id::{DiskTarget, UnixMillis};
 use landfall_proto::model::PointName;
 
 use crate::folder::manifest::PointEntry;
@@ -39,6 +39,17 @@ impl ReplicaStore {
 
     /// The same, and in the same step the points `going` leave the list.
     pub(super) fn fork_without(&mut self, from: PointName, number: u64, going: &[u64]) -> Result<(), Refusal> {
+        self.fork_at(from, number, going, None)
+    }
+
+    /// The same, and the new point gets the time `at`, if that is given.
+    pub(crate) fn fork_at(
+        &mut self,
+        from: PointName,
+        number: u64,
+        going: &[u64],
+        at: Option<UnixMillis>,
+    ) -> Result<(), Refusal> {
         if self.has_fork(number) {
             return Ok(());
         }
@@ -52,7 +63,13 @@ impl ReplicaStore {
         let Some(newest) = before.newest() else { return Ok(()) };
         // The indexes are turned when they are needed.
         self.trusted.clear();
-        let entry = PointEntry { sequence: number, bytes: 0, stays: false, ..source.clone() };
+        let entry = PointEntry {
+            sequence: number,
+            bytes: 0,
+            stays: false,
+            taken_at: at.unwrap_or(source.taken_at),
+            ..source.clone()
+        };
         if let Some(proof) = self.proofs.of(&source).cloned() {
             *self.proofs.of_mut(&entry) = proof;
             self.proofs.save(self.layout())?;

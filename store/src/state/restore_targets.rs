@@ -1,0 +1,88 @@
+//! What the site of a replica records for a restore at its primary: a pin on the target, and listing it again as the newest point.
+//!
+//! Both are labels with slots of their own, so a compromised primary can hold only a few points, and displaces none (R17).
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::internal::RecoveryStep;
+use landfall_proto::model::{Label, PointName};
+
+use super::forks::{Fork, moved_on};
+use super::{Entry, State};
+
+const TARGET: &str = "the target of a restore";
+const PREVIOUS: &str = "the last point before a restore";
+/// The most labels of a VM with each of these texts.
+const SLOTS: usize = 2;
+
+/// Whether `label` takes one of those slots.
+pub(super) fn is_reserved(label: &Label) -> bool {
+    [TARGET, PREVIOUS].contains(&label.text.as_str())
+}
+
+/// The points that restores of `vm` have pinned, the latest last.
+pub fn pinned_points(state: &State, vm: VmId) -> impl Iterator<Item = PointName> {
+    state.site.labels.get(&vm).into_iter().flatten().filter(|label| label.text == TARGET).map(|label| label.point)
+}
+
+/// Whether `fork` lists the target of a restore again. Any other fork of a primary follows a failover's.
+pub fn is_relisting(fork: &Fork) -> bool {
+    fork.run.is_none() && fork.first == fork.number
+}
+
+impl State {
+    pub(super) fn recovery_step(&mut self, entry: Entry, vm: VmId, step: RecoveryStep) -> Result<(), Refusal> {
+        self.require_replica(vm)?;
+        match step {
+            RecoveryStep::Pin(point, until) => self.pin_target(entry, vm, point, until),
+            RecoveryStep::Relist { epoch, from, number, previous, until } => {
+                let replica = self.replica_at(vm, epoch)?;
+                let is_receiving = replica.paused.is_none() && replica.seeding.is_none() && replica.handover.is_none();
+                let is_in_failover = self.vm(vm).is_pinned()
+                    || self.first_own_point(vm).is_some()
+                    || self.site.last_images.contains(&vm);
+                if !is_receiving
+                    || is_in_failover
+                    || number <= previous.sequence
+                    || pinned_points(self, vm).all(|pinned| pinned != from)
+                {
+                    return Err(moved_on(vm));
+                }
+                self.keep_previous(entry, vm, previous, until)?;
+                self.inherit_disks(entry, vm, from.sequence, number);
+                self.site.forks.put(vm, Fork { from, number, run: None, first: number, at: entry.at });
+            }
+            RecoveryStep::ServeDisks(token, newest) => self.serve_disks(vm, token, newest)?,
+            RecoveryStep::ForgetImages(branch) => self.forget_last_images(vm, branch),
+        }
+        Ok(())
+    }
+
+    fn pin_target(&mut self, entry: Entry, vm: VmId, point: PointName, until: UnixMillis) {
+        let (mut pins, others): (Vec<Label>, Vec<Label>) =
+            self.site.labels_of(vm, entry.at).cloned().partition(|label| label.text == TARGET);
+        pins.retain(|pin| pin.point != point);
+        pins.extend((until > entry.at).then(|| Label { point, text: TARGET.to_owned(), until, undoes: false }));
+        pins.drain(..pins.len().saturating_sub(SLOTS));
+        // A copy that has not followed by now is out of sync, and is copied anew.
+        if self.fork_of(vm).is_some_and(|fork| is_relisting(&fork) && pins.iter().all(|pin| pin.point != fork.from)) {
+            self.site.forks.take(&vm);
+        }
+        self.site.labels.put(vm, [others, pins].concat());
+    }
+
+    /// Without an undo point, the newest point is the only recent state of the VM.
+    fn keep_previous(&mut self, entry: Entry, vm: VmId, point: PointName, until: UnixMillis) -> Result<(), Refusal> {
+        let mut labels: Vec<Label> = self.site.labels_of(vm, entry.at).cloned().collect();
+        if labels.iter().all(|label| label.point.root != point.root) {
+            Self::room(
+                labels.iter().filter(|label| label.text == PREVIOUS).count(),
+                SLOTS,
+                "points that restores have replaced",
+            )?;
+            labels.push(Label { point, text: PREVIOUS.to_owned(), until, undoes: true });
+            self.site.labels.put(vm, labels);
+        }
+        Ok(())
+    }
+}
