@@ -248,6 +248,12 @@ pub trait VmService: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Gives a disk of a VM that is off this `image` file instead of its own, which stays as it is.
+    async fn replace_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
+        let message = format!("this VM service cannot give disk {} of VM {vm} another image", image.target);
+        Err(Refusal::new(Class::Refused, crate::codes::NOT_SUPPORTED, message))
+    }
+
     /// Gives a VM that is off another generation ID, if it has one: its guest is to learn that it was set back in time.
     async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
         let _ = (vm, generation);

@@ -16,8 +16,8 @@ use crate::codes;
 use crate::config::{VmServiceConfig, VmServiceKind};
 use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note};
 use crate::service::{
-    FreezeId, Frozen, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms, Thawed, VmReport,
-    VmService,
+    FreezeId, Frozen, Image, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms, Thawed,
+    VmReport, VmService,
 };
 use crate::site::{Addressed, Bars, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
 use crate::steps::StepCall;
@@ -293,6 +293,10 @@ impl VmService for Remote {
             Err(refusal) if is_older(&refusal) => Ok(()),
             answer => answer,
         }
+    }
+
+    async fn replace_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
+        self.socket.call(Method::PUT, &vm_route(wire::REPLACED_IMAGE, vm), Some(image), RUN_WAIT).await
     }
 
     async fn bars(&self) -> Result<Bars, Refusal> {

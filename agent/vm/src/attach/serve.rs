@@ -120,6 +120,7 @@ fn router() -> Router<Arc<dyn VmService>> {
         .route(wire::RESERVATION, put(reserve_images))
         .route(wire::OPEN_IMAGES, put(open_image).delete(close_images))
         .route(wire::GENERATION, put(set_generation))
+        .route(wire::REPLACED_IMAGE, put(replace_image))
         .route(wire::BARS, get(async |State(service): Service| Answer(service.bars().await)))
         .route(wire::FILE_USES, get(async |State(service): Service| Answer(service.file_uses().await)))
         .route(wire::IMAGE_FOLDER, get(async |State(service): Service| Answer(service.image_folder().await)))
@@ -313,6 +314,10 @@ async fn close_images(State(service): Service, Segment(vm): Segment<String>) -> 
 
 async fn set_generation(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
     Answer(async { service.set_generation(vm.parse()?, body(&bytes)?).await }.await)
+}
+
+async fn replace_image(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
+    Answer(async { service.replace_image(vm.parse()?, &body(&bytes)?).await }.await)
 }
 
 async fn files(State(service): Service, bytes: Bytes) -> impl IntoResponse {

@@ -78,6 +78,8 @@ pub const RESERVATION: &str = "/v1/vms/{vm}/reservation";
 pub const OPEN_IMAGES: &str = "/v1/vms/{vm}/open-images";
 /// The VM service: PUT of a VM's new generation ID.
 pub const GENERATION: &str = "/v1/vms/{vm}/generation";
+/// The VM service: PUT of the image that replaces a damaged one.
+pub(crate) const REPLACED_IMAGE: &str = "/v1/vms/{vm}/replaced-image";
 /// The VM service: GET gives [`Bars`](crate::site::Bars).
 pub const BARS: &str = "/v1/bars";
 /// The VM service: GET gives a list of [`FileUse`](crate::site::FileUse).

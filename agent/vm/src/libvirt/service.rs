@@ -34,11 +34,9 @@ use super::tracking::last_writes::LastWrites;
 use super::{notes, stopping, upkeep};
 use crate::admission::{Candidate, Verdict};
 use crate::aside::{aside, blocking};
-use crate::codes;
 use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note, View};
-use crate::retired;
 use crate::service::{
-    FreezeId, Frozen, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
+    FreezeId, Frozen, Image, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
 };
 use crate::site::{Addressed, Bars, FileUse, Guest, GuestQuestion, Opening, Reservation, Resources};
 use crate::vm_path::location::Location;
@@ -46,6 +44,7 @@ use crate::vm_path::numbers::Numbers;
 use crate::vm_path::owner::{Claim, PRIVATE};
 use crate::vm_path::sight::{Home, refuse_second};
 use crate::vm_path::{durable, settings, unreadable};
+use crate::{codes, retired};
 
 /// How long the first list may take before the service answers without it.
 const FIRST_POLL: Duration = Duration::from_secs(10);
@@ -361,6 +360,12 @@ impl VmService for Libvirt {
 
     async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
         super::guests::generation::set(&self.inner.host, vm, generation).await
+    }
+
+    async fn replace_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
+        super::disks::replacement::replace_image(&self.inner.host, vm, image).await?;
+        self.inner.follow(vm).await;
+        Ok(())
     }
 
     async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {

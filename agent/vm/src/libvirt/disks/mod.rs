@@ -5,6 +5,7 @@ pub(super) mod disk_server;
 pub(super) mod image;
 pub mod layers;
 pub(super) mod open_files;
+pub(super) mod replacement;
 pub(super) mod shared_storage;
 pub(super) mod sizes;
 pub(super) mod uses;
