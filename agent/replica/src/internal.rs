@@ -6,6 +6,8 @@ use landfall_proto::model::PromotionId;
 
 pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 use crate::folder::run::{partial_name, tests_in};
+pub use crate::home::restoring::Recovering;
+pub use crate::home::sources::{RoundSource, differing_blocks, index_hashes, offer_renamed};
 pub use crate::image::file_system::may_be_shared;
 
 /// Whether a replica's `folder` has files of the test failover `id`, including files that are being created or deleted.

@@ -23,6 +23,12 @@ pub const LEFT_MAX: u64 = 1 << 30;
 /// What helps if a restore cannot write the VM's own images.
 const START_THERE: &str = "start the VM at the other site: `landfall failover unplanned VM --before TIME`";
 
+/// What the plan of a restore says if it makes no undo point.
+pub const NO_UNDO_NOTE: &str = "no undo point is made, so the VM loses what it has not replicated";
+/// What helps if the image that is to replace a damaged one does not fit.
+pub const OTHER_PLACE: &str =
+    "repeat the restore with --image-dir DIR for another folder, or with --discard-damaged to delete the damaged image";
+
 /// Why the disks get other content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Purpose {
@@ -241,6 +247,9 @@ impl Survey {
             (None, _) if may_get_new => self.new_image(content, found, "it has no old image on this host"),
             (None, _) => Ok(DiskAction::Gone),
             (Some(_), _) if content.change == Change::None => Ok(DiskAction::Unchanged),
+            (Some(_), Some(objection)) if self.is_restore() && objection.code == codes::DISK_DAMAGED => {
+                self.new_image(content, found, &objection.message).map_err(|why| why.remedy(OTHER_PLACE))
+            }
             (Some(_), Some(objection)) if may_get_new => self.new_image(content, found, &objection.message),
             (Some(_), Some(objection)) if self.is_restore() && objection.remedy.is_none() => {
                 Err(objection.clone().remedy(format!("repair that, and repeat the restore; or {START_THERE}")))
@@ -349,15 +358,20 @@ impl Plan {
 
     /// What a dry run prints, a sentence each.
     pub fn notes(&self) -> Vec<String> {
-        let mut notes = Vec::new();
+        let mut notes = self.notes_of_disks();
         let paths: Vec<_> = self.written().map(|image| image.path.to_string_lossy()).collect();
-        notes.extend(self.actions.iter().filter_map(|(target, action)| self.note(target, action)));
+
         match &self.purpose {
             _ if paths.is_empty() => {}
             Purpose::Restore(site) => notes.push(format!("its present state is first saved as a point at {site}")),
             _ => notes.insert(0, format!("its disks return to {} on {}", paths.join(", "), self.node)),
         }
         notes
+    }
+
+    /// Those of them that are about one disk.
+    pub fn notes_of_disks(&self) -> Vec<String> {
+        self.actions.iter().filter_map(|(target, action)| self.note(target, action)).collect()
     }
 
     /// What is said of the disks that a restore does not set back, although they are not excluded.

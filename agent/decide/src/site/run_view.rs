@@ -92,7 +92,7 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
             Some(nothing.remedy("install QEMU's guest agent, or name a port: `landfall vm set VM --port PORT`").into());
     }
     status.summary = match run.vms.first().filter(|_| run.goal.is_restore()) {
-        Some(row) => summary_of_restore(run, row, status.state, state.primaries.contains(&row.vm)),
+        Some(row) => summary_of_restore(run, row, status.state, state.primaries.get(&row.vm)),
         None => summary(run, &status),
     };
     let downtime = id.and_then(|id| downtime_seconds(state, id)).filter(|_| status.state != RunState::Running);
@@ -193,7 +193,12 @@ fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMil
     }
 }
 
-fn summary_of_restore(run: &SiteRun, RunVm { name, progress, .. }: &RunVm, state: RunState, is_sent: bool) -> String {
+fn summary_of_restore(
+    run: &SiteRun,
+    RunVm { name, progress, .. }: &RunVm,
+    state: RunState,
+    primary: Option<&Primary>,
+) -> String {
     let is_rewind = run.goal == Goal::Rewind;
     let number = progress.point.map_or(0, |point| point.sequence);
     let (point, peer) = (format!("point {number} of {}", Utc(progress.taken_at.unwrap_or_default())), &run.peer);
@@ -203,7 +208,7 @@ fn summary_of_restore(run: &SiteRun, RunVm { name, progress, .. }: &RunVm, state
                 "{name} would be switched off, and start again from {point}. What it has written stays here as a branch."
             )
         }
-        RunState::Succeeded if is_rewind && !is_sent => {
+        RunState::Succeeded if is_rewind && primary.is_none() => {
             format!("{name} is restored to {point}. It is still failed over.")
         }
         RunState::Failed if is_rewind && progress.note.is_some() => {
@@ -211,6 +216,9 @@ fn summary_of_restore(run: &SiteRun, RunVm { name, progress, .. }: &RunVm, state
         }
         RunState::Planned => format!("{name} would go back to {point}."),
         RunState::Running => format!("{name} is being restored to {point}."),
+        RunState::Succeeded if primary.is_some_and(|primary| primary.paused.is_some()) => {
+            format!("{name} is restored to {point}. Its replication is paused until `landfall vm resume`.")
+        }
         RunState::Succeeded => format!("{name} is restored to {point}, and protected by {peer}."),
         // The note names the point that undoes it, from just before the first write.
         _ if progress.note.is_some() => {

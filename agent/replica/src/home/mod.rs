@@ -1,4 +1,4 @@
-//! A VM's disks at its home, while a failback brings them to its points at the other site. Everything blocks.
+//! A VM's disks at its home, while a failback or a restore brings them to its points at the other site. Everything blocks.
 //!
 //! The sender's indexes say what the images hold, and each round is compared with them. So no round depends on an earlier
 //! point that the other site would have to keep.
@@ -9,25 +9,28 @@
 //! | `comparing` | which leaves differ from a point |
 //! | `old_copy` | what the images hold becomes a branch at the other site |
 //! | `rounds` | the differences are logged, checked and written |
+//! | `restoring` | a restore logs while the VM still runs |
+//! | `sources` | what the other site serves the rounds from |
 
 mod comparing;
 mod old_copy;
+pub(crate) mod restoring;
 mod rounds;
+pub(crate) mod sources;
 #[cfg(test)]
 mod tests;
 
 use std::path::{Path, PathBuf};
 
+pub use comparing::Holder;
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::data::Extent;
 use landfall_proto::message::rounds::{OfferedPoint, OldCopyBranch};
 use landfall_proto::model::{DiskSpec, PromotionId};
 use landfall_proto::seam::Clock;
-use serde::{Deserialize, Serialize};
-
-pub use comparing::Holder;
 pub use rounds::Scope;
+use serde::{Deserialize, Serialize};
 
 use crate::evidence::{self, Data, Uses};
 use crate::folder::export::Progress;
@@ -72,6 +75,9 @@ struct Record {
     /// The last round that was written whole.
     holds: Option<WholeRound>,
     round: Option<rounds::OpenRound>,
+    /// Whether an image may be larger than the point's disk. The rest of it then stays as it is.
+    #[serde(default)]
+    keeps_tails: bool,
 }
 
 /// The disks of one VM. Keeping this between rounds spares reading volumes and logs again.

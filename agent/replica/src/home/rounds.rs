@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::{DiskTarget, Root};
+use landfall_proto::internal::UNSTORED;
 use landfall_proto::message::data::DataRequest;
 use landfall_proto::message::rounds::{KnownLeaf, LEAVES_MAX, OfferedPoint, RoundAnswer, RoundRequest};
 use landfall_proto::{Class, Refusal};
@@ -15,7 +16,7 @@ use crate::evidence::{ONLY_COPY, Uses};
 use crate::image::change_set::{HEADER_BYTES, logged_bytes};
 use crate::image::entry::{Entry, LEAF_ENTRY_BYTES};
 use crate::image::extent::{self, Order};
-use crate::image::restore::RestoredDisk;
+use crate::image::restore::{RestoredDisk, late_log};
 use crate::image::{ChangeSetWriter, HashIndex, Image, LEAF_BYTES, durable};
 use crate::pack::Unpacker;
 
@@ -36,17 +37,20 @@ pub enum Scope {
 /// A round that is not written yet.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct OpenRound {
-    point: OfferedPoint,
+    pub(super) point: OfferedPoint,
     scope: Scope,
-    log: PathBuf,
+    pub(super) log: PathBuf,
+    /// What the images held when it began.
+    #[serde(default)]
+    pub(super) from: Vec<(DiskTarget, Root)>,
     /// Whether the log has all that differs. That is known once it is sealed.
-    is_whole: Option<bool>,
+    pub(super) is_whole: Option<bool>,
     /// What it makes of each disk, once that is checked.
     checked: Option<Vec<RestoredDisk>>,
 }
 
 pub(super) struct OpenLog {
-    writer: ChangeSetWriter,
+    pub(super) writer: ChangeSetWriter,
     order: Order,
     bytes: u64,
 }
@@ -55,7 +59,7 @@ pub(super) struct OpenLog {
 pub(super) struct Due {
     pub(super) number: u16,
     pub(super) image: Image,
-    pub(super) from: Root,
+    from: Root,
     to: Root,
     /// The size of the point's disk.
     bytes: u64,
@@ -82,7 +86,7 @@ fn no_round() -> Refusal {
 }
 
 impl OpenLog {
-    fn resume(path: &Path) -> Result<Self, Refusal> {
+    pub(super) fn resume(path: &Path) -> Result<Self, Refusal> {
         // The record did not learn of a seal, so the trailer goes.
         let extents =
             crate::image::inspect(path).map(|found| found.counts.extents.saturating_sub(found.complete.into()));
@@ -97,7 +101,7 @@ impl OpenLog {
     }
 
     /// Appends the extents of `answers`, which concern `disk`.
-    fn take(&mut self, disk: &Due, answers: Vec<RoundAnswer>) -> Result<(), Refusal> {
+    pub(super) fn take(&mut self, disk: &Due, answers: Vec<RoundAnswer>) -> Result<(), Refusal> {
         let sizes = vec![disk.image.bytes; usize::from(disk.number) + 1];
         let mut unpacker = Unpacker::default();
         for answer in answers {
@@ -118,13 +122,15 @@ impl OpenLog {
 }
 
 impl HomeDisks {
-    fn due(&self, point: &OfferedPoint, scope: &Scope) -> Result<Vec<Due>, Refusal> {
+    pub(super) fn due(&self, point: &OfferedPoint, scope: &Scope) -> Result<Vec<Due>, Refusal> {
         let mut due = Vec::new();
         for (number, (spec, to)) in (0..).zip(&point.disks) {
             if matches!(scope, Scope::Disk(only) if *only != spec.target) {
                 continue;
             }
-            let disk = self.disk(&spec.target).filter(|disk| disk.image.bytes == spec.bytes);
+            let disk = self.disk(&spec.target).filter(|disk| {
+                disk.image.bytes == spec.bytes || (self.record.keeps_tails && disk.image.bytes > spec.bytes)
+            });
             let (disk, from) =
                 disk.zip(self.root(&spec.target)).ok_or_else(|| Refusal::not_found("image", spec.target.as_str()))?;
             due.extend((from != *to).then(|| Due {
@@ -145,16 +151,26 @@ impl HomeDisks {
 
     /// The most room that the log of the open `point` takes, as the hashes show.
     pub fn estimate(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<u64, Refusal> {
-        let mut bytes = 2 * HEADER_BYTES;
-        for disk in self.due(point, &Scope::Whole)? {
-            let index = self.index(&disk.image.target)?;
-            let comparing = disk.comparing(&index);
-            comparing.run(holder, &mut |_, leaves| {
-                bytes += leaves.len() as u64 * LEAF_LOGGED;
-                Ok(true)
-            })?;
-        }
-        Ok(bytes)
+        let leaves = self
+            .due(point, &Scope::Whole)?
+            .iter()
+            .map(|disk| self.count_leaves(disk, holder))
+            .sum::<Result<u64, _>>()?;
+        Ok(2 * HEADER_BYTES + leaves * LEAF_LOGGED)
+    }
+
+    /// How many leaves of `disk` differ from the open point.
+    pub(super) fn count_leaves(&self, disk: &Due, holder: &mut dyn Holder) -> Result<u64, Refusal> {
+        let mut count = 0;
+        disk.comparing(&self.index(&disk.image.target)?).run(holder, &mut |_, leaves| {
+            count += leaves.len() as u64;
+            Ok(true)
+        })?;
+        Ok(count)
+    }
+
+    pub(super) fn roots(&self) -> Vec<(DiskTarget, Root)> {
+        self.record.disks.iter().filter_map(|disk| Some((disk.image.target.clone(), disk.root?))).collect()
     }
 
     /// The same exactly, for which the holder reads what differs. `None` as soon as that is more than `most_bytes`.
@@ -197,9 +213,10 @@ impl HomeDisks {
     /// Begins a round in place of any other. Its `log` is that file.
     pub fn begin_round(&mut self, point: OfferedPoint, scope: Scope, log: PathBuf) -> Result<(), Refusal> {
         self.drop_round()?;
+        durable::remove(&late_log(&log))?;
         durable::remove(&log)?;
         durable::sync_folder(durable::folder_of(&log))?;
-        self.record.round = Some(OpenRound { point, scope, log, is_whole: None, checked: None });
+        self.record.round = Some(OpenRound { point, scope, log, from: self.roots(), is_whole: None, checked: None });
         self.save()
     }
 
@@ -208,6 +225,7 @@ impl HomeDisks {
         self.log = None;
         let Some(round) = self.record.round.take() else { return Ok(()) };
         self.save()?;
+        durable::remove(&late_log(&round.log))?;
         durable::remove(&round.log)
     }
 
@@ -266,11 +284,14 @@ impl HomeDisks {
 
     /// Checks the log against the images and the point. Returns the most bytes by which each image that is written grows.
     pub fn check(&mut self) -> Result<Vec<(Image, u64)>, Refusal> {
-        let round = self.record.round.clone().ok_or_else(no_round)?;
+        let mut round = self.record.round.clone().ok_or_else(no_round)?;
         self.retain_indexes(None)?;
         let mut checked = Vec::new();
         let mut growth = Vec::new();
-        for Due { number, image, from, to } in self.due(&round.point, &round.scope)? {
+        let is_part = matches!(round.scope, Scope::Part(_)) && round.is_whole != Some(true);
+        // A running guest may have overwritten blocks before they were read. The log then leads to no single instant.
+        let may_differ = is_part || round.point.round.point.sequence == UNSTORED;
+        for Due { number, image, from, to, bytes } in self.due(&round.point, &round.scope)? {
             let is_kept =
                 self.record.branch.is_some() || self.disk(&image.target).is_some_and(|disk| disk.new_because.is_some());
             // Fetching may have taken days.
@@ -281,12 +302,23 @@ impl HomeDisks {
                     format!("its disk {} may have changed since it was read", image.target),
                 ));
             }
-            let wanted = RestoredDisk { number, bytes: image.bytes, image: image.clone(), from, to };
-            let found = wanted.index_after(&round.log, &self.indexes, &self.volumes).and_then(|root| {
-                let is_part = matches!(round.scope, Scope::Part(_)) && round.is_whole != Some(true);
-                if is_part { Ok(root) } else { wanted.require(Some(root)).map(|()| root) }
-            });
+            let wanted = RestoredDisk {
+                number,
+                bytes: if is_part { image.bytes } else { bytes },
+                image: image.clone(),
+                from,
+                to,
+            };
+            let found = if wanted.bytes < image.bytes {
+                // No index describes the result, because the point lacks the end of the image.
+                wanted.check(&round.log, &self.index(&image.target)?, &self.volumes).map(|()| to)
+            } else {
+                wanted.index_after(&round.log, &self.indexes, &self.volumes)
+            };
+            let found =
+                found.and_then(|root| if may_differ { Ok(root) } else { wanted.require(Some(root)).map(|()| root) });
             let root = found.or_else(|why| self.doubt(&image.target, &why).and(Err(why)))?;
+            round.is_whole = round.is_whole.map(|is_whole| is_whole && root == to);
             growth.push((image.clone(), wanted.growth(&round.log, &self.volumes)?));
             self.renew_stamps(&image.target)?;
             checked.extend((root != from).then_some(RestoredDisk { to: root, ..wanted }));

@@ -60,3 +60,24 @@ pub(crate) fn run_at(file: &File, path: &Path, offset: u64, max: u64) -> Result<
         hole => Ok(Stretch { hole: true, length: hole.min(max) }),
     }
 }
+
+/// Copies a file without filling its holes, and syncs the copy.
+pub(super) fn copy(from: &Path, to: &Path) -> Result<(), Refusal> {
+    let unread = |error| fault("read", from, &error);
+    let unwritten = |error| fault("write", to, &error);
+    let source = File::open(from).map_err(unread)?;
+    let bytes = source.metadata().map_err(unread)?.len();
+    let copy = super::durable::create(to)?;
+    copy.set_len(bytes).map_err(unwritten)?;
+    let mut offset = 0;
+    while offset < bytes {
+        let run = run_at(&source, from, offset, (bytes - offset).min(4 << 20))?;
+        if !run.hole {
+            let mut data = vec![0; run.length as usize];
+            source.read_exact_at(&mut data, offset).map_err(unread)?;
+            copy.write_all_at(&data, offset).map_err(unwritten)?;
+        }
+        offset += run.length;
+    }
+    super::durable::sync(&copy, to)
+}

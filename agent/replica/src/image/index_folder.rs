@@ -187,6 +187,23 @@ impl IndexFolder {
         durable::sync_folder(&self.folder)
     }
 
+    /// Copies the index of `root` from `other`, if that has one of this folder's form.
+    pub(crate) fn copy_from(&self, other: &Self, target: &DiskTarget, root: &Root) -> Result<(), Refusal> {
+        let Some(index) = other.find(target, root)?.filter(|index| index.form() == self.form) else { return Ok(()) };
+        let to = self.folder.join(index.path().file_name().unwrap_or_default());
+        let _room = super::room::reserve(&self.folder, "an index", index.stored_bytes()?)?;
+        super::holes::copy(index.path(), &durable::temporary(&to))?;
+        durable::rename(&durable::temporary(&to), &to)?;
+        durable::sync_folder(&self.folder)
+    }
+
+    /// Moves the index of `root` to `other`, on the same file system, if there is one.
+    pub(crate) fn move_to(&self, other: &Self, target: &DiskTarget, root: &Root) -> Result<(), Refusal> {
+        let Some(index) = self.find(target, root)? else { return Ok(()) };
+        durable::rename(index.path(), &other.folder.join(index.path().file_name().unwrap_or_default()))?;
+        durable::sync_folder(&other.folder)
+    }
+
     /// Removes every named index that is not one of `wanted`.
     pub fn retain(&self, wanted: &[(DiskTarget, Root)]) -> Result<(), Refusal> {
         wanted.iter().try_for_each(|(target, root)| self.redo(target, root))?;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::internal::RunChoices;
 use landfall_proto::model::{DiskSpec, Replica, VmSpec};
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Image, durable};
@@ -99,6 +100,7 @@ impl Failover {
             disks: coming.chain(left_over).collect(),
             objections: Objections::new(),
             mount_points: Vec::new(),
+            choices: RunChoices::default(),
         })
     }
 

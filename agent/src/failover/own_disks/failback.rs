@@ -5,6 +5,7 @@
 //! commands for a single VM.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,6 +61,8 @@ pub(in crate::failover) struct Homecoming {
     pub(super) rounds: Option<super::rounds::Rounds>,
     /// The images that could not be read to their end, and why.
     pub(super) unreadable: BTreeMap<PathBuf, Refusal>,
+    /// The same between the steps of its restore.
+    pub(super) restore: Option<super::restore::record::Job>,
     /// What is tried of it in place of a replica.
     pub(in crate::failover) candidate: Option<Candidate>,
 }

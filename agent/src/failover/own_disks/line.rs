@@ -10,8 +10,9 @@ use landfall_proto::level::{Form, Level};
 use landfall_proto::message::data::Hello;
 use landfall_proto::message::rounds::{RoundAnswer, RoundRequest};
 use landfall_proto::model::Primary;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::home::Holder;
+use landfall_store::State;
 use landfall_vm::aside::wait;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -34,7 +35,7 @@ struct Exchange {
     answers: oneshot::Sender<Result<Vec<RoundAnswer>, Refusal>>,
 }
 
-/// The session of a failback, for work that blocks. It ends with its last clone, or with the rounds.
+/// The session of a failback or a restore, for work that blocks. It ends with its last clone, or with the run.
 #[derive(Clone)]
 pub(super) struct Line {
     exchanges: mpsc::Sender<Exchange>,
@@ -64,7 +65,12 @@ impl Failover {
             .await?)
     }
 
-    pub(super) async fn open_line(&self, primary: &Primary) -> Result<Line, Refusal> {
+    /// The session ends once it no longer `is_wanted`.
+    pub(super) async fn open_line(
+        &self,
+        primary: &Primary,
+        is_wanted: impl Fn(&State) -> bool + Send + Sync + 'static,
+    ) -> Result<Line, Refusal> {
         let vm = primary.vm.id;
         let site = primary.to.clone();
         let mut session = self.open_at_holder(primary).await?;
@@ -82,7 +88,7 @@ impl Failover {
             let mut states = this.node.consensus.watch_state();
             tokio::select! {
                 () = serving => {}
-                _ = states.wait_for(|state| !state.fetches_rounds(vm)) => {}
+                _ = states.wait_for(|state| !is_wanted(state)) => {}
             }
         });
         Ok(Line { exchanges: line, level: self.node.state().level_with(&primary.to) })

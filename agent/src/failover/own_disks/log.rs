@@ -6,10 +6,14 @@ use std::path::PathBuf;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use landfall_proto::message::rounds::OfferedPoint;
+use landfall_replica::home::HomeDisks;
 use landfall_replica::image::indirect::is_encrypted;
 use landfall_replica::image::{durable, room};
 use landfall_vm::service::Image;
 
+use super::line::Line;
+use crate::codes;
 use crate::decide::failover::own_disks::left_free;
 use crate::failover::Failover;
 use crate::node::blocking::blocking;
@@ -94,6 +98,42 @@ impl Failover {
     pub(super) async fn place_for(&self, images: Vec<Image>) -> Result<LogPlace, Refusal> {
         let this = self.clone();
         blocking(move || this.roomiest(&images)).await
+    }
+
+    /// The place for the log of a round to `point`. If its estimated `bytes` do not fit there, they are measured. Blocks.
+    pub(super) fn place_round(
+        &self,
+        disks: &HomeDisks,
+        point: &OfferedPoint,
+        line: &mut Line,
+        bytes: &mut u64,
+    ) -> Result<LogPlace, Refusal> {
+        let place = self.roomiest(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
+        if *bytes > place.bytes {
+            *bytes = disks.measure(point, line, place.bytes)?.unwrap_or(*bytes);
+        }
+        Ok(place)
+    }
+
+    /// Completes the log of the open round. `progress` gets its length. Returns whether it has all that differs. Blocks.
+    pub(super) fn fill_round(
+        &self,
+        vm: VmId,
+        disks: &mut HomeDisks,
+        line: &mut Line,
+        progress: &mut dyn FnMut(u64) -> Result<(), Refusal>,
+    ) -> Result<bool, Refusal> {
+        let log = self.restore_log(vm);
+        let fetched = disks.fetch(line, &mut |length| {
+            progress(length)?;
+            // Guests and the site's own state come first.
+            let balance = room::balance(&log)?;
+            room::reserve(durable::folder_of(&log), "the log of a round", 0)?.resize(1, left_free(balance.total) / 2)
+        });
+        if fetched.as_ref().is_err_and(|why| why.code == codes::DISK_FULL) {
+            disks.drop_round()?;
+        }
+        fetched
     }
 
     /// Removes the log of `vm`, and has the next one in `place`. Returns its path. Blocks.

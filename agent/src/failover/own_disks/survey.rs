@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::DiskTarget;
+use landfall_proto::internal::RunChoices;
 use landfall_proto::model::{DiskSpec, RunStep, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{USE_UNKNOWN, Uses};
@@ -16,6 +17,7 @@ use landfall_replica::internal::shared_bytes;
 
 use super::encryption::{encrypted_disks, refuse_plain_disk};
 use super::failback::arriving;
+use crate::codes;
 use crate::decide::failover::own_disks::{
     self, Change, Disk, DiskAction, File, Findings, Place, Plan, Purpose, Room, Survey,
 };
@@ -38,6 +40,8 @@ pub(super) struct Request {
     pub(super) objections: Objections,
     /// Where the file systems of the images were mounted when the VM left.
     pub(super) mount_points: Vec<PathBuf>,
+    /// What the operator has chosen for damaged images.
+    pub(super) choices: RunChoices,
 }
 
 /// A plan, and what writing by it needs.
@@ -65,9 +69,10 @@ impl Failover {
             .extend(images.iter().filter_map(|image| Some((image.target.clone(), self.read_error(vm, &image.path)?))));
         images.retain(|image| !request.is_damaged(&image.target));
         let pool = async {
-            match request.purpose {
-                Purpose::Homecoming => self.node.vms.service()?.image_folder().await,
-                _ => Ok(None),
+            if request.disks.iter().any(|disk| request.may_replace(disk)) {
+                self.node.vms.service()?.image_folder().await
+            } else {
+                Ok(None)
             }
         };
         let (uses, remote, pool) =
@@ -89,11 +94,12 @@ impl Failover {
                 let mut found = request.examine(disk, &uses, &mut volumes)?;
                 found.is_encrypted |= disk.image.is_none() && encrypted_disks(&state, vm).contains(&disk.target);
                 let needs_new = disk.wanted.is_some() && (disk.image.is_none() || found.objection.is_some());
-                if needs_new && !disk.is_excluded && request.purpose == Purpose::Homecoming {
+                if needs_new && !disk.is_excluded && request.may_replace(disk) {
                     found.place = request.place(disk, pool.clone()?, &uses)?;
                 }
                 disks.push((disk.clone(), found));
             }
+            let data_bytes = data_bytes.or(request.disks.iter().map(|disk| request.damaged_bytes(disk)).max());
             let survey = Survey { purpose: request.purpose, node, disks, data_bytes };
             let plan = own_disks::plan(&survey)?;
             for ((target, action), (_, found)) in plan.actions.iter().zip(&survey.disks) {
@@ -110,6 +116,19 @@ impl Failover {
 }
 
 impl Request {
+    /// Whether `disk` may get a new image.
+    fn may_replace(&self, disk: &Disk) -> bool {
+        self.purpose == Purpose::Homecoming || self.is_damaged(&disk.target)
+    }
+
+    /// The space that the image of `disk` takes, if it is damaged. Blocks.
+    fn damaged_bytes(&self, disk: &Disk) -> u64 {
+        disk.image
+            .as_ref()
+            .filter(|_| self.is_damaged(&disk.target))
+            .map_or(0, |image| super::growth::allocated_bytes(stored_in(&image.path)))
+    }
+
     fn is_damaged(&self, target: &DiskTarget) -> bool {
         self.objections.get(target).is_some_and(|why| why.code == codes::DISK_DAMAGED)
     }
@@ -135,15 +154,26 @@ impl Request {
         let mut mount_points = mounts::in_fstab(&std::fs::read_to_string("/etc/fstab").unwrap_or_default());
         mount_points.extend(self.mount_points.iter().cloned());
         let is_usable = |folder: &PathBuf| {
-            let is_folder = folder.is_absolute() && folder.is_dir() && !folder.starts_with("/dev");
+            let is_folder = folder.is_absolute()
+                && folder.read_dir().is_ok_and(|mut names| names.next().is_none_or(|name| name.is_ok()))
+                && !folder.starts_with("/dev");
             is_folder && !mounts::awaits_mount(folder, &mount_points)
         };
         let images = disk.image.iter().chain(self.disks.iter().filter_map(|other| other.image.as_ref()));
         let beside = images.map(|image| durable::folder_of(stored_in(&image.path)).to_owned());
-        let Some(folder) = beside.chain(pool).find(is_usable) else { return Ok(None) };
+        let named = self.choices.image_dir.as_ref().map(PathBuf::from);
+        if let Some(folder) = named.as_ref().filter(|folder| !is_usable(folder)) {
+            return Err(Refusal::invalid(
+                "image-dir",
+                &folder.to_string_lossy(),
+                "name a folder that exists on the VM's host, on a mounted file system",
+            ));
+        }
+        let freed_bytes = if self.choices.discard_damaged && named.is_none() { self.damaged_bytes(disk) } else { 0 };
+        let Some(folder) = named.into_iter().chain(beside).chain(pool).find(is_usable) else { return Ok(None) };
         Ok(Some(Place {
             path: free_path(&folder, &self.vm, &disk.target, uses),
-            free_bytes: room::available(&folder)?,
+            free_bytes: room::available(&folder)?.saturating_add(freed_bytes),
         }))
     }
 }

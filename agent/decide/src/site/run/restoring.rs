@@ -89,6 +89,9 @@ impl Situation<'_> {
             (RestoreStep::Writing, Some(fault)) => self.held_up(row, &self.with_way_out(row, fault), FOR_EVER),
             (RestoreStep::Starting, Some(fault)) if signs.is_some() => self.lasts(row, fault, FAULT_MINUTES),
             (RestoreStep::Starting | RestoreStep::Sending, Some(fault)) => self.lasts(row, fault, SILENT_MINUTES),
+            (RestoreStep::Preparing, Some(fault)) if fault.code == codes::UNDO_PENDING => {
+                self.held_up(row, &fault, FOR_EVER)
+            }
             (_, Some(fault)) => {
                 let minutes = match step {
                     _ if !fault.is_retryable() => 0,
@@ -108,7 +111,12 @@ impl Situation<'_> {
 
     /// As `held_up`, but one fault after another counts as one: the VM is off meanwhile.
     fn lasts(&self, row: &RunVm, fault: Refusal, minutes: u64) -> Option<Order> {
-        let since = row.progress.obstacle.as_ref().map_or(self.now, |(_, since)| *since);
+        let since = row
+            .progress
+            .obstacle
+            .as_ref()
+            .filter(|(known, _)| known.code != codes::UNDO_PENDING)
+            .map_or(self.now, |(_, since)| *since);
         if self.has_passed(since, minutes) {
             return self.fail(row, fault);
         }

@@ -20,6 +20,8 @@ use crate::image::{HashIndex, Readable, block_hashes};
 /// A point that is being served.
 pub struct Offer {
     point: PinnedPoint,
+    /// The disks that are served, each with the name that home has for it.
+    disks: Vec<(DiskTarget, DiskEntry)>,
     open: Option<OpenDisk>,
 }
 
@@ -32,7 +34,20 @@ struct OpenDisk {
 impl Offer {
     /// Serves `point`, which stays meanwhile.
     pub fn new(point: PinnedPoint) -> Self {
-        Self { point, open: None }
+        let disks = point.entry().disks.iter().map(|disk| (disk.target.clone(), disk.clone())).collect();
+        Self { point, disks, open: None }
+    }
+
+    /// Serves only the disks with these `names`: that in the point, and that at home.
+    pub(crate) fn renamed(point: PinnedPoint, names: &[(DiskTarget, DiskTarget)]) -> Result<Self, Refusal> {
+        let disk = |(then, now): &(DiskTarget, DiskTarget)| {
+            Ok((
+                now.clone(),
+                point.entry().disk(then).ok_or_else(|| Refusal::not_found("disk", then.as_str()))?.clone(),
+            ))
+        };
+        let disks = names.iter().take(tree::MAX_DISKS).map(disk).collect::<Result<_, Refusal>>()?;
+        Ok(Self { point, disks, open: None })
     }
 
     fn leaves_of(&self, disk: &DiskEntry) -> Result<HashIndex, Refusal> {
@@ -46,7 +61,7 @@ impl Offer {
         if ![1, PAGE_LEAVES, SECTION_LEAVES].map(|leaves| leaves * LEAF_BYTES).contains(&node_bytes) {
             return Err(Refusal::invalid("node_bytes", &node_bytes.to_string(), "request leaves, pages or sections"));
         }
-        let Some(disk) = self.point.entry().disk(target) else { return Ok(Vec::new()) };
+        let Some((_, disk)) = self.disks.iter().find(|(name, _)| name == target) else { return Ok(Vec::new()) };
         let leaves = self.leaves_of(disk)?;
         let nodes = first..first.saturating_add(HASHES).min(tree::node_count(disk.bytes, node_bytes));
         if node_bytes == LEAF_BYTES && !nodes.is_empty() {
@@ -68,8 +83,8 @@ impl Offer {
     pub fn blocks(&mut self, number: u16, known: &[KnownLeaf]) -> Result<Vec<Extent>, Refusal> {
         let invalid =
             || Refusal::invalid("leaves", &known.len().to_string(), "name up to 8 leaves of a disk of the point");
-        let disk = self.point.entry().disks.get(usize::from(number)).filter(|_| known.len() <= LEAVES_MAX);
-        let disk = disk.ok_or_else(invalid)?;
+        let disk = self.disks.get(usize::from(number)).filter(|_| known.len() <= LEAVES_MAX);
+        let (_, disk) = disk.ok_or_else(invalid)?;
         let open = match self.open.take().filter(|open| open.number == number) {
             Some(open) => open,
             None => OpenDisk { number, content: self.point.open(disk)?, leaves: self.leaves_of(disk)? },

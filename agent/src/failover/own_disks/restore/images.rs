@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::parts::Parts;
+use super::record::PLAN;
 use super::{Failover, Restore};
 use crate::codes;
 use crate::decide::failover::own_disks::{Change, Content, Disk};
@@ -90,7 +91,7 @@ fn write_record(folder: &Path, prepared: &Prepared) -> Result<(), Refusal> {
 }
 
 /// The log goes first, and durably: the next restore would take it for its own. Blocks.
-fn remove_restore(folder: &Path, log: &Path) -> Result<(), Refusal> {
+pub(super) fn remove_restore(folder: &Path, log: &Path) -> Result<(), Refusal> {
     if log.exists() {
         durable::remove(&late_log(log))?;
         durable::remove(log)?;
@@ -182,16 +183,22 @@ impl Failover {
         Ok(())
     }
 
-    /// Writes what is `prepared`, and tells the guest that it was set back.
+    /// Writes what is `prepared`.
     pub(super) async fn write_images(&self, vm: VmId, prepared: Prepared) -> Result<(), Refusal> {
         let (uses, volumes) = self.take_images(vm, &prepared).await?;
-        let generation = uuid::Builder::from_random_bytes(prepared.token.0.to_be_bytes()).into_uuid();
+        let token = prepared.token;
         let mark = folder_of(&self.node, vm).join(WRITING);
         blocking(move || durable::replace(&mark, b"")).await?;
         match prepared.parts {
             Some(_) => Box::pin(self.write_parts(vm, prepared, uses, volumes)).await?,
             None => self.write_whole_log(vm, prepared, uses, volumes).await?,
         }
+        self.end_writing(vm, token).await
+    }
+
+    /// Tells the guest that the restore `token` has set it back, and records that the images are whole.
+    pub(super) async fn end_writing(&self, vm: VmId, token: PromotionId) -> Result<(), Refusal> {
+        let generation = uuid::Builder::from_random_bytes(token.0.to_be_bytes()).into_uuid();
         let service = self.node.vms.service()?;
         service.close_images(vm).await?;
         service.set_generation(vm, generation).await?;
@@ -215,12 +222,16 @@ impl Failover {
         .await
     }
 
+    fn has_record(&self, vm: VmId) -> bool {
+        [RECORD, PLAN].iter().any(|name| folder_of(&self.node, vm).join(name).exists())
+    }
+
     /// Whether this node has the record of a restore of `vm` that still holds. Once the cluster has lifted the bar, as by
     /// `vm unbar` while this node was away, the VM may have written its images since.
     pub(in crate::failover) fn can_complete_restore(&self, vm: VmId) -> bool {
         let state = self.node.state();
         let is_barred = state.level < feature::HALF_RESTORED || state.site.half_restored.contains(&vm);
-        is_barred && folder_of(&self.node, vm).join(RECORD).exists()
+        is_barred && self.has_record(vm)
     }
 
     /// Makes the images of a restore whole whose run is lost, as after `cluster recover`. They have no way but forward.
@@ -235,7 +246,11 @@ impl Failover {
                 return Ok(());
             }
             self.stopped(vm).await?;
-            self.write_images(vm, self.read_prepared(vm).await?).await?;
+            if folder_of(&self.node, vm).join(PLAN).exists() {
+                Box::pin(self.write_restore(self.open_job(vm).await?)).await?;
+            } else {
+                self.write_images(vm, self.read_prepared(vm).await?).await?;
+            }
         }
         if state.site.half_restored.contains(&vm) {
             self.node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm)))).await?;
@@ -299,7 +314,7 @@ impl Failover {
     /// Whether a restore has ended before it locked `vm`. Unlocking the VM once more removes its log.
     pub(in crate::failover) fn has_log_left(&self, state: &State, vm: VmId) -> bool {
         let is_over = state.site.restore_of(vm).is_none() && !state.site.is_being_restored(vm);
-        is_over && state.primaries.contains(&vm) && folder_of(&self.node, vm).join(RECORD).exists()
+        is_over && state.primaries.contains(&vm) && self.has_record(vm)
     }
 
     /// Lifts the bars of a restore and removes its files, before `vm` is unlocked: that starts it.
@@ -315,6 +330,7 @@ impl Failover {
         if is_half_written(&self.node, vm) && !state.replicas.contains(&vm) {
             return Err(half_written(vm));
         }
+        self.close_job(vm).await?;
         if state.primaries.contains(&vm) {
             self.release_images(vm).await?;
         }

@@ -5,26 +5,33 @@
 //! | `Preparing` | has the other site make the point, and logs the differences while the VM runs |
 //! | `Stopping` | shuts the VM down, and has its last state kept as the point that undoes the restore |
 //! | `Fetching` | fetches what the log still lacks, bars the images, and checks both against each other |
-//! | `Writing` | writes them; the other site is needed for that only if they come in `parts` |
+//! | `Writing` | writes them; the other site is needed for that only if they come in parts |
 //! | `Starting`, `Sending` | starts the VM, and sends its first point |
+//!
+//! It fetches and writes as a failback does, through `HomeDisks`. `older` has the steps of a run below level 8.
 
 mod fetching;
+mod finishing;
 mod images;
+mod older;
 mod parts;
 mod planning;
+mod preparing;
+pub(super) mod record;
+mod writing;
 
 use landfall_api::shapes::words::Step;
-use landfall_proto::feature;
-use landfall_proto::id::{Root, VmId};
+use landfall_proto::id::VmId;
+use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::rewind::Which;
-use landfall_proto::model::{Command, DiskSpec, Label, PointName, Primary, Progress, PromotionId, SiteChange};
+use landfall_proto::model::{Command, Label, PointName, Primary, Progress, PromotionId, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::{choices_of, committed_choices};
 use landfall_vm::service::{VmReport, VmState};
 
-use self::images::Prepared;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::keep::dating::name_of;
@@ -40,8 +47,9 @@ pub(in crate::failover) struct Restore {
     token: PromotionId,
     primary: Primary,
     progress: Progress,
-    /// Whether an operator has given `--in-place`.
-    in_place: bool,
+    choices: RunChoices,
+    /// Whether it began below level 8.
+    is_older: bool,
 }
 
 impl Restore {
@@ -52,12 +60,17 @@ impl Restore {
             token: run.token,
             primary: state.primaries.get(&vm)?.clone(),
             progress: row.progress.clone(),
-            in_place: run.options.force,
+            choices: choices_of(state, run),
+            is_older: committed_choices(state, run).is_none(),
         })
     }
 
     fn vm(&self) -> VmId {
         self.primary.vm.id
+    }
+
+    fn undo_note(&self, point: u64) -> String {
+        format!("`landfall vm restore {} --point {point}` undoes this", self.vm())
     }
 
     fn stands(&self, state: &State) -> bool {
@@ -82,25 +95,37 @@ impl Failover {
         let at = |step: RestoreStep| before.at(step.stored(), self.node.outside.clock.wall());
         let next = match RestoreStep::of(before.step) {
             RestoreStep::Preparing => {
-                let (_, disks) = self.while_wanted(restore, self.target(restore)).await?;
-                self.plan_restore(vm, &disks).await?;
-                // The VM is stopped only once the other site has shown that it takes a point.
-                let taken = self.while_wanted(restore, self.senders.point_now(vm, false)).await?;
-                Box::pin(self.fetch_ahead(restore, taken, &disks)).await?;
+                if restore.is_older {
+                    Box::pin(self.prepare_older(restore)).await
+                } else {
+                    Box::pin(self.prepare_restore(restore)).await
+                }?;
                 let is_owed = self.node.state().site.debts.contains(&vm);
                 let stays_off = self.own_report(vm).await?.state != VmState::Running && !is_owed;
                 Progress { stays_off, ..at(RestoreStep::Stopping) }
             }
-            RestoreStep::Stopping => self.keep_present(restore).await.map(|()| at(RestoreStep::Fetching))?,
+            RestoreStep::Stopping => {
+                if restore.is_older {
+                    Box::pin(self.keep_present(restore)).await
+                } else {
+                    Box::pin(self.stop_and_record(restore)).await
+                }?;
+                at(RestoreStep::Fetching)
+            }
             RestoreStep::Fetching => {
-                let prepared = self.prepared(restore).await?;
-                Box::pin(self.complete_log(restore, &prepared)).await?;
-                let undo = format!("`landfall vm restore {vm} --point {}` undoes this", prepared.from.sequence);
-                let note = [prepared.left_alone, vec![undo]].concat().join("; ");
-                Progress { note: Some(note), ..at(RestoreStep::Writing) }
+                let notes = if restore.is_older {
+                    Box::pin(self.fetch_older(restore)).await
+                } else {
+                    Box::pin(self.fetch_restore(restore)).await
+                }?;
+                Progress { note: Some(notes.join("; ")), ..at(RestoreStep::Writing) }
             }
             RestoreStep::Writing => {
-                self.write_images(vm, self.prepared(restore).await?).await?;
+                if restore.is_older {
+                    self.write_images(vm, self.prepared(restore).await?).await
+                } else {
+                    Box::pin(self.write_restore(self.job_of(restore).await?)).await
+                }?;
                 at(RestoreStep::Starting)
             }
             RestoreStep::Starting => {
@@ -114,7 +139,7 @@ impl Failover {
                 }
             }
             RestoreStep::Sending => {
-                drop(self.while_wanted(restore, self.senders.point_now(vm, false)).await?);
+                self.protect_restored(restore).await?;
                 before.at(last_step(before), self.node.outside.clock.wall())
             }
             // The owner watches the guest.
@@ -122,78 +147,6 @@ impl Failover {
         };
         let change = SiteChange::Restored(Form, self.node.me, restore.number, before.step, Box::new(next));
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
-    }
-
-    /// Logs the differences between the point that was just `taken` and the `wanted` disks, while the VM runs.
-    async fn fetch_ahead(&self, restore: &Restore, taken: Taken, wanted: &[(DiskSpec, Root)]) -> Result<(), Refusal> {
-        let vm = restore.vm();
-        let Some(to) = restore.progress.point else { return Ok(()) };
-        // Asking for a point keeps it for a while.
-        let hold = |point| self.while_wanted(restore, self.make_point_there(&restore.primary, Some(point)));
-        if let Ok(begun) = self.prepared(restore).await {
-            match hold(begun.from).await {
-                Ok(_) => {
-                    drop(taken);
-                    return self.log_ahead(restore, begun).await;
-                }
-                Err(why) if why.is_retryable() => return Err(why),
-                Err(_) => {}
-            }
-        }
-        let from = name_of(&taken.point);
-        let report = self.own_report(vm).await?;
-        let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), wanted);
-        let matching = self.while_wanted(restore, matching).await?;
-        let plan = self.plan_matched(&matching).await?;
-        let disks = matching.restored(&plan);
-        let mut prepared =
-            Prepared { token: restore.token, from, to, disks, left_alone: Vec::new(), ahead: Some(from), parts: None };
-        if self.plan_parts(restore, &plan, &prepared, false).await?.is_some() {
-            prepared = prepared.with_empty_part();
-        } else if prepared.has_grown_disk() || self.node.state().level_with(&restore.primary.to) < feature::ROUNDS {
-            return Ok(());
-        }
-        hold(from).await?;
-        drop(taken);
-        self.save_prepared(vm, prepared.clone()).await?;
-        self.log_ahead(restore, prepared).await
-    }
-
-    /// If the log runs out of room, a restore in place turns to parts.
-    async fn log_ahead(&self, restore: &Restore, prepared: Prepared) -> Result<(), Refusal> {
-        match self.fetch(restore.vm(), &prepared).await {
-            Err(why) if why.code == codes::NO_ROOM && restore.in_place && prepared.parts.is_none() => {
-                let in_parts = prepared.with_empty_part();
-                self.save_prepared(restore.vm(), in_parts.clone()).await?;
-                self.fetch(restore.vm(), &in_parts).await.map(drop)
-            }
-            fetched => fetched.map(drop),
-        }
-    }
-
-    /// Fetches what the log lacks, and checks it. If what was fetched ahead is of no use any more, all is fetched again.
-    async fn complete_log(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
-        let complete = async |prepared: &Prepared| {
-            // A part is fetched with its check, once the images are open.
-            let fetched = if prepared.parts.is_none() { self.fetch(restore.vm(), prepared).await } else { Ok(None) };
-            match fetched {
-                Err(why) if why.code == codes::NO_ROOM && restore.in_place => {
-                    self.check_images(restore, &self.turn_to_parts(restore.vm(), prepared).await?).await
-                }
-                Err(why) => Err(why),
-                Ok(_) => self.check_images(restore, prepared).await,
-            }
-        };
-        let is_outdated =
-            |why: &Refusal| [codes::NOT_FOUND, codes::DISKS_CHANGED, codes::ROOT_MISMATCH].contains(&why.code.as_str());
-        match complete(prepared).await {
-            Err(why) if prepared.ahead.is_some() && is_outdated(&why) => {
-                let anew = Prepared { ahead: None, ..prepared.clone() };
-                self.save_prepared(restore.vm(), anew.clone()).await?;
-                complete(&anew).await
-            }
-            done => done,
-        }
     }
 
     /// Waits for the other site only until the restore is cancelled or given up: then the VM is to start again.
@@ -234,6 +187,28 @@ impl Failover {
         Err(crate::decide::site::way_back::other_content(number))
     }
 
+    /// Shuts the VM down, and returns the target.
+    async fn stop_for_restore(&self, restore: &Restore) -> Result<Made, Refusal> {
+        let vm = restore.vm();
+        self.set_lock(vm, true).await?;
+        if !restore.choices.no_undo {
+            self.senders.refuse_paused(vm)?;
+        }
+        self.stop_primary(vm).await?;
+        let target = self.while_wanted(restore, self.target(restore)).await?;
+        // A fault that lasts must stay in sight, or the restore would never be given up.
+        if self.senders.figures(vm).is_some_and(|figures| figures.fault.is_none()) {
+            self.fault(vm, Task::Restore, None);
+        }
+        Ok(target)
+    }
+
+    async fn label_undo_point(&self, restore: &Restore, taken: &Taken) -> Result<(), Refusal> {
+        let target = restore.progress.point.map_or(0, |point| point.sequence);
+        let text = format!("before the restore to point {target} (run {})", restore.number);
+        self.senders.label(&restore.primary, taken, (text, true), Label::DAYS * self.node.config.testing.day_ms()).await
+    }
+
     /// A point of the stopped VM that nothing can have been written after.
     async fn last_point(&self, restore: &Restore) -> Result<(VmReport, Taken), Refusal> {
         let vm = restore.vm();
@@ -247,44 +222,5 @@ impl Failover {
             }
         }
         Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "its disks may have changed since it was stopped"))
-    }
-
-    /// Stops the VM, and has the other site keep all that it wrote.
-    async fn keep_present(&self, restore: &Restore) -> Result<(), Refusal> {
-        let vm = restore.vm();
-        self.set_lock(vm, true).await?;
-        self.senders.refuse_paused(vm)?;
-        self.stop_primary(vm).await?;
-        let (target, wanted) = self.while_wanted(restore, self.target(restore)).await?;
-        // A fault that lasts must stay in sight, or the restore would never be given up.
-        if self.senders.figures(vm).is_some_and(|figures| figures.fault.is_none()) {
-            self.fault(vm, Task::Restore, None);
-        }
-        let (report, taken) = self.last_point(restore).await?;
-        let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), &wanted);
-        let matching = self.while_wanted(restore, matching).await?;
-        let plan = self.plan_matched(&matching).await?;
-        let text = format!("before the restore to point {} (run {})", target.sequence, restore.number);
-        self.senders
-            .label(&restore.primary, &taken, (text, true), Label::DAYS * self.node.config.testing.day_ms())
-            .await?;
-        let prepared = Prepared {
-            token: restore.token,
-            from: name_of(&taken.point),
-            to: name_of(&target),
-            disks: matching.restored(&plan),
-            left_alone: plan.left_alone(),
-            ahead: None,
-            parts: None,
-        };
-        let earlier = self.prepared(restore).await.ok();
-        match earlier.as_ref().filter(|earlier| earlier.ahead.is_some()).and_then(|earlier| prepared.after(earlier)) {
-            Some(after) => self.update_prepared(vm, after).await,
-            None => {
-                let has_failed = earlier.is_some_and(|earlier| earlier.parts.is_some());
-                let parts = self.plan_parts(restore, &plan, &prepared, has_failed).await?;
-                self.save_prepared(vm, Prepared { parts, ..prepared }).await
-            }
-        }
     }
 }

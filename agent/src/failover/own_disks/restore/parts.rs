@@ -68,7 +68,7 @@ impl Failover {
     ) -> Result<Option<Parts>, Refusal> {
         let place = self.place_for(images_of(&prepared.disks)).await?;
         let is_short = plan.differing_bytes().map_or(prepared.has_grown_disk(), |bytes| bytes > place.bytes);
-        if !restore.in_place || !(is_short || has_failed) {
+        if !restore.choices.in_place || !(is_short || has_failed) {
             return log_room::refuse(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes)
                 .map(|()| None);
         }

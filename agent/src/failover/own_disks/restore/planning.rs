@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Root, VmId};
+use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
+use landfall_proto::message::data::Tip;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::model::{DiskSpec, ImageName, Primary, SameDisk};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_replica::image::ImageFormat;
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::unchanged::Volumes;
@@ -26,11 +28,18 @@ use crate::node::rewind;
 use crate::send::record::{PointContent, Record};
 
 /// How long a plan waits for a point that has the VM's present disks.
-const POINT_DEADLINE: Duration = Duration::from_secs(30);
+pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(30);
 
 pub(super) fn request(primary: &Primary, disks: Vec<Disk>) -> Request {
     let purpose = Purpose::Restore(primary.to.clone());
-    Request { vm: primary.vm.clone(), purpose, disks, objections: Objections::new(), mount_points: Vec::new() }
+    Request {
+        vm: primary.vm.clone(),
+        purpose,
+        disks,
+        objections: Objections::new(),
+        mount_points: Vec::new(),
+        choices: RunChoices::default(),
+    }
 }
 
 /// The disks of a VM, of its newest point, and of the point that it is to get.
@@ -40,6 +49,8 @@ pub(super) struct Matching<'a> {
     present: PointContent,
     wanted: &'a [(DiskSpec, Root)],
     same: Vec<SameDisk>,
+    /// The disks that get new images.
+    pub(super) damaged: Objections,
 }
 
 impl Matching<'_> {
@@ -95,6 +106,22 @@ impl Matching<'_> {
         Ok(present.chain(gone).collect())
     }
 
+    /// The name of the disk `target` in the point, with its image and what that is to get.
+    pub(super) fn source_of(&self, target: &DiskTarget) -> Option<(DiskTarget, RestoredDisk)> {
+        let same = self.same.iter().find(|same| same.now == *target)?;
+        Some((same.then.clone(), self.pair(self.images.iter().find(|image| image.target == *target)?)?.0))
+    }
+
+    /// Whether the VM replicates exactly the disks of the point, under the same names and with the same sizes.
+    pub(super) fn has_same_disks(&self) -> bool {
+        let sent = self.images.iter().filter(|image| !self.primary.excluded.contains(&image.target));
+        let is_same = |image: &Image| {
+            self.source_of(&image.target).is_some_and(|(then, disk)| then == image.target && disk.bytes == image.bytes)
+        };
+        sent.clone().all(is_same)
+            && sent.count() == self.wanted.iter().filter(|(disk, _)| is_disk_of_guest(disk.target.as_str())).count()
+    }
+
     /// The disks that are written by `plan`, in the order of the log.
     pub(super) fn restored(&self, plan: &Plan) -> Vec<RestoredDisk> {
         let paired = plan.written().filter_map(|image| self.pair(image));
@@ -134,15 +161,62 @@ impl Failover {
             false => by_name(&present, wanted),
         };
         let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).cloned().collect();
-        Ok(Matching { primary, images, present, wanted, same })
+        Ok(Matching { primary, images, present, wanted, same, damaged: Objections::new() })
     }
 
-    pub(super) async fn plan_matched(&self, matching: &Matching<'_>) -> Result<Plan, Refusal> {
-        let request = request(matching.primary, matching.disks()?);
+    /// The same without a point of the VM's present state. About `unsent_bytes` have changed since its newest point.
+    pub(super) async fn match_unsent<'a>(
+        &self,
+        primary: &'a Primary,
+        report: &VmReport,
+        wanted: &'a [(DiskSpec, Root)],
+        damaged: Objections,
+        unsent_bytes: u64,
+    ) -> Result<Matching<'a>, Refusal> {
+        let unknown = Root([0; 32]);
+        let present = PointContent { tip: Tip { sequence: 0, root: unknown }, disks: Vec::new() };
+        let mut matching = self.match_disks(primary, report, present, wanted).await?;
+        let Matching { images, same, present, .. } = &mut matching;
+        // The VM service lists no image that it cannot open.
+        for DiskSpec { target, bytes } in
+            primary.vm.disks.iter().filter(|disk| damaged.contains_key(&disk.target)).cloned()
+        {
+            if images.iter().all(|image| image.target != target) {
+                let path = primary
+                    .vm
+                    .launch
+                    .images
+                    .iter()
+                    .find(|image| image.target == target)
+                    .map(|image| image.path.clone());
+                images.push(Image { target, path: path.unwrap_or_default().into(), format: ImageFormat::Qcow2, bytes });
+            }
+        }
+        // Disks may have been renamed since the newest point, so an image counts before a name.
+        let image_of =
+            |same: &SameDisk| images.iter().find(|image| same.image == Some(ImageName::of(&image.path, image.bytes)));
+        same.sort_by_key(|same| image_of(same).is_none());
+        for same in same.iter_mut() {
+            same.now = image_of(same).map_or(&same.now, |image| &image.target).clone();
+            let bytes = wanted.iter().find(|(disk, _)| disk.target == same.then).map_or(0, |(disk, _)| disk.bytes);
+            same.overlap.iter_mut().for_each(|overlap| {
+                overlap.differing_bytes = overlap.differing_bytes.saturating_add(unsent_bytes).min(bytes)
+            });
+        }
+        present.disks = images.iter().map(|image| (image.target.clone(), unknown)).collect();
+        Ok(Matching { damaged, ..matching })
+    }
+
+    pub(super) async fn plan_matched(&self, matching: &Matching<'_>, choices: &RunChoices) -> Result<Plan, Refusal> {
+        let request = Request {
+            objections: matching.damaged.clone(),
+            choices: choices.clone(),
+            ..request(matching.primary, matching.disks()?)
+        };
         self.plan_disks(request, Volumes::default()).await.map(|planned| planned.plan)
     }
 
-    /// What a restore of `vm` to the `wanted` disks would do, or why it is refused. The dry run and the run both ask this.
+    /// Below level 8: what a restore of `vm` to the `wanted` disks would do, or why it is refused. The dry run and the run both ask this.
     pub async fn plan_restore(&self, vm: VmId, wanted: &[(DiskSpec, Root)]) -> Result<Vec<String>, Refusal> {
         let state = self.node.state();
         let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
@@ -162,12 +236,16 @@ impl Failover {
                 self.match_disks(primary, &report, taken.content.clone(), wanted).await?
             }
         };
-        let plan = self.plan_matched(&matching).await?;
+        let plan = self.plan_matched(&matching, &RunChoices::default()).await?;
+        Ok([plan.notes(), self.warnings_of_restore(&report, &plan).await?].concat())
+    }
+
+    pub(super) async fn warnings_of_restore(&self, report: &VmReport, plan: &Plan) -> Result<Vec<String>, Refusal> {
         let place = self.place_for(plan.written().cloned().collect()).await?;
         let short = log_room::warning(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes);
-        let mut notes = plan.notes();
-        notes.extend(short.map(|short| format!("{short}; if that is too little, it needs --in-place")));
-        if report.state != VmState::Running && !state.site.debts.contains(&vm) {
+        let mut notes =
+            Vec::from_iter(short.map(|short| format!("{short}; if that is too little, it needs --in-place")));
+        if report.state != VmState::Running && !self.node.state().site.debts.contains(&report.vm.id) {
             notes.push("it is off, and stays off until `landfall vm start`".to_owned());
         }
         Ok(notes)

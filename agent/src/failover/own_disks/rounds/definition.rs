@@ -37,7 +37,7 @@ impl Choice {
 }
 
 /// Whether the VM of `report` would start from the image of `disk`. Landfall itself adds a new image to the definition.
-pub(super) fn is_defined(disk: &HomeDisk, report: &VmReport) -> bool {
+pub(in crate::failover::own_disks) fn is_defined(disk: &HomeDisk, report: &VmReport) -> bool {
     let Image { target, path, format, .. } = &disk.image;
     match report.images.iter().find(|image| image.target == *target) {
         _ if disk.new_because.is_some() => true,

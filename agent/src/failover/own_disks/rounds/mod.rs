@@ -4,7 +4,7 @@
 //! disks hold is committed before and after each writing, and the mark of a restore says the same to this host alone.
 
 mod arrival;
-mod definition;
+pub(super) mod definition;
 mod images;
 
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use landfall_replica::home::{Holder, HomeDisks, Scope};
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{room, tree};
+use landfall_replica::internal::Recovering;
 use landfall_store::State;
 use landfall_store::state::Inbound;
 use landfall_vm::service::Image;
@@ -153,7 +154,7 @@ impl Failover {
     async fn next_round(&self, vm: VmId, begun: Instant) -> Result<(), Refusal> {
         let rounds = self.rounds_of(vm).await?;
         let primary = self.node.state().primaries.get(&vm).filter(|_| self.node.state().fetches_rounds(vm)).cloned();
-        let line = self.open_line(&primary.ok_or_else(run_ended)?).await?;
+        let line = self.open_line(&primary.ok_or_else(run_ended)?, move |state| state.fetches_rounds(vm)).await?;
         let point = open_point(&rounds, line.clone(), None).await?;
         let mut fetch = Fetch { rounds, point, line, begun };
         let point = fetch.point.clone();
@@ -216,11 +217,10 @@ impl Failover {
         let mut bytes = known_bytes.map_or_else(|| disks.estimate(&fetch.point, &mut fetch.line), Ok)?;
         if disks.open_round().is_none_or(|open| open.round != fetch.point.round) {
             disks.drop_round()?;
-            let images: Vec<Image> = disks.disks().iter().map(|disk| disk.image.clone()).collect();
-            let place = self.roomiest(&images)?;
-            if bytes > place.bytes && known_bytes.is_none() {
-                bytes = disks.measure(&fetch.point, &mut fetch.line, place.bytes)?.unwrap_or(bytes);
-            }
+            let place = match known_bytes {
+                Some(_) => self.roomiest(&fetch.rounds.images())?,
+                None => self.place_round(disks, &fetch.point, &mut fetch.line, &mut bytes)?,
+            };
             // The other VMs wait for one that is torn.
             if bytes > place.bytes && self.has_other_log(vm) && self.inbound(vm)?.content != HomeContent::Torn {
                 let message = "it waits for the room that the log of another VM takes";
@@ -232,23 +232,18 @@ impl Failover {
                 Scope::Whole
             } else {
                 self.refuse_tearing(fetch, bytes, Some(&place))?;
+                if known_bytes.is_none() {
+                    Growth::of_images(disks.certain_growth(&fetch.point, &mut fetch.line)?)?;
+                }
                 Scope::Part(place.part_bytes())
             };
             disks.begin_round(fetch.point.clone(), scope, self.place_log(vm, &place)?)?;
         }
-        let log = self.restore_log(vm);
         let mut logged_bytes = 0;
-        let mut line = fetch.line.clone();
-        let fetched = disks.fetch(&mut line, &mut |length| {
+        let fetched = self.fill_round(vm, disks, &mut fetch.line.clone(), &mut |length| {
             logged_bytes = length;
-            self.show_round(fetch, length, bytes)?;
-            // Guests and the site's own state come first.
-            let balance = room::balance(&log)?;
-            room::reserve(durable::folder_of(&log), "the log of a round", 0)?.resize(1, left_free(balance.total) / 2)
+            self.show_round(fetch, length, bytes)
         });
-        if fetched.as_ref().is_err_and(|why| why.code == codes::DISK_FULL) {
-            disks.drop_round()?;
-        }
         Ok(Logged { is_whole: fetched?, left_bytes: bytes.saturating_sub(logged_bytes) })
     }
 

@@ -1,0 +1,67 @@
+//! What the other site serves rounds from: a recovery point, or the disks of a running VM.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
+use landfall_proto::message::data::Extent;
+use landfall_proto::message::rounds::{HASHES, KnownLeaf, LEAVES_MAX};
+
+use crate::folder::Offer;
+use crate::folder::changes::extents_of;
+use crate::folder::export::PinnedPoint;
+use crate::image::entry::Entry;
+use crate::image::tree::{Hash, LEAF_BYTES};
+use crate::image::{HashIndex, block_hashes, tree};
+
+/// Answers home's requests for data. Everything blocks.
+pub trait RoundSource {
+    /// The hashes of the nodes of a disk from `first` on, as far as it has them.
+    fn hashes(&self, target: &DiskTarget, node_bytes: u64, first: u64) -> Result<Vec<Hash>, Refusal>;
+    /// The blocks of the disk `number` that differ from the `known` leaves.
+    fn blocks(&mut self, number: u16, known: &[KnownLeaf]) -> Result<Vec<Extent>, Refusal>;
+}
+
+impl RoundSource for Offer {
+    fn hashes(&self, target: &DiskTarget, node_bytes: u64, first: u64) -> Result<Vec<Hash>, Refusal> {
+        Self::hashes(self, target, node_bytes, first)
+    }
+
+    fn blocks(&mut self, number: u16, known: &[KnownLeaf]) -> Result<Vec<Extent>, Refusal> {
+        Self::blocks(self, number, known)
+    }
+}
+
+/// Serves the disks of `point` that have these `names`: that in the point, and that at home.
+pub fn offer_renamed(point: PinnedPoint, names: &[(DiskTarget, DiskTarget)]) -> Result<Offer, Refusal> {
+    Offer::renamed(point, names)
+}
+
+/// [`RoundSource::hashes`] for a disk that `index` describes.
+pub fn index_hashes(index: &HashIndex, node_bytes: u64, first: u64) -> Result<Vec<Hash>, Refusal> {
+    index.node_hashes(node_bytes, first, HASHES as u32)
+}
+
+/// [`RoundSource::blocks`] for a disk of `bytes`. `read` fills a buffer with the leaf at an offset.
+pub fn differing_blocks(
+    number: u16,
+    bytes: u64,
+    known: &[KnownLeaf],
+    mut read: impl FnMut(u64, &mut [u8]) -> Result<(), Refusal>,
+) -> Result<Vec<Extent>, Refusal> {
+    let mut extents = Vec::new();
+    for KnownLeaf { leaf, entry } in known {
+        let is_valid = known.len() <= LEAVES_MAX && *leaf < tree::node_count(bytes, LEAF_BYTES);
+        let theirs = entry.as_slice().try_into().ok().filter(|_| is_valid);
+        let theirs =
+            Entry::from_bytes(theirs.ok_or_else(|| {
+                Refusal::invalid("leaves", &known.len().to_string(), "name up to 8 leaves of the disk")
+            })?);
+        let offset = leaf * LEAF_BYTES;
+        let mut data = vec![0; tree::node_length(bytes, LEAF_BYTES, *leaf) as usize];
+        read(offset, &mut data)?;
+        let hashes = block_hashes::of_data(offset, &data);
+        let ours = Entry::of(bytes, &hashes);
+        let blocks: Vec<usize> = (0..hashes.len()).filter(|block| ours.differs(&theirs, *block)).collect();
+        extents.extend(extents_of(number, offset, &data, &blocks));
+    }
+    Ok(extents)
+}

@@ -1,0 +1,79 @@
+//! The end of a restore: the VM gets its new images, and replication continues from the restored state.
+
+use landfall_proto::Refusal;
+use landfall_proto::internal::RestoreRequest;
+use landfall_proto::message::data::Tip;
+use landfall_proto::model::Primary;
+use landfall_replica::internal::Recovering;
+use tokio::time::timeout;
+
+use super::Restore;
+use super::record::{Job, PEER_DEADLINE};
+use crate::failover::Failover;
+use crate::node::rewind;
+use crate::send::own;
+use crate::send::record::PointContent;
+
+impl Failover {
+    /// The images are written. The VM stays barred meanwhile, so this can be repeated after a crash.
+    pub(super) async fn finish_restore(&self, job: &Job) -> Result<(), Refusal> {
+        let vm = job.vm;
+        let images = job
+            .with(|disks, _| {
+                disks.volumes.release();
+                Ok(disks.disks().to_vec())
+            })
+            .await?;
+        for new in images.iter().filter(|disk| disk.new_because.is_some()) {
+            self.node.vms.service()?.replace_image(vm, &new.image).await?;
+        }
+        self.check_restored(job).await?;
+        self.end_writing(vm, job.record.token).await?;
+        let Some(primary) = self.node.state().primaries.get(&vm).cloned() else { return Ok(()) };
+        // The sender is at the undo point, and finds the restored blocks like any other writes.
+        if job.record.relisted.is_none() && job.record.undo.is_some() {
+            return Ok(());
+        }
+        self.release_images(vm).await?;
+        self.restart_sender(job, &primary).await
+    }
+
+    /// Drops what the sender has queued, which would bring the replaced state back, and has it begin at the target.
+    async fn restart_sender(&self, job: &Job, primary: &Primary) -> Result<(), Refusal> {
+        let target = job.record.target;
+        let tip = Tip { sequence: target.sequence, root: target.root };
+        let content = job.record.relisted.clone().map(|disks| PointContent { tip, disks });
+        let (sender, relationship) = (self.senders.sender_folder(job.vm), primary.created_at);
+        job.with(move |disks, _| {
+            let is_relisted = content.is_some();
+            sender.begin_at(relationship, content)?;
+            if is_relisted { disks.hand_over_indexes(&sender.indexes()?) } else { Ok(()) }
+        })
+        .await?;
+        if job.record.relisted.is_none() {
+            return Ok(());
+        }
+        // The VM needs neither step. Without them the sender compares the disks, and sends what differs.
+        let relisting = timeout(2 * PEER_DEADLINE, rewind::tell(&self.node, primary, RestoreRequest::Relist(target)));
+        let tracking = async {
+            self.node.vms.service()?.forget_marks(job.vm).await?;
+            own::track_as(&self.node, job.vm, target.root, || true).await
+        };
+        let (relisted, tracked) = tokio::join!(relisting, tracking);
+        if relisted != Ok(Ok(())) || tracked.is_err() {
+            tracing::warn!(vm = %job.vm, ?relisted, ?tracked, "the restored disks are compared with the replica");
+        }
+        Ok(())
+    }
+
+    /// Waits for the first point of the restored VM. Every copy of the replica has followed by then, so the pin can end.
+    pub(super) async fn protect_restored(&self, restore: &Restore) -> Result<(), Refusal> {
+        let is_paused = restore.choices.no_undo && self.senders.refuse_paused(restore.vm()).is_err();
+        if !is_paused {
+            drop(self.while_wanted(restore, self.senders.point_now(restore.vm(), false)).await?);
+        }
+        let Some(target) = restore.progress.point.filter(|_| !restore.is_older) else { return Ok(()) };
+        let step = if is_paused { RestoreRequest::Postpone(target) } else { RestoreRequest::Release(target) };
+        self.while_wanted(restore, rewind::tell(&self.node, &restore.primary, step)).await
+    }
+}

@@ -1,0 +1,130 @@
+//! The steps of a restore that began below level 8. It fetches the differences between two points, with `fetching` and `parts`.
+
+use landfall_proto::id::Root;
+use landfall_proto::model::DiskSpec;
+use landfall_proto::{Refusal, feature};
+
+use super::Restore;
+use super::images::Prepared;
+use crate::codes;
+use crate::decide::keep::dating::name_of;
+use crate::failover::Failover;
+use crate::send::on_demand::Taken;
+
+impl Failover {
+    pub(super) async fn prepare_older(&self, restore: &Restore) -> Result<(), Refusal> {
+        let (_, disks) = self.while_wanted(restore, self.target(restore)).await?;
+        self.plan_restore(restore.vm(), &disks).await?;
+        // The VM is stopped only once the other site has shown that it takes a point.
+        let taken = self.while_wanted(restore, self.senders.point_now(restore.vm(), false)).await?;
+        Box::pin(self.fetch_ahead(restore, taken, &disks)).await
+    }
+
+    /// Returns the notes for the run.
+    pub(super) async fn fetch_older(&self, restore: &Restore) -> Result<Vec<String>, Refusal> {
+        let prepared = self.prepared(restore).await?;
+        Box::pin(self.complete_log(restore, &prepared)).await?;
+        Ok([prepared.left_alone, vec![restore.undo_note(prepared.from.sequence)]].concat())
+    }
+
+    /// Logs the differences between the point that was just `taken` and the `wanted` disks, while the VM runs.
+    async fn fetch_ahead(&self, restore: &Restore, taken: Taken, wanted: &[(DiskSpec, Root)]) -> Result<(), Refusal> {
+        let vm = restore.vm();
+        let Some(to) = restore.progress.point else { return Ok(()) };
+        // Asking for a point keeps it for a while.
+        let hold = |point| self.while_wanted(restore, self.make_point_there(&restore.primary, Some(point)));
+        if let Ok(begun) = self.prepared(restore).await {
+            match hold(begun.from).await {
+                Ok(_) => {
+                    drop(taken);
+                    return self.log_ahead(restore, begun).await;
+                }
+                Err(why) if why.is_retryable() => return Err(why),
+                Err(_) => {}
+            }
+        }
+        let from = name_of(&taken.point);
+        let report = self.own_report(vm).await?;
+        let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), wanted);
+        let matching = self.while_wanted(restore, matching).await?;
+        let plan = self.plan_matched(&matching, &restore.choices).await?;
+        let disks = matching.restored(&plan);
+        let mut prepared =
+            Prepared { token: restore.token, from, to, disks, left_alone: Vec::new(), ahead: Some(from), parts: None };
+        if self.plan_parts(restore, &plan, &prepared, false).await?.is_some() {
+            prepared = prepared.with_empty_part();
+        } else if prepared.has_grown_disk() || self.node.state().level_with(&restore.primary.to) < feature::ROUNDS {
+            return Ok(());
+        }
+        hold(from).await?;
+        drop(taken);
+        self.save_prepared(vm, prepared.clone()).await?;
+        self.log_ahead(restore, prepared).await
+    }
+
+    /// If the log runs out of room, a restore in place turns to parts.
+    async fn log_ahead(&self, restore: &Restore, prepared: Prepared) -> Result<(), Refusal> {
+        match self.fetch(restore.vm(), &prepared).await {
+            Err(why) if why.code == codes::NO_ROOM && restore.choices.in_place && prepared.parts.is_none() => {
+                let in_parts = prepared.with_empty_part();
+                self.save_prepared(restore.vm(), in_parts.clone()).await?;
+                self.fetch(restore.vm(), &in_parts).await.map(drop)
+            }
+            fetched => fetched.map(drop),
+        }
+    }
+
+    /// Fetches what the log lacks, and checks it. If what was fetched ahead is of no use any more, all is fetched again.
+    async fn complete_log(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
+        let complete = async |prepared: &Prepared| {
+            // A part is fetched with its check, once the images are open.
+            let fetched = if prepared.parts.is_none() { self.fetch(restore.vm(), prepared).await } else { Ok(None) };
+            match fetched {
+                Err(why) if why.code == codes::NO_ROOM && restore.choices.in_place => {
+                    self.check_images(restore, &self.turn_to_parts(restore.vm(), prepared).await?).await
+                }
+                Err(why) => Err(why),
+                Ok(_) => self.check_images(restore, prepared).await,
+            }
+        };
+        let is_outdated =
+            |why: &Refusal| [codes::NOT_FOUND, codes::DISKS_CHANGED, codes::ROOT_MISMATCH].contains(&why.code.as_str());
+        match complete(prepared).await {
+            Err(why) if prepared.ahead.is_some() && is_outdated(&why) => {
+                let anew = Prepared { ahead: None, ..prepared.clone() };
+                self.save_prepared(restore.vm(), anew.clone()).await?;
+                complete(&anew).await
+            }
+            done => done,
+        }
+    }
+
+    /// Stops the VM, and has the other site keep all that it wrote.
+    pub(super) async fn keep_present(&self, restore: &Restore) -> Result<(), Refusal> {
+        let vm = restore.vm();
+        let (target, wanted) = self.stop_for_restore(restore).await?;
+        let (report, taken) = self.last_point(restore).await?;
+        let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), &wanted);
+        let matching = self.while_wanted(restore, matching).await?;
+        let plan = self.plan_matched(&matching, &restore.choices).await?;
+        self.label_undo_point(restore, &taken).await?;
+        let prepared = Prepared {
+            token: restore.token,
+            from: name_of(&taken.point),
+            to: name_of(&target),
+            disks: matching.restored(&plan),
+            left_alone: plan.left_alone(),
+            ahead: None,
+            parts: None,
+        };
+        let earlier = self.prepared(restore).await.ok();
+        match earlier.as_ref().filter(|earlier| earlier.ahead.is_some()).and_then(|earlier| prepared.after(earlier)) {
+            Some(after) => self.update_prepared(vm, after).await,
+            None => {
+                let has_failed = earlier.is_some_and(|earlier| earlier.parts.is_some());
+                let parts = self.plan_parts(restore, &plan, &prepared, has_failed).await?;
+                self.save_prepared(vm, Prepared { parts, ..prepared }).await
+            }
+        }
+    }
+}

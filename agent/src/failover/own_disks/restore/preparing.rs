@@ -1,0 +1,265 @@
+//! A restore until its VM is off: the plan, the undo point, and the log that is fetched meanwhile.
+
+use std::time::Duration;
+
+use landfall_proto::id::{Root, VmId};
+use landfall_proto::internal::RunChoices;
+use landfall_proto::message::control::SenderFigures;
+use landfall_proto::model::{DiskSpec, Primary};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::restore::RestoredDisk;
+use landfall_replica::internal::Recovering;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{VmReport, VmState};
+use tokio::time::sleep;
+
+use super::Restore;
+use super::planning::POINT_DEADLINE;
+use super::record::Record;
+use crate::codes;
+use crate::decide::failover::next_task::Task;
+use crate::decide::failover::own_disks::NO_UNDO_NOTE;
+use crate::decide::keep::dating::name_of;
+use crate::decide::keep::share::size;
+use crate::decide::site::run_view::exact;
+use crate::failover::Failover;
+use crate::failover::own_disks::survey::Objections;
+use crate::node::rewind::Made;
+use crate::send::on_demand::Taken;
+
+/// For how long the speed of an upload is measured. A point that takes longer is reported as pending.
+const SAMPLE: Duration = Duration::from_secs(5);
+
+/// What the sender is still uploading, as far as it has found that.
+fn unsent_bytes(figures: &SenderFigures) -> u64 {
+    let in_parts = figures.reading.0.copy.map_or(0, |copy| copy.total_bytes.saturating_sub(copy.done_bytes));
+    in_parts.max(figures.in_flight.map_or(0, |flight| flight.bytes))
+}
+
+fn pending_undo(before: &SenderFigures, after: &SenderFigures) -> String {
+    let rate = after.traffic.since(before.traffic).wire_bytes / SAMPLE.as_secs();
+    let bytes = unsent_bytes(after);
+    match (bytes.checked_div(rate).filter(|_| bytes > 0), &after.fault) {
+        (_, Some(fault)) => format!("the undo point cannot be made now, because {}", fault.message),
+        (Some(seconds), _) => {
+            format!("the undo point needs an upload of about {}, which takes about {}", size(bytes), exact(seconds))
+        }
+        (None, _) => "the undo point needs an upload whose duration is not known yet".to_owned(),
+    }
+}
+
+impl Failover {
+    /// Refuses a restore that cannot begin, and returns the damaged disks.
+    async fn admit_restore(
+        &self,
+        primary: &Primary,
+        report: &VmReport,
+        choices: &RunChoices,
+    ) -> Result<Objections, Refusal> {
+        let vm = primary.vm.id;
+        let damaged = self.damaged_disks(report).await?;
+        if let Some(why) = damaged.values().next().cloned() {
+            if !self.node.vms.defines_vms().await? || self.node.state().site.transient.contains(&vm) {
+                let remedy = format!(
+                    "Landfall cannot change this VM's definition; to start it at {0}, run `landfall failover unplanned {vm}` at {0}",
+                    primary.to
+                );
+                return Err(why.remedy(remedy));
+            }
+            if report.state == VmState::Running {
+                return Err(why.remedy(format!(
+                    "power the VM off with `virsh destroy {vm}` on {}, and repeat the restore",
+                    self.node.name
+                )));
+            }
+            let is_intact =
+                |disk: &DiskSpec| is_disk_of_guest(disk.target.as_str()) && !damaged.contains_key(&disk.target);
+            if primary.vm.disks.iter().any(is_intact) && !choices.no_undo {
+                let message = format!("the VM's other disks cannot be saved as an undo point, because {}", why.message);
+                return Err(
+                    Refusal { message, ..why }.remedy("repeat the restore with --no-undo to overwrite them anyway")
+                );
+            }
+        }
+        if !choices.no_undo {
+            self.senders.refuse_paused(vm)?;
+        }
+        self.obstacle_to_stop(&primary.vm).await?.map_or(Ok(damaged), Err)
+    }
+
+    /// Takes a point of `vm`, so that a plan can compare its present disks. Otherwise says why that takes longer.
+    async fn point_for_plan(&self, vm: VmId) -> Result<Taken, String> {
+        let figures = || self.senders.figures(vm).unwrap_or_default();
+        let late = async {
+            let begun = tokio::time::Instant::now();
+            loop {
+                let before = figures();
+                sleep(SAMPLE).await;
+                let after = figures();
+                if unsent_bytes(&before) > 0 || after.fault.is_some() || begun.elapsed() >= POINT_DEADLINE {
+                    return pending_undo(&before, &after);
+                }
+            }
+        };
+        tokio::select! {
+        Ok(taken) = self.senders.point_now(vm, false) => Ok(taken),
+        why = late => Err(why),
+        }
+    }
+
+    /// What a restore of `vm` to the `wanted` disks would do, or why it is refused.
+    pub(crate) async fn describe_restore(
+        &self,
+        vm: VmId,
+        wanted: &[(DiskSpec, Root)],
+        choices: &RunChoices,
+    ) -> Result<Vec<String>, Refusal> {
+        let state = self.node.state();
+        let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        let report = self.own_report(vm).await?;
+        let damaged = self.admit_restore(primary, &report, choices).await?;
+        let fate = if choices.discard_damaged { "is deleted" } else { "stays as it is" };
+        let mut notes: Vec<String> =
+            damaged.keys().map(|disk| format!("whatever is left of the old image of {disk} {fate}")).collect();
+        let has_undo = damaged.is_empty() && !choices.no_undo;
+        let present = match has_undo {
+            true => self.point_for_plan(vm).await.map_err(|why| format!("{why}; --no-undo skips it")),
+            false => Err(NO_UNDO_NOTE.to_owned()),
+        };
+        let matching = match present {
+            Ok(taken) => self.match_disks(primary, &report, taken.content.clone(), wanted).await?,
+            Err(note) => {
+                notes.push(note);
+                let unsent = self.senders.figures(vm).as_ref().map_or(0, unsent_bytes);
+                self.match_unsent(primary, &report, wanted, damaged, unsent).await?
+            }
+        };
+        let plan = self.plan_matched(&matching, choices).await?;
+        if !has_undo && plan.written().next().is_some() {
+            notes.push("its disks are read after the shutdown, which may find more differences".to_owned());
+        }
+        let of_disks = if has_undo { plan.notes() } else { plan.notes_of_disks() };
+        Ok([of_disks, notes, self.warnings_of_restore(&report, &plan).await?].concat())
+    }
+
+    /// The plan of `restore` for the VM of `report`, whose present state was `taken`, or is unknown.
+    async fn plan_record(
+        &self,
+        restore: &Restore,
+        target: &Made,
+        report: &VmReport,
+        taken: Option<&Taken>,
+        damaged: Objections,
+    ) -> Result<Record, Refusal> {
+        let matching = async {
+            match taken {
+                Some(taken) => self.match_disks(&restore.primary, report, taken.content.clone(), &target.1).await,
+                None => self.match_unsent(&restore.primary, report, &target.1, damaged, 0).await,
+            }
+        };
+        let matching = self.while_wanted(restore, matching).await?;
+        Ok(Record::new(restore, target, &matching, &self.plan_matched(&matching, &restore.choices).await?))
+    }
+
+    pub(super) async fn prepare_restore(&self, restore: &Restore) -> Result<(), Refusal> {
+        let vm = restore.vm();
+        let target = self.while_wanted(restore, self.target(restore)).await?;
+        if let Ok(job) = self.job_of(restore).await
+            && job.with(|disks, _| Ok(disks.open_round().is_some())).await?
+        {
+            return self.log_while_running(restore, &job).await;
+        }
+        let damaged = self.admit_restore(&restore.primary, &self.own_report(vm).await?, &restore.choices).await?;
+        let has_undo = damaged.is_empty() && !restore.choices.no_undo;
+        // The sender's read errors are forgotten when it stops, and a cancel needs a record to release the pin.
+        let record = Record {
+            token: restore.token,
+            target: name_of(&target.0),
+            disks: Vec::new(),
+            relisted: None,
+            undo: None,
+            damaged,
+            notes: Vec::new(),
+        };
+        self.save_job(restore, record).await?;
+        if !has_undo {
+            return Ok(());
+        }
+        let taken = self.upload_present(restore).await?;
+        let record =
+            self.plan_record(restore, &target, &self.own_report(vm).await?, Some(&taken), Objections::new()).await?;
+        let job = self.save_job(restore, record).await?;
+        let sender = self.senders.sender_folder(vm);
+        let has_indexes = job
+            .with(move |disks, job| {
+                let _turn = sender.enter();
+                job.record.written().try_fold(true, |has_all, disk| {
+                    Ok(has_all && disks.assume(&disk.image, disk.from, &sender.indexes()?)?)
+                })
+            })
+            .await?;
+        drop(taken);
+        if has_indexes { self.log_while_running(restore, &job).await } else { Ok(()) }
+    }
+
+    /// Waits for a point of the running VM, so that the undo point takes little time once the VM is off.
+    async fn upload_present(&self, restore: &Restore) -> Result<Taken, Refusal> {
+        let vm = restore.vm();
+        let skip = format!(
+            "`landfall vm restore {vm} --point {} --no-undo`",
+            restore.progress.point.map_or(0, |point| point.sequence)
+        );
+        let explain = async {
+            loop {
+                let before = self.senders.figures(vm).unwrap_or_default();
+                sleep(SAMPLE).await;
+                let after = self.senders.figures(vm).unwrap_or_default();
+                if after.fault.is_none() {
+                    let pending = Refusal::new(Class::Unreachable, codes::UNDO_PENDING, pending_undo(&before, &after));
+                    self.fault(
+                        vm,
+                        Task::Restore,
+                        Some(pending.remedy(format!(
+                            "to skip it, run `landfall site cancel {}` and then {skip}",
+                            restore.number
+                        ))),
+                    );
+                }
+            }
+        };
+        let taken = tokio::select! {
+        taken = self.while_wanted(restore, self.senders.point_now(vm, false)) => taken,
+        never = explain => never,
+        };
+        let taken = taken.map_err(|why| {
+            let first = why.remedy.clone().map(|remedy| remedy + "; ").unwrap_or_default();
+            why.remedy(format!("{first}{skip} needs no undo point"))
+        })?;
+        self.fault(vm, Task::Restore, None);
+        Ok(taken)
+    }
+
+    /// Shuts the VM down, has the other site keep its last state, and makes the final plan.
+    pub(super) async fn stop_and_record(&self, restore: &Restore) -> Result<(), Refusal> {
+        let job = self.job_of(restore).await?;
+        let target = self.stop_for_restore(restore).await?;
+        let damaged = job.record.damaged.clone();
+        if restore.choices.no_undo || !damaged.is_empty() {
+            let record = self.plan_record(restore, &target, &self.stopped(job.vm).await?, None, damaged).await?;
+            return self.save_job(restore, record).await.map(drop);
+        }
+        let (report, taken) = self.last_point(restore).await?;
+        let mut record = self.plan_record(restore, &target, &report, Some(&taken), damaged).await?;
+        self.label_undo_point(restore, &taken).await?;
+        record.undo = Some(taken.point.sequence);
+        // The log stays valid if its disks keep their places.
+        let place = |disk: &RestoredDisk| {
+            job.record.written().position(|logged| (&logged.image, logged.to) == (&disk.image, disk.to))
+        };
+        record.disks.sort_by_key(|(_, disk)| place(disk).unwrap_or(usize::MAX));
+        if record.written().filter_map(place).count() < job.record.disks.len() {
+            job.with(|disks, _| disks.drop_round()).await?;
+        }
+        self.save_job(restore, record).await.map(drop)
+    }
+}

@@ -1,0 +1,177 @@
+//! What a restore has decided, in a file that outlasts a crash. `HomeDisks` records how far its images are written.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{DiskTarget, Root, UnixMillis, VmId};
+use landfall_proto::internal::RestoreRequest;
+use landfall_proto::message::rounds::OfferedPoint;
+use landfall_proto::model::{DiskSpec, PointName, PromotionId, Round, VmSpec};
+use landfall_replica::folder::leftover;
+use landfall_replica::home::HomeDisks;
+use landfall_replica::image::durable::fault;
+use landfall_replica::image::restore::RestoredDisk;
+use landfall_replica::image::{IndexFolder, durable};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::images::remove_restore;
+use super::planning::Matching;
+use super::{Restore, has_ended};
+use crate::decide::failover::own_disks::{DiskAction, Plan};
+use crate::decide::keep::dating::name_of;
+use crate::failover::Failover;
+use crate::failover::own_disks::survey::Objections;
+use crate::node::blocking::blocking;
+use crate::node::half_written::folder_of;
+use crate::node::rewind;
+use crate::node::rewind::Made;
+
+pub(super) const PLAN: &str = "plan.json";
+/// The folder of its indexes, within that of the VM's sender.
+const INDEXES: &str = "restore";
+/// How long the start of a VM waits for the other site, which it does not need.
+pub(super) const PEER_DEADLINE: Duration = Duration::from_secs(3);
+
+/// The plan of a restore.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) token: PromotionId,
+    pub(super) target: PointName,
+    /// The disks that are written, in the order of the log, each with its name in the target.
+    pub(super) disks: Vec<(DiskTarget, RestoredDisk)>,
+    /// The roots of all disks of the target, if the VM has the same disks, so that the target can become its newest point.
+    pub(super) relisted: Option<Vec<(DiskTarget, Root)>>,
+    /// The number of the undo point, once there is one. Only then are the disks' `from` roots known.
+    pub(super) undo: Option<u64>,
+    /// The disks that get new images.
+    pub(super) damaged: Objections,
+    pub(super) notes: Vec<String>,
+}
+
+impl Record {
+    pub(super) fn new(restore: &Restore, (target, wanted): &Made, matching: &Matching<'_>, plan: &Plan) -> Self {
+        let written = plan
+            .actions
+            .iter()
+            .filter(|(_, action)| matches!(action, DiskAction::Written { .. } | DiskAction::New { .. }));
+        Self {
+            token: restore.token,
+            target: name_of(target),
+            disks: written.filter_map(|(target, _)| matching.source_of(target)).collect(),
+            relisted: matching
+                .has_same_disks()
+                .then(|| wanted.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect()),
+            undo: None,
+            damaged: matching.damaged.clone(),
+            notes: plan.left_alone(),
+        }
+    }
+
+    pub(super) fn written(&self) -> impl Iterator<Item = &RestoredDisk> {
+        self.disks.iter().map(|(_, disk)| disk)
+    }
+
+    /// The disks of the target under their present names.
+    pub(super) fn point(&self, vm: &VmSpec, has_all_copies: bool) -> OfferedPoint {
+        OfferedPoint {
+            round: Round { point: self.target, taken_at: UnixMillis::default() },
+            disks: self
+                .written()
+                .map(|disk| (DiskSpec { target: disk.image.target.clone(), bytes: disk.bytes }, disk.to))
+                .collect(),
+            vm: vm.clone(),
+            was_off: false,
+            has_all_copies,
+            may_tear: false,
+        }
+    }
+}
+
+/// A restore on this host. It stays in memory between steps, because a volume that was released is read again.
+#[derive(Clone)]
+pub(in crate::failover::own_disks) struct Job {
+    pub(super) vm: VmId,
+    pub(super) record: Record,
+    disks: Arc<parking_lot::Mutex<HomeDisks>>,
+}
+
+impl Job {
+    /// Does blocking `work` on its images.
+    pub(super) async fn with<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut HomeDisks, &Self) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let job = self.clone();
+        blocking(move || work(&mut job.disks.lock(), &job)).await
+    }
+}
+
+impl Failover {
+    /// The restore that this host has recorded for `vm`.
+    pub(super) async fn open_job(&self, vm: VmId) -> Result<Job, Refusal> {
+        let folder = folder_of(&self.node, vm);
+        let indexes = self.senders.folder(vm).join(INDEXES);
+        let known = self.homecomings.lock().get(&vm).and_then(|home| home.restore.clone());
+        let job = blocking(move || {
+            let file = folder.join(PLAN);
+            let read = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+            let record: Record = read.map_err(|error| fault("read", &file, &error))?;
+            let disks = match known.filter(|known| known.record.token == record.token) {
+                Some(known) => known.disks,
+                None => Arc::new(HomeDisks::open(&folder.join("disks.json"), IndexFolder::open(&indexes)?)?.into()),
+            };
+            Ok(Job { vm, record, disks })
+        })
+        .await?;
+        self.change_home(vm, |home| home.restore = Some(job.clone()));
+        Ok(job)
+    }
+
+    pub(super) async fn job_of(&self, restore: &Restore) -> Result<Job, Refusal> {
+        Some(self.open_job(restore.vm()).await?).filter(|job| job.record.token == restore.token).ok_or_else(has_ended)
+    }
+
+    /// Saves the `record` of `restore`, and removes what another restore has left.
+    pub(super) async fn save_job(&self, restore: &Restore, record: Record) -> Result<Job, Refusal> {
+        let vm = restore.vm();
+        let is_new = self.job_of(restore).await.is_err();
+        let (folder, log) = (folder_of(&self.node, vm), self.restore_log(vm));
+        blocking(move || {
+            if is_new {
+                remove_restore(&folder, &log)?;
+                std::fs::create_dir(&folder).map_err(|error| fault("create", &folder, &error))?;
+                durable::sync_folder(durable::folder_of(&folder))?;
+            }
+            let bytes = serde_json::to_vec(&record).map_err(|error| fault("write", &folder, &error.into()))?;
+            durable::replace(&folder.join(PLAN), &bytes)
+        })
+        .await?;
+        self.job_of(restore).await
+    }
+
+    /// Removes the indexes of the restore of `vm`, and the new images that it has not completed.
+    pub(super) async fn close_job(&self, vm: VmId) -> Result<(), Refusal> {
+        let Ok(job) = self.open_job(vm).await else { return Ok(()) };
+        self.change_home(vm, |home| home.restore = None);
+        let has_unused = job
+            .with(|disks, _| Ok(disks.holds().is_none() && disks.disks().iter().any(|disk| disk.new_because.is_some())))
+            .await?;
+        let uses = if has_unused { Some(crate::failover::running::ending::uses(&self.node, vm).await) } else { None };
+        let indexes = self.senders.folder(vm).join(INDEXES);
+        job.with(move |disks, _| {
+            disks.volumes.release();
+            uses.iter().try_for_each(|uses| disks.remove_unused(uses))?;
+            leftover::remove(&indexes)
+        })
+        .await?;
+        let state = self.node.state();
+        if let Some(primary) = state.primaries.get(&vm).filter(|_| state.site.restore_of(vm).is_none()) {
+            // If this fails, the pin expires later.
+            _ = timeout(PEER_DEADLINE, rewind::tell(&self.node, primary, RestoreRequest::Postpone(job.record.target)))
+                .await;
+        }
+        Ok(())
+    }
+}

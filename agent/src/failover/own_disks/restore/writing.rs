@@ -1,0 +1,347 @@
+//! Fetches the differences of a restore into a log, checks them, and writes them into the images.
+
+use landfall_proto::id::VmId;
+use landfall_proto::internal::RestoreRequest;
+use landfall_proto::level::Form;
+use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
+use landfall_proto::model::{DiskSpec, PromotionId};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::{self, Data, Uses};
+use landfall_replica::folder::old_images::with_neighbours;
+use landfall_replica::home::{Holder, HomeDisks, Scope};
+use landfall_replica::image::restore::RestoredDisk;
+use landfall_replica::image::unchanged::Volumes;
+use landfall_replica::image::{BLOCK_BYTES, durable};
+use landfall_replica::internal::Recovering;
+use landfall_store::State;
+use landfall_vm::service::{Image, Terms};
+use landfall_vm::site::Reservation;
+
+use super::record::Job;
+use super::{Restore, has_ended};
+use crate::codes;
+use crate::decide::failover::log_room;
+use crate::decide::failover::next_task::Task;
+use crate::decide::failover::own_disks::{Change, Content, Disk, DiskAction, OTHER_PLACE, new_image_note, unusable};
+use crate::decide::keep::copies::single_copy;
+use crate::failover::Failover;
+use crate::failover::own_disks::growth::Growth;
+use crate::failover::own_disks::line::Line;
+use crate::failover::own_disks::rounds::definition::is_defined;
+use crate::failover::own_disks::survey::Request;
+use crate::node::answers::mismatched;
+use crate::node::half_written::{WRITING, folder_of};
+use crate::node::rewind;
+
+/// The session with the holder, which has opened the target.
+struct Target {
+    line: Line,
+    point: OfferedPoint,
+}
+
+/// Half-written images need their data even if the run is lost.
+fn is_wanted(state: &State, vm: VmId, token: PromotionId) -> bool {
+    state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == token) || state.site.half_restored.contains(&vm)
+}
+
+fn changed() -> Refusal {
+    Refusal::new(Class::Refused, codes::DISKS_CHANGED, "its images have changed since it was stopped")
+        .remedy("repeat the restore")
+}
+
+/// Reserves the space by which the images of `job` grow. Blocks.
+fn reserve(job: &Job, growth: Vec<(Image, u64)>) -> Result<Growth, Refusal> {
+    Growth::of_images(growth).map_err(|why| if job.record.damaged.is_empty() { why } else { why.remedy(OTHER_PLACE) })
+}
+
+impl Failover {
+    async fn open_target(&self, job: &Job) -> Result<Target, Refusal> {
+        let (vm, token) = (job.vm, job.record.token);
+        let primary = self.node.state().primaries.get(&vm).cloned().ok_or_else(has_ended)?;
+        let opening = async {
+            // Another host may hold the replica by now.
+            self.make_point_there(&primary, Some(job.record.target)).await?;
+            rewind::tell(&self.node, &primary, RestoreRequest::Pin(job.record.target)).await?;
+            self.open_line(&primary, move |state| is_wanted(state, vm, token)).await
+        };
+        let mut line = self.as_long_as(|state| is_wanted(state, vm, token), opening).await?;
+        job.with(move |_, Job { record, .. }| {
+            let names = record.disks.iter().map(|(then, disk)| (then.clone(), disk.image.target.clone())).collect();
+            match line.ask_one(RoundRequest::OpenTarget(Form, record.target, names))? {
+                RoundAnswer::Target(_, has_all_copies) => {
+                    Ok(Target { line, point: record.point(&primary.vm, has_all_copies) })
+                }
+                _ => Err(mismatched("the holder")),
+            }
+        })
+        .await
+    }
+
+    /// Shows that a long step has come to `done` of `all` bytes. Refused once the restore has ended.
+    fn show_restore(&self, job: &Job, done: u64, all: u64) -> Result<(), Refusal> {
+        self.show_restored(job.vm, (done / (all / 100).max(1)).min(99) as u8);
+        is_wanted(&self.node.state(), job.vm, job.record.token).then_some(()).ok_or_else(has_ended)
+    }
+
+    /// Logs all differences, or goes on with that. Returns `false` if they need parts, which `in_place` allows. Blocks.
+    fn log_whole(
+        &self,
+        disks: &mut HomeDisks,
+        job: &Job,
+        Target { line, point }: &mut Target,
+        in_place: bool,
+    ) -> Result<bool, Refusal> {
+        let mut bytes = disks.estimate(point, line)?;
+        if disks.open_round().is_none() {
+            let are_new = job
+                .record
+                .written()
+                .all(|disk| disks.disk(&disk.image.target).is_some_and(|disk| disk.new_because.is_some()));
+            let growth = if are_new { Some(reserve(job, disks.certain_growth(point, line)?)?) } else { None };
+            let place = self.place_round(disks, point, line, &mut bytes)?;
+            drop(growth);
+            if bytes > place.bytes {
+                // Parts put nothing at risk in a new image.
+                if are_new {
+                    return Ok(false);
+                }
+                if !in_place {
+                    let message =
+                        format!("{} has no room for the differences in {}", self.node.name, place.folder.display());
+                    return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_room::REMEDY));
+                }
+                refuse_parts(job, point)?;
+                return reserve(job, disks.certain_growth(point, line)?).map(|_| false);
+            }
+            disks.begin_round(point.clone(), Scope::Whole, self.place_log(job.vm, &place)?)?;
+        }
+        self.fill_round(job.vm, disks, line, &mut |length| {
+            self.fault(job.vm, Task::Restore, None);
+            self.show_restore(job, length, bytes)
+        })?;
+        Ok(true)
+    }
+
+    /// Logs the next part. Blocks.
+    fn log_part(&self, disks: &mut HomeDisks, job: &Job, Target { line, point }: &mut Target) -> Result<(), Refusal> {
+        if disks.open_round().is_none() {
+            let place = self.roomiest(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
+            disks.begin_round(point.clone(), Scope::Part(place.part_bytes()), self.place_log(job.vm, &place)?)?;
+        }
+        self.fill_round(job.vm, disks, line, &mut |_| Ok(())).map(drop)
+    }
+
+    pub(super) async fn log_while_running(&self, restore: &Restore, job: &Job) -> Result<(), Refusal> {
+        let mut target = self.open_target(job).await?;
+        let (this, in_place) = (self.clone(), restore.choices.in_place);
+        job.with(move |disks, job| this.log_whole(disks, job, &mut target, in_place).map(drop)).await
+    }
+
+    /// Gives each damaged disk a new image, and takes the images of the others as they are.
+    async fn choose_restored(&self, restore: &Restore, job: &Job) -> Result<(), Refusal> {
+        let report = self.stopped(job.vm).await?;
+        let mut objections = job.record.damaged.clone();
+        objections.extend(self.damaged_disks(&report).await?);
+        let (damaged, intact): (Vec<_>, Vec<_>) =
+            job.record.written().cloned().partition(|disk| objections.contains_key(&disk.image.target));
+        if intact.iter().any(|disk| !report.images.contains(&disk.image)) {
+            return Err(changed());
+        }
+        for RestoredDisk { image, bytes, .. } in damaged {
+            let target = image.target.clone();
+            let is_new =
+                job.with(move |disks, _| Ok(disks.disk(&target).is_some_and(|disk| disk.new_because.is_some())));
+            if is_new.await? {
+                continue;
+            }
+            let wanted = Some(Content { bytes: bytes.max(image.bytes), change: Change::Unknown });
+            let disk = Disk { target: image.target.clone(), is_excluded: false, wanted, image: Some(image.clone()) };
+            let request = Request {
+                objections: objections.clone(),
+                choices: restore.choices.clone(),
+                ..super::planning::request(&restore.primary, vec![disk])
+            };
+            let mut planned = self.plan_disks(request, Volumes::default()).await?;
+            // Only the images that the confirmed plan has named.
+            let discards = restore.choices.discard_damaged && job.record.damaged.contains_key(&image.target);
+            if discards {
+                planned.uses = Ok([planned.uses?, self.remote_uses(job.vm, vec![image.clone()]).await?.uses].concat());
+            }
+            let Some((target, DiskAction::New { path, bytes, why })) = planned.plan.actions.pop() else {
+                return Err(changed());
+            };
+            job.with(move |disks, _| {
+                if discards && image.path.is_file() {
+                    evidence::decide(
+                        vec![(image.path.clone(), Data::Discarded)],
+                        &with_neighbours(planned.uses, std::slice::from_ref(&image)),
+                    )?;
+                    durable::remove(&image.path)?;
+                }
+                disks.add_new(&DiskSpec { target, bytes }, path, why)
+            })
+            .await?;
+        }
+        let sender = self.senders.sender_folder(job.vm);
+        job.with(move |disks, job| {
+            let _turn = sender.enter();
+            intact.into_iter().try_for_each(|disk| match job.record.undo {
+                Some(_) => disks.assume(&disk.image, disk.from, &sender.indexes()?).map(drop),
+                None if disks.disk(&disk.image.target).is_none() => disks.add_old(disk.image),
+                None => Ok(()),
+            })
+        })
+        .await
+    }
+
+    /// Keeps every VM of the site from starting with the images, and opens them.
+    async fn hold_restored(&self, job: &Job) -> Result<Uses, Refusal> {
+        let (images, volumes) = job
+            .with(|disks, job| {
+                let images =
+                    job.record.written().filter_map(|disk| Some(disks.disk(&disk.image.target)?.image.clone()));
+                Ok((images.collect(), disks.volumes.clone()))
+            })
+            .await?;
+        let mut terms = Terms::default();
+        terms.in_place = true;
+        self.hold_images(job.vm, job.record.token, Reservation { images, terms }, volumes).await.map(|(uses, _)| uses)
+    }
+
+    /// Reads the images whose content is not known. Blocks.
+    fn read_restored(&self, disks: &mut HomeDisks, job: &Job) -> Result<(), Refusal> {
+        for RestoredDisk { image, .. } in job.record.written() {
+            self.read_image(job.vm, disks, &image.target, &mut |offset| self.show_restore(job, offset, image.bytes))?;
+        }
+        disks.allow_overwrite()
+    }
+
+    /// Does all that must come before the first write. Returns the notes for the run.
+    pub(super) async fn fetch_restore(&self, restore: &Restore) -> Result<Vec<String>, Refusal> {
+        let job = self.job_of(restore).await?;
+        // First, so that no damaged image is deleted unless the target can be read.
+        let mut target = self.open_target(&job).await?;
+        self.choose_restored(restore, &job).await?;
+        drop(self.hold_restored(&job).await?);
+        // It may have been saved instead of shut down. Its memory would be resumed on the older disks.
+        self.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
+        self.change_home(job.vm, |home| home.growth = Growth::default());
+        let (this, in_place) = (self.clone(), restore.choices.in_place);
+        let new_images = job
+            .with(move |disks, job| {
+                let is_saved = |disk: &&RestoredDisk| {
+                    job.record.undo.is_some()
+                        && disks.disk(&disk.image.target).is_some_and(|one| one.image == disk.image)
+                };
+                let saved: Vec<&RestoredDisk> = job.record.written().filter(is_saved).collect();
+                // The check compares each block that is overwritten with the index of the undo point (R15).
+                saved.iter().try_for_each(|disk| disks.confirm(&disk.image.target))?;
+                this.read_restored(disks, job)?;
+                if saved.iter().any(|disk| disks.content(&disk.image.target) != Some(disk.from)) {
+                    return Err(changed());
+                }
+                match disks.fetch_late(&target.point, &mut target.line) {
+                    Err(why) if why.code == codes::DISK_FULL => disks.drop_round()?,
+                    fetched => fetched?,
+                }
+                if !this.log_whole(disks, job, &mut target, in_place)? {
+                    this.log_part(disks, job, &mut target)?;
+                }
+                let resync =
+                    format!("compare both sides with `landfall vm resync {}`, then repeat the restore", job.vm);
+                let growth = reserve(
+                    job,
+                    disks.check().map_err(|why| if why.is_retryable() { why } else { why.remedy(resync) })?,
+                )?;
+                this.change_home(job.vm, |home| home.growth = growth);
+                Ok(disks
+                    .disks()
+                    .iter()
+                    .filter_map(|disk| {
+                        Some(new_image_note(&disk.image.target, &disk.image.path, disk.new_because.as_ref()?))
+                    })
+                    .collect())
+            })
+            .await?;
+        // Fetching may have taken days, during which the definition could be edited.
+        self.check_restored(&job).await?;
+        let undo = job.record.undo.map_or("it has no undo point".to_owned(), |point| restore.undo_note(point));
+        Ok([new_images, job.record.notes, vec![undo]].concat())
+    }
+
+    /// Refuses unless the VM would start from the images that are written.
+    pub(super) async fn check_restored(&self, job: &Job) -> Result<(), Refusal> {
+        let report = self.stopped(job.vm).await?;
+        job.with(move |disks, job| {
+            let mut written = job.record.written().filter_map(|disk| disks.disk(&disk.image.target));
+            let Some(lost) = written.find(|disk| !is_defined(disk, &report)) else { return Ok(()) };
+            Err(changed().remedy(format!(
+                "run `virsh edit {}`, and give disk {} the image {} again",
+                job.vm,
+                lost.image.target,
+                lost.image.path.display()
+            )))
+        })
+        .await
+    }
+
+    /// Writes the log and any further parts, and has replication continue from the result.
+    pub(super) async fn write_restore(&self, job: Job) -> Result<(), Refusal> {
+        if job.with(|disks, _| Ok(disks.holds().is_none())).await? {
+            let uses = self.hold_restored(&job).await?;
+            let growth = parking_lot::Mutex::default();
+            self.change_home(job.vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
+            let (this, first_uses) = (self.clone(), uses.clone());
+            let is_whole = job.with(move |disks, job| {
+                durable::replace(&folder_of(&this.node, job.vm).join(WRITING), b"")?;
+                let bytes = job.record.written().map(|disk| disk.bytes).max().unwrap_or_default();
+                disks.write(&first_uses, &|offset| {
+                    growth.lock().release_written();
+                    _ = this.show_restore(job, offset, bytes);
+                })?;
+                Ok(disks.holds().is_some())
+            });
+            if !is_whole.await? {
+                let (this, target) = (self.clone(), self.open_target(&job).await?);
+                job.with(move |disks, job| this.write_further_parts(disks, job, target, &uses)).await?;
+            }
+        }
+        self.finish_restore(&job).await
+    }
+
+    /// Blocks.
+    fn write_further_parts(
+        &self,
+        disks: &mut HomeDisks,
+        job: &Job,
+        mut target: Target,
+        uses: &Uses,
+    ) -> Result<(), Refusal> {
+        self.read_restored(disks, job)?;
+        let all = disks.estimate(&target.point, &mut target.line)?;
+        let mut done = 0;
+        while disks.holds().is_none() {
+            self.log_part(disks, job, &mut target)?;
+            done += self.restore_log(job.vm).metadata().map_or(0, |log| log.len());
+            let _growth = Growth::of_images(disks.check()?)?;
+            disks.write(uses, &|_| ())?;
+            self.fault(job.vm, Task::Restore, None);
+            self.show_restore(job, done, all)?;
+        }
+        Ok(())
+    }
+}
+
+/// Refuses to overwrite the images of `job` in parts.
+fn refuse_parts(job: &Job, point: &OfferedPoint) -> Result<(), Refusal> {
+    // A short block amid an image has no entry of its own in the index.
+    if let Some(disk) =
+        job.record.written().find(|disk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES))
+    {
+        let why = format!("its disk {} has grown from a size that cannot be written in place", disk.image.target);
+        return Err(
+            unusable(why).remedy("give its host room in a storage location or `work_dir`, and leave --in-place out")
+        );
+    }
+    if point.has_all_copies { Ok(()) } else { Err(single_copy()) }
+}
