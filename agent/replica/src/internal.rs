@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use landfall_proto::model::PromotionId;
+use landfall_proto::Refusal;
+use landfall_proto::id::UnixMillis;
+use landfall_proto::model::{PointName, PromotionId};
 
 pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 use crate::folder::run::{partial_name, tests_in};
@@ -27,4 +29,9 @@ pub fn relist(
     at: UnixMillis,
 ) -> Result<(), Refusal> {
     store.fork_at(from, number, &[], Some(at))
+}
+
+/// Moves the images of `branch` into `run`, and lets the empty branch expire. Repeating it is harmless. Blocks.
+pub fn resume_branch(run: &crate::folder::run::RunFolder, branch: PromotionId) -> Result<(), Refusal> {
+    run.resume(branch)
 }

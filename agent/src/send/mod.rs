@@ -32,6 +32,8 @@ mod flight;
 mod folder;
 mod hold;
 mod identity;
+mod live_disks;
+mod live_rounds;
 mod locating;
 mod moved;
 pub(crate) mod on_demand;

@@ -5,12 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use landfall_proto::Refusal;
-use landfall_proto::feature;
-use landfall_proto::id::VmId;
-use landfall_proto::id::{DiskTarget, Root};
-use landfall_proto::model::Primary;
-use landfall_proto::model::StayChange;
+use landfall_proto::id::{DiskTarget, Root, VmId};
+use landfall_proto::model::{Primary, StayChange};
+use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::RunFolder;
 use landfall_store::State;
 use landfall_vm::instant::{Mark, Note};
@@ -151,6 +148,7 @@ impl Senders {
         let forget = move || {
             let _turn = sender_folder.enter();
             sender_folder.remove_ahead();
+            landfall_replica::folder::leftover::remove(&sender_folder.folder.join(super::live_disks::FOLDER))?;
             Backlog::remove(&sender_folder)?;
             if sender_folder.folder.exists() { sender_folder.give_up(&[]) } else { Ok(()) }
         };

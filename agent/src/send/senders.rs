@@ -6,37 +6,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use landfall_api::events::Happening;
+use landfall_api::shapes::vm::PassedOver;
 use landfall_api::shapes::words::Activity;
 use landfall_proto::client::BrokerClient;
-use landfall_proto::id::MemberId;
-use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{SenderFigures, Traffic};
 use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
+use landfall_store::internal::serves_disks;
 use landfall_store::state::State;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 
+use super::live_disks::SharedDisks;
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::codes;
 use crate::keep::replicas::Replicas;
-use crate::node::Node;
 use crate::node::targets::control_target;
 use crate::node::workers::Wake;
-use crate::node::{question, sightings};
-use crate::send::Sender;
+use crate::node::{Node, question, sightings};
 use crate::send::capture::SenderFolder;
 use crate::send::limits::{Limits, Pace};
 use crate::send::on_demand::{Demand, WAITING};
-use crate::send::own;
 use crate::send::places::Places;
 use crate::send::tally::{Tallies, Tally};
 use crate::send::transfers::Transfers;
 use crate::send::unfollowed::Unfollowed;
-use landfall_api::events::Happening;
-use landfall_api::shapes::vm::PassedOver;
+use crate::send::{Sender, own};
 
 /// How often roles are checked although no change was reported.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -48,7 +47,9 @@ const FIGURES_DEADLINE: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub struct Senders {
     node: Node,
-    replicas: Replicas,
+    pub(super) replicas: Replicas,
+    /// The VMs whose failbacks read their own disks.
+    pub(super) live: Arc<Mutex<BTreeMap<VmId, SharedDisks>>>,
     running: Arc<Mutex<BTreeMap<VmId, Running>>>,
     /// Those that send the points of failed-over VMs to their next destination.
     pub(super) ahead: Arc<Mutex<BTreeMap<VmId, Running>>>,
@@ -102,6 +103,7 @@ impl Senders {
             replicas,
             running: Arc::default(),
             ahead: Arc::default(),
+            live: Arc::default(),
             claiming: Arc::default(),
             passed_over: Arc::default(),
             unfollowed: Unfollowed::default(),
@@ -139,6 +141,7 @@ impl Senders {
         self.reconcile_ahead(&state);
         self.reconcile_senders(&state);
         self.reconcile_shapes(&state);
+        self.forget_live(&state);
         self.describe_own(&state);
         self.tallies.roll(&self.node, &state);
         *self.node.vms.own_points.lock() = self.notes_of_own(&state);
@@ -188,8 +191,11 @@ impl Senders {
                 primary.rivals.is_empty() && primary.stopped.is_none() && !released && state.vm(vm).rival.is_none();
             primary.sender == Some(self.node.me) && free
         };
-        let own: Vec<Primary> =
-            state.failovers().filter_map(|vm| own::instructions(&self.node, state, vm.id)).collect();
+        let own: Vec<Primary> = state
+            .failovers()
+            .filter(|vm| !serves_disks(state, vm.id))
+            .filter_map(|vm| own::instructions(&self.node, state, vm.id))
+            .collect();
         let wanted: BTreeMap<VmId, &Primary> =
             state.primaries.values().filter(is_mine).chain(&own).map(|primary| (primary.vm.id, primary)).collect();
         let mut running = self.running.lock();

@@ -60,12 +60,13 @@ pub(super) fn of(context: &AgentContext, vm: VmId) -> Signs {
     let not_sending = leaving.and_then(paused).or(left_out).or(sender.and_then(|sender| sender.fault));
     let home = context.failover.home_signs(vm);
     let waits_for_backlog =
-        !run.arrives && row.progress.step < RunStep::Stopping && (is_outbound || run.goal == Goal::Move);
+        !run.arrives && row.progress.step < RunStep::Stopping && (is_outbound || run.goal == Goal::Move) && has_point;
     let not_sending = not_sending.or_else(|| context.senders.backlog(vm).filter(|_| waits_for_backlog));
     Signs {
         step: figures.step,
         running: running.filter(|running| *running || !may_start_again),
-        is_sent: has_point && not_sending.is_none() && context.senders.backlog(vm).is_none(),
+        is_sent: landfall_store::internal::serves_disks(&state, vm)
+            || (has_point && not_sending.is_none() && context.senders.backlog(vm).is_none()),
         // A restore waits for its sender itself, and words what holds that up.
         fault: unaddressed
             .or(home.fault.clone())

@@ -160,6 +160,7 @@ pub(super) async fn plan(context: &AgentContext, run: SiteRun, selection: &Selec
     replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
     give_nodes(context, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
     if plan.run.goal == Goal::Failover {
+        super::storage_faults::prefer_last_images(&state, &mut plan);
         super::rounds::add_inbound(context, &state, &mut plan, selection).await;
     }
     plan.warnings.extend(short_room(context).await);

@@ -1,9 +1,25 @@
 //! What damaged or full storage means for the plan of a failover, a move or a failback.
 
+use std::time::Duration;
+
+use landfall_api::shapes::Utc;
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::RunChoices;
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{MemberRequest, RunPlan, SiteRequest};
+use landfall_proto::model::{RunStep, RunVm, SiteRun};
+use landfall_proto::{Refusal, feature};
+use landfall_store::State;
+use landfall_store::internal::{LastImages, images_to_resume, last_images};
+
 use super::choices::DISCARD_WARNING;
 use super::large::in_turns;
 use super::starting::leave_out;
 use super::{ask_node, ask_peer};
+use crate::codes;
+use crate::node::{Node, question, sight};
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::name;
 
 /// How long a host may take to read the headers of a VM's images.
 const DEADLINE: Duration = Duration::from_secs(3);
@@ -57,5 +73,27 @@ pub(super) async fn warn_of_failback(context: &AgentContext, plan: &mut RunPlan,
         let note =
             "no recovery point fits, so its own disks are read. Home cannot start it until the copy has caught up";
         plan.notes.push((vm, note.to_owned()));
+    }
+}
+
+/// What the plan of a failover says if `vm` has left images here that are newer than its points.
+pub(crate) fn last_images_note(state: &State, vm: VmId) -> Option<String> {
+    let LastImages { branch, host, at, .. } = last_images(state, vm)?;
+    let images = format!("its images of {}, which are branch {branch} on {}", Utc(at), name(state, host));
+    Some(match state.replicas.get(&vm)?.holder == host {
+        true => format!("unless you choose a point or a newer one has arrived, it starts from {images}"),
+        false => format!(
+            "it starts without {images}; `landfall point export {vm} DIR --branch {branch}` writes them to files"
+        ),
+    })
+}
+
+/// Has the VMs of a failover start from those images, and so on their host.
+pub(super) fn prefer_last_images(state: &State, plan: &mut RunPlan) {
+    for RunVm { vm, progress, .. } in plan.run.vms.iter_mut().filter(|_| plan.run.options.before.is_none()) {
+        plan.notes.extend(last_images_note(state, *vm).map(|note| (*vm, note)));
+        if let Some(images) = progress.point.and_then(|point| images_to_resume(state, *vm, point.sequence)) {
+            (progress.node, progress.taken_at) = (Some(name(state, images.host)), Some(images.at));
+        }
     }
 }

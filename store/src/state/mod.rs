@@ -25,6 +25,7 @@ mod holder;
 mod inbound;
 mod kept;
 mod labels;
+pub(crate) mod last_images;
 mod mark;
 mod member;
 mod moving_in;

@@ -123,6 +123,7 @@ impl State {
         {
             replica.vm = sending.vm;
         }
+        self.record_last_images(entry, vm);
         self.end_run_on_host(vm, RunEnd::HandedOver, entry.at);
         if !planted::is(Bug::HandBackForksBack) {
             self.site.forks.take(&vm);

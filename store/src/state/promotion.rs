@@ -198,6 +198,7 @@ impl State {
         self.refuse_promoted(vm)?;
         let holder = self.failable(vm, epoch)?.holder;
         let NewPromotion { id, kind, point, order, loss } = new;
+        let point = self.resume_last_images(vm, id, point);
         if order.is_some() {
             self.site.rewinds.take(&vm);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis, VmId, VmName};
-use landfall_proto::internal::Consent;
+use landfall_proto::internal::{Consent, RunChoices};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
     Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, Moment, Outcome, PointName, Primary,
@@ -17,6 +17,7 @@ use super::failed_over::FailedOver;
 use super::forks::Cancelled;
 use super::history::Rewinding;
 use super::inbound::Inbound;
+use super::last_images::LastImages;
 use super::options::FormerOptions;
 use super::origin::Origin;
 use super::outbound::Outbound;
@@ -123,6 +124,10 @@ site_tables! {
     45, level 8: pub(super) choices: Table<u64, RunChoices>,
     /// When each VM of a run was asked to shut down, by the number of the run.
     46, level 8: pub(super) shutdowns: Table<(u64, VmId), UnixMillis>,
+    /// The failbacks that read a VM's own disks: the token of each, and the number of the holder's newest point.
+    47, level 8: pub(super) served_disks: Table<VmId, (PromotionId, u64)>,
+    /// The images that such a failback has left.
+    48, level 8: pub(super) last_images: Table<VmId, LastImages>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -179,6 +184,8 @@ impl SiteState {
         self.labels.take(&vm);
         self.timed_pauses.take(&vm);
         self.consents.take(&vm);
+        self.served_disks.take(&vm);
+        self.last_images.take(&vm);
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
         kept.into_iter().for_each(|sequence| drop(self.kept.take(&(vm, sequence))));
     }

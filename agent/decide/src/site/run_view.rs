@@ -3,7 +3,7 @@
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_proto::id::UnixMillis;
-use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun, StepOutcome};
+use landfall_proto::model::{Goal, Primary, Progress, RunStep, RunVm, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::internal::downtime_seconds;
@@ -177,7 +177,10 @@ fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMil
         words: words(run, progress, ready_seconds),
         node: progress.node.clone(),
         memory_bytes: state.site.plans.get(&row.vm).map(|plan| plan.profile.memory).filter(|bytes| *bytes > 0),
-        point: progress.point.map(|point| point.sequence),
+        point: progress
+            .point
+            .map(|point| point.sequence)
+            .filter(|number| *number != landfall_proto::internal::UNSTORED),
         root: progress.point.map(|point| point.root.into()),
         loss_seconds: progress.taken_at.map(|taken_at| seconds(taken_at, run.begun_at)),
         loss_if_died: if_died.map(Into::into),

@@ -6,10 +6,11 @@ use landfall_api::shapes::next::{self, Action, NextStep};
 use landfall_api::shapes::vm::{HealthDetail, ReplicationState};
 use landfall_api::shapes::words::Step;
 use landfall_proto::feature;
-use landfall_proto::id::UnixMillis;
+use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_store::State;
+use landfall_store::internal::{LastImages, last_images};
 use landfall_store::state::{Phase, VmRecord};
 
 use super::failed_over;
@@ -245,6 +246,11 @@ fn receiving(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: V
         let message = format!("this site has only the disks with which the VM left at {}", Utc(left));
         reasons.warning(codes::OLD_DISKS, message, format!("landfall failover status {}", vm.id));
         stands = unprotected(stands);
+    }
+    if let Some(LastImages { branch, at, .. }) = last_images(state, vm.id) {
+        let message = format!("a failover would start from the images with which the VM left at {}", Utc(at));
+        reasons.warning(codes::IMAGES_NEWER, message, format!("landfall failover status {}", vm.id));
+        reasons.mended_by(Some(format!("if its next recovery point does not fit, enlarge the storage, or delete those images with `landfall failover discard {} --branch {branch}`", vm.id)));
     }
     if let Some(since) = state.gone_since(vm.id) {
         let message = format!("no host of {} has had the VM since {}; its points stay", replica.primary, Utc(since));

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, PromotionId, StayStep};
@@ -15,6 +16,7 @@ use landfall_replica::image::durable;
 use landfall_store::State;
 use landfall_store::state::RunEnd;
 use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{VmReport, VmRole, VmState};
 use tokio::time::timeout;
 
 use crate::codes;
@@ -25,8 +27,6 @@ use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::sightings;
-use landfall_api::events::Happening;
-use landfall_vm::service::{VmReport, VmRole, VmState};
 
 /// The folder of the data folder that says, for each VM, in which life of the cluster a failover last started it here.
 const STARTS: &str = "failovers";
@@ -146,7 +146,9 @@ impl Failover {
         let service = self.node.vms.service()?;
         let has_files = self.stop_failed_over(vm, was_handed_over).await?;
         // What stood in for an excluded disk is in no point.
-        let is_in_points = was_handed_over && state.site.excluded(vm).is_empty();
+        let is_in_points = was_handed_over
+            && state.site.excluded(vm).is_empty()
+            && landfall_store::internal::last_images(state, vm).is_none();
         let end = if is_in_points { End::Cancelled(expiry(&self.node)) } else { End::GaveWay };
         if has_files {
             self.close_failovers(&self.replicas.history(vm).await?, end, uses_of_others(&self.node, vm).await).await?;

@@ -113,6 +113,9 @@ impl Failover {
         let has_expired = |(vm, branch): &(VmId, Branch)| {
             branch.expires_at.is_some_and(|at| at <= now) && state.outbound(*vm).is_none()
         };
+        for (vm, branch) in &branches {
+            self.retire_last_images(*vm, branch.clone()).await?;
+        }
         for (vm, branch) in branches.into_iter().filter(has_expired) {
             if let Err(refusal) = self.expire(vm, branch, now).await {
                 tracing::info!(%vm, %refusal, "an expired branch cannot be removed yet");

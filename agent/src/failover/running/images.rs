@@ -7,6 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::folder::RunFolder;
+use landfall_replica::folder::closing::End;
+use landfall_replica::folder::proofs::Damage;
+use landfall_vm::service::VmState;
 use tokio::time::{sleep, timeout};
 
 use super::ending::host;
@@ -15,10 +19,6 @@ use crate::codes;
 use crate::failover::Failover;
 use crate::keep::replicas::SharedStore;
 use crate::node::blocking::blocking;
-use landfall_replica::folder::RunFolder;
-use landfall_replica::folder::closing::End;
-use landfall_replica::folder::proofs::Damage;
-use landfall_vm::service::VmState;
 
 /// How often a reading's progress is polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,6 +31,7 @@ impl Failover {
     pub(super) async fn prepare_images(&self, run: &Wanted, store: &SharedStore) -> Result<RunFolder, Refusal> {
         loop {
             let (folder, known) = self.begin(run, store).await?;
+            let folder = self.resume_last_images(run, folder).await?;
             let copies = run.replica.vm.disks.iter().any(|disk| run.is_raw(&disk.target));
             if folder.is_made() || !copies || known.is_empty() {
                 match self.make_images(run, folder).await {

@@ -17,6 +17,7 @@ pub(super) mod giving_back;
 pub(super) mod guarding;
 pub(super) mod images;
 pub(super) mod kept;
+mod last_images;
 mod losing;
 pub(super) mod network;
 pub(super) mod obstacles;

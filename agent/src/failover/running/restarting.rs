@@ -7,6 +7,7 @@ use landfall_api::shapes::words::Step;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, FailbackStep, PointName, PromotionId, Replica, StayChange, StayStep};
 use landfall_proto::{Class, Refusal, feature};
+use landfall_store::internal::serves_disks;
 use landfall_store::state::PlannedRestart;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
 use tokio::time::timeout;
@@ -16,8 +17,7 @@ use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::pending_start;
 use crate::decide::keep::dating::name_of;
-use crate::decide::vms::verb::failback_command;
-use crate::decide::vms::verb::stay_command;
+use crate::decide::vms::verb::{failback_command, stay_command};
 use crate::failover::Failover;
 use crate::failover::own_disks::pending_starts;
 use crate::node::sightings;
@@ -91,6 +91,7 @@ impl Failover {
         self.node.proposer.commit(Command::Probe).await?;
         let is_last = self.node.state().stops_for_failback(vm).is_some();
         self.refuse_lost(vm).await?;
+        self.senders.serve_disks_if_full(vm).await?;
         self.senders.refuse_paused(vm)?;
         if is_last {
             self.settled.lock().retain(|(id, _)| *id != run.id);
@@ -100,17 +101,37 @@ impl Failover {
             self.step(vm, Step::Sending, Some(vm));
             self.fault(vm, Task::OfferHome, None);
         }
-        let taking =
-            async { if is_last { self.send_last_writes(run).await } else { self.senders.point_now(vm, false).await } };
+        let taking = async {
+            if serves_disks(&self.node.state(), vm) {
+                return self.read_live_disks(run, is_last).await.map(|point| (point, None));
+            }
+            let taken =
+                if is_last { self.send_last_writes(run).await } else { self.senders.point_now(vm, false).await }?;
+            Ok((name_of(&taken.point), Some(taken)))
+        };
         let mut states = self.node.consensus.watch_state();
         let ended =
             async { _ = states.wait_for(|state| state.outbound(vm).is_none_or(|now| now.token != token)).await };
-        let taken = tokio::select! {
+        let (point, _held) = tokio::select! {
             taken = taking => taken?,
             () = ended => return Ok(()),
         };
-        let offer = FailbackStep::Offer { token, point: name_of(&taken.point), is_last };
+        let offer = FailbackStep::Offer { token, point, is_last };
         self.node.proposer.commit(failback_command(vm, offer)).await.map(drop)
+    }
+
+    /// The present state of the VM's disks. If it `is_last`, nothing can have been written after it.
+    async fn read_live_disks(&self, run: &Wanted, is_last: bool) -> Result<PointName, Refusal> {
+        let vm = run.replica.vm.id;
+        self.fault(vm, Task::OfferHome, None);
+        if !is_last {
+            return self.senders.read_live(vm).await;
+        }
+        let before = self.stopped_run(run).await?.run;
+        let point = self.senders.read_live(vm).await?;
+        let changed =
+            || Refusal::new(Class::Failed, codes::DISKS_CHANGED, "its disks have changed since it was stopped");
+        (self.stopped_run(run).await?.run == before).then_some(point).ok_or_else(changed)
     }
 
     /// Shuts the VM down, unless something forbids its restart.

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use landfall_proto::id::DiskTarget;
+use landfall_proto::id::{DiskTarget, UnixMillis};
 use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::{Class, Refusal};
 
@@ -399,6 +399,17 @@ impl RunFolder {
         durable::sync_folder(&making)?;
         durable::rename(&making, &self.folder.join(IMAGES))?;
         durable::sync_folder(&self.folder)
+    }
+
+    /// Takes over the images of `branch`, which are based on the same point. Unlike a copy, this needs no space.
+    pub(crate) fn resume(&self, branch: PromotionId) -> Result<(), Refusal> {
+        let from = super::branch::place(self.layout.folder(), branch);
+        if !self.is_made() {
+            durable::replace(&origin_file(&self.layout, self.id), branch.to_string().as_bytes())?;
+            durable::rename(&from.join(IMAGES), &self.folder.join(IMAGES))?;
+        }
+        durable::sync_folder(&self.folder)?;
+        if from.exists() { super::branch::set_expiry(&from, Some(UnixMillis(0))) } else { Ok(()) }
     }
 
     /// Remembers in which life of the machine the VM was last started.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
+use landfall_proto::internal::UNSTORED;
 use landfall_proto::message::data::Tip;
 use landfall_proto::model::{Goal, HomeStep, RunStep, VmSpec};
 use landfall_proto::{Class, Refusal};
@@ -147,10 +148,12 @@ impl Failover {
         let closing = rounds.with(move |disks| {
             disks.drop_round()?;
             disks.remove_unused(&uses)?;
-            let known = point.as_ref().filter(|point| disks.has(point)).map(|point| PointContent {
-                tip: Tip { sequence: point.round.point.sequence, root: point.round.point.root },
-                disks: point.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect(),
-            });
+            let known = point.as_ref().filter(|point| point.round.point.sequence != UNSTORED && disks.has(point)).map(
+                |point| PointContent {
+                    tip: Tip { sequence: point.round.point.sequence, root: point.round.point.root },
+                    disks: point.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect(),
+                },
+            );
             disks.volumes.release();
             let root = known.as_ref().map(|known| known.tip.root);
             if point.is_some() { sender_folder.begin_at(relationship, known).map(|()| root) } else { Ok(None) }

@@ -12,14 +12,15 @@ use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
+use landfall_proto::internal::UNSTORED;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
 use landfall_proto::model::{Command, FailbackStep, HomeContent, HomeStep, PointName, PromotionId, RunStep};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
 use landfall_replica::home::{Holder, HomeDisks, Scope};
 use landfall_replica::image::durable::{self, fault};
+use landfall_replica::image::tree;
 use landfall_replica::image::unchanged::Volumes;
-use landfall_replica::image::{room, tree};
 use landfall_replica::internal::Recovering;
 use landfall_store::State;
 use landfall_store::state::Inbound;
@@ -33,7 +34,6 @@ use super::line::Line;
 use super::writing::run_ended;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
-use crate::decide::failover::own_disks::left_free;
 use crate::decide::keep::copies::single_copy;
 use crate::decide::keep::share::size;
 use crate::decide::vms::verb::failback_command;
@@ -179,7 +179,7 @@ impl Failover {
         self.try_definition(&fetch).await
     }
 
-    /// Logs and writes the round, or its next part. Returns whether the disks hold the point.
+    /// Logs and writes the round, or its next part. Returns whether the round is complete.
     async fn write_log(&self, fetch: &mut Fetch, left_bytes: &mut Option<u64>) -> Result<bool, Refusal> {
         let vm = fetch.rounds.vm;
         // The copies of the other site may have changed since the last part.
@@ -193,20 +193,20 @@ impl Failover {
         let known = *left_bytes;
         let logged = fetch.rounds.with(move |disks| this.log_round(disks, &mut own, known)).await?;
         *left_bytes = Some(logged.left_bytes);
-        if !logged.is_whole {
-            self.refuse_tearing(fetch, logged.left_bytes, None)?;
-        }
         // Somebody may have begun to use an image while the log was fetched.
         let uses = self.hold_rounds(&fetch.rounds).await?;
         // An image that was chosen later needs its branch just as much.
         let is_first = self.inbound(vm)?.content == HomeContent::Old || !fetch.rounds.choice.lock().is_written();
         let mut line = fetch.line.clone();
-        let checking = fetch.rounds.with(move |disks| {
-            let growth = Growth::of_images(disks.check()?)?;
-            if is_first { disks.announce_writing(&mut line).map(|()| growth) } else { Ok(growth) }
-        });
-        let growth = checking.await?;
-        let content = if logged.is_whole { HomeContent::Logged(fetch.point.round) } else { HomeContent::Torn };
+        let checking = fetch.rounds.with(|disks| Ok((Growth::of_images(disks.check()?)?, disks.is_round_whole())));
+        let (growth, is_instant) = checking.await?;
+        if !is_instant {
+            self.refuse_tearing(fetch, logged.left_bytes, None)?;
+        }
+        if is_first {
+            fetch.rounds.with(move |disks| disks.announce_writing(&mut line)).await?;
+        }
+        let content = if is_instant { HomeContent::Logged(fetch.point.round) } else { HomeContent::Torn };
         self.commit_home(vm, HomeStep::Holds(content)).await?;
         self.write_checked(&fetch.rounds, uses, growth).await.map(|()| logged.is_whole)
     }
@@ -271,6 +271,12 @@ impl Failover {
                 size(bytes),
                 found.unwrap_or_default()
             );
+            let is_live = place.is_none() && fetch.point.round.point.sequence == UNSTORED;
+            let message = if is_live {
+                "no recovery point fits at the other site, and its disks changed while they were read".to_owned()
+            } else {
+                message
+            };
             return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(
                 "`landfall site failback --in-place` writes them piece by piece, and the VM exists only where it runs until that \
                  is done; or give that host room in a storage location or `work_dir`",

@@ -23,6 +23,7 @@ pub(super) async fn ask(
     prepared: &mut Prepared,
 ) {
     let (site, name, asked_at) = (&replica.primary, &replica.vm.name, Instant::now());
+    prepared.plan.warnings.extend(crate::site::storage_faults::last_images_note(state, replica.vm.id));
     let Some(peer) = state.peers.get(site) else { return };
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
     let runs = peers::first_answer(&context.node, peer, &question::runs(replica.vm.id)).await;

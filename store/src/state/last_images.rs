@@ -1,0 +1,94 @@
+//! A failback from a site that has no space for recovery points. Home then fetches the VM's own disks.
+//!
+//! The images that the VM leaves behind are newer than every point of this site. They stay as a branch, and a failover starts
+//! from them, until home has sent a newer point.
+
+use landfall_proto::id::{MemberId, UnixMillis, VmId};
+use landfall_proto::internal::UNSTORED;
+use landfall_proto::model::{Goal, PointName, PromotionId};
+use landfall_proto::planted::Bug;
+use landfall_proto::{Refusal, planted};
+use serde::{Deserialize, Serialize};
+
+use super::forks::moved_on;
+use super::{Entry, State};
+
+/// Those images.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastImages {
+    /// The branch that has them.
+    pub branch: PromotionId,
+    /// Its host.
+    pub host: MemberId,
+    /// The point that they are based on.
+    pub base: PointName,
+    /// The points up to this number are older.
+    pub newer_than: u64,
+    /// When the VM left.
+    pub at: UnixMillis,
+    /// The failover that starts from them.
+    pub resumed_by: Option<PromotionId>,
+}
+
+/// Whether the failback of `vm` reads its own disks. The VM makes no recovery points meanwhile.
+pub fn serves_disks(state: &State, vm: VmId) -> bool {
+    state
+        .site
+        .served_disks
+        .get(&vm)
+        .is_some_and(|(token, _)| state.outbound(vm).is_some_and(|outbound| outbound.token == *token))
+}
+
+/// The images that `vm` has left at this site.
+pub fn last_images(state: &State, vm: VmId) -> Option<LastImages> {
+    state.site.last_images.get(&vm).copied()
+}
+
+/// The same if a failover starts from them in place of the holder's `newest` point.
+pub fn images_to_resume(state: &State, vm: VmId, newest: u64) -> Option<LastImages> {
+    let holder = state.replicas.get(&vm)?.holder;
+    last_images(state, vm).filter(|images| images.host == holder && newest <= images.newer_than)
+}
+
+impl State {
+    pub(super) fn serve_disks(&mut self, vm: VmId, token: PromotionId, newest: u64) -> Result<(), Refusal> {
+        self.outbound(vm)
+            .filter(|outbound| outbound.token == token && !outbound.is_last)
+            .ok_or_else(|| moved_on(vm))?;
+        self.site.served_disks.put(vm, (token, newest));
+        Ok(())
+    }
+
+    /// `vm` is being handed back.
+    pub(super) fn record_last_images(&mut self, entry: Entry, vm: VmId) {
+        let token = self.site.outbound.get(&vm).map(|outbound| outbound.token);
+        let served =
+            self.site.served_disks.take(&vm).map(|served| *served).filter(|(served, _)| Some(*served) == token);
+        self.site.last_images.take(&vm);
+        if let Some(((_, newer_than), run)) = served.zip(self.running(vm))
+            && let Some((base, promotion)) = run.point.zip(self.promotions.get(&vm))
+        {
+            self.site.last_images.put(
+                vm,
+                LastImages { branch: run.id, host: promotion.holder, base, newer_than, at: entry.at, resumed_by: None },
+            );
+        }
+    }
+
+    pub(super) fn forget_last_images(&mut self, vm: VmId, branch: PromotionId) {
+        if last_images(self, vm).is_some_and(|images| images.branch == branch) {
+            self.site.last_images.take(&vm);
+        }
+    }
+
+    /// The point of the failover `id`, which has `chosen` one. If it wants the newest state, that may be the base of the images.
+    pub(super) fn resume_last_images(&mut self, vm: VmId, id: PromotionId, chosen: PointName) -> PointName {
+        let is_newest = chosen.sequence == UNSTORED
+            || self.site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failover && run.options.before.is_none());
+        let images =
+            images_to_resume(self, vm, chosen.sequence).filter(|_| is_newest && !planted::is(Bug::LastImagesIgnored));
+        let Some(images) = images else { return chosen };
+        self.site.last_images.put(vm, LastImages { resumed_by: Some(id), ..images });
+        images.base
+    }
+}
