@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::model::Member;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
@@ -44,6 +44,8 @@ impl Round {
 pub struct Sightings {
     last_round: Arc<Mutex<Option<Arc<Round>>>>,
     since_run: Arc<parking_lot::Mutex<BTreeMap<VmId, SinceRun>>>,
+    /// The hosts that report their VMs, and since when it has been exactly these.
+    reporting: Arc<parking_lot::Mutex<(BTreeSet<MemberId>, UnixMillis)>>,
 }
 
 /// What is known of the other hosts since a VM last ran on this one.
@@ -63,8 +65,16 @@ pub fn reporting_hosts(node: &Node) -> BTreeSet<MemberId> {
     node.view.borrow().iter().filter(|(_, seen)| reports(seen)).map(|(host, _)| *host).collect()
 }
 
+/// When a host last began or ceased to report its VMs, or this agent started.
+pub fn last_change_of_hosts(node: &Node) -> UnixMillis {
+    node.sightings.reporting.lock().1
+}
+
 /// Records that only the `reporting` hosts are in sight now.
 pub fn record_hosts_in_sight(node: &Node, state: &State, reporting: &BTreeSet<MemberId>) {
+    if node.sightings.reporting.lock().0 != *reporting {
+        *node.sightings.reporting.lock() = (reporting.clone(), node.outside.clock.wall());
+    }
     let mut since_run = node.sightings.since_run.lock();
     for (vm, known) in since_run.iter_mut() {
         let has_claimed =

@@ -77,8 +77,10 @@ impl Sender {
         let vm = self.primary.vm.id;
         let state = self.node.state();
         let mut other_hosts = OtherHosts::Without;
+        let mut hosts_changed_at = None;
         if state.members.values().any(|member| !member.witness && member.id != self.node.me) {
             let round = sightings::recent(&self.node, RECENT).await;
+            hosts_changed_at = Some(sightings::last_change_of_hosts(&self.node));
             let has_other = |hosts: &[MemberId]| hosts.iter().any(|host| *host != self.node.me);
             let seen = round.of(vm);
             if has_other(&round.silent) {
@@ -93,6 +95,7 @@ impl Sender {
             sender_epoch: self.primary.sender_epoch,
             departure: state.vm(vm).departure.map(|departure| departure.id),
             other_hosts,
+            hosts_changed_at,
         }
     }
 

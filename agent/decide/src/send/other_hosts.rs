@@ -1,6 +1,6 @@
 //! Decides whether another host may have written a VM's disks without this host's dirty bitmaps recording it.
 
-use landfall_proto::id::SenderEpoch;
+use landfall_proto::id::{SenderEpoch, UnixMillis};
 use landfall_proto::model::PromotionId;
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,8 @@ pub struct Observation {
     pub departure: Option<PromotionId>,
     /// What the other hosts said.
     pub other_hosts: OtherHosts,
+    /// When a host last came into sight or left it. That shows an outage between two observations.
+    pub hosts_changed_at: Option<UnixMillis>,
 }
 
 impl Observation {
@@ -40,7 +42,8 @@ impl Observation {
             return false;
         }
         // A VM that stays off is resynced once something changes, and not in every cycle.
-        let was_alone = [self, before].iter().all(|seen| seen.other_hosts == OtherHosts::Without);
+        let was_alone = [self, before].iter().all(|seen| seen.other_hosts == OtherHosts::Without)
+            && self.hosts_changed_at == before.hosts_changed_at;
         self.sender_epoch != before.sender_epoch || (!was_alone && self != before)
     }
 
@@ -64,6 +67,7 @@ mod tests {
             sender_epoch: SenderEpoch::default(),
             departure: None,
             other_hosts: OtherHosts::Without,
+            hosts_changed_at: None,
         };
         let defined = Observation { other_hosts: OtherHosts::WithDefinition, ..alone };
         let unreachable = Observation { other_hosts: OtherHosts::Unreachable, ..alone };
@@ -77,6 +81,7 @@ mod tests {
             (off(defined), off(defined), false),
             (leaving(defined), off(leaving(defined)), false),
             (alone, sent_elsewhere, true),
+            (alone, Observation { hosts_changed_at: Some(UnixMillis(9)), ..restarted(alone) }, true),
             (alone, restarted(unreachable), true),
             (defined, restarted(alone), true),
             (off(defined), off(alone), true),
