@@ -158,7 +158,10 @@ impl Ledger {
         }
         let replaces_production =
             before.site != place.site && vm.versions.last().is_some_and(|counts| counts.site == place.site);
-        if replaces_production && !vm.is_given_up {
+        // A restore or a restart may start from a point that happens to equal the other version.
+        let goes_back =
+            vm.permits.iter().any(|permit| matches!(permit, Permit::Restore { .. } | Permit::Restart { .. }));
+        if replaces_production && !vm.is_given_up && !goes_back {
             return Err(format!("an outdated version of {} replaces production, although nobody chose it", vm.name));
         }
         vm.versions.remove(index);

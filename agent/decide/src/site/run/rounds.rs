@@ -1,10 +1,11 @@
 //! The owner's part in a failback in rounds, where it differs from a move. The hosts fetch, write and start.
 
 use landfall_proto::Refusal;
+use landfall_proto::internal::UNSTORED;
 use landfall_proto::level::Since;
 use landfall_proto::model::{FailoverStep, HomeContent, Loss, Progress, RunStep, RunVm, Side};
 use landfall_proto::planted::{self, Bug};
-use landfall_store::internal::refuse_takeover;
+use landfall_store::internal::{images_to_resume, refuse_takeover};
 use landfall_store::state::departure_in;
 
 use super::moving::PERCENT_STEP;
@@ -24,6 +25,10 @@ impl Situation<'_> {
     pub(super) fn coming_home(&self, row: &RunVm) -> Option<Order> {
         let step = row.progress.step;
         if step >= RunStep::Starting {
+            let note = self.signs.get(&row.vm).and_then(|signs| signs.note.clone());
+            if note.is_some() && row.progress.note.is_none() {
+                return advance(row, Progress { note, ..row.progress.clone() }, None);
+            }
             return self.unless(row, self.fault_of(row).as_ref(), FOR_EVER);
         }
         // A failover starts it from its last round.
@@ -132,6 +137,15 @@ impl Situation<'_> {
     pub(super) fn refused_at_home(&self, row: &RunVm) -> Option<Order> {
         let vm = self.state.vm(row.vm);
         let fault = self.there(row)?.fault.clone().filter(|fault| fault.code == codes::GIVEN_BACK)?;
+        if row.progress.point?.sequence == UNSTORED && images_to_resume(self.state, row.vm, UNSTORED).is_none() {
+            let message = format!("{}, but the host of its images no longer holds its replica", fault.message);
+            let remedy = format!(
+                "fix that at {0}, and run `landfall site failover {1}` at {0}",
+                self.run.peer,
+                self.state.cap()?
+            );
+            return self.fail(row, Refusal { message, ..fault }.remedy(remedy));
+        }
         let promote = FailoverStep::Promote {
             epoch: vm.replica.filter(|_| self.state.leaves_in_rounds(self.run, row.vm) && !vm.is_failed_over())?.epoch,
             id: landfall_proto::model::PromotionId(!departure_in(self.run, row.vm).0),

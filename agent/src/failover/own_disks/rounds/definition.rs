@@ -3,6 +3,7 @@
 //! The definition supplies the paths at the start, and an administrator can edit it or take a snapshot at any time. So it is
 //! compared in every round, whenever the owner asks for the run's progress, and before the start.
 
+use landfall_api::events::Happening;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::home::{HomeDisk, HomeDisks};
 use landfall_replica::image::indirect::{is_indirect, network_name, stored_in};
@@ -96,14 +97,15 @@ impl Failover {
             let exists =
                 |disk: &HomeDisk| network_name(&disk.image.path).is_some() || stored_in(&disk.image.path).exists();
             let bypassed = written.iter().find(|disk| !is_defined(disk, report) && exists(disk));
-            return bypassed.map_or(Ok(()), |disk| Err(with_revert_remedy(disk, report)));
+            bypassed.map_or(Ok(()), |disk| Err(with_revert_remedy(disk, report)))?;
+        } else {
+            rounds.check_report(report)?;
         }
-        rounds.check_report(report)?;
         // Once the old definition is set aside, Landfall itself changes the files: it replaces their bitmaps.
         if report.role != VmRole::Primary {
             return Ok(());
         }
-        rounds
+        let checked = rounds
             .with(|disks| {
                 let mut written = disks.holds().into_iter().flat_map(|whole| &whole.disks).map(|disk| &disk.image);
                 // A volume is barred, and has no times to compare.
@@ -114,7 +116,17 @@ impl Failover {
                 let message = format!("{} has changed since the failback wrote it", changed.path.display());
                 Err(Refusal::new(Class::Refused, codes::IMAGES_REDEFINED, message).remedy(REPEAT))
             })
-            .await
+            .await;
+        match checked {
+            // There is nothing better to start from, but the operator must know.
+            Err(why) if why.code == codes::IMAGES_REDEFINED && !self.was_handed_back(rounds.vm) => {
+                let message = format!("{} may start with outdated data: {}", report.vm.name, why.message);
+                self.node.events.record(Happening::critical(codes::IMAGES_REDEFINED, message.clone()).vm(rounds.vm));
+                self.change_home(rounds.vm, |home| home.signs.note = Some(message));
+                Ok(())
+            }
+            checked => checked,
+        }
     }
 
     /// Improves `why` a half-written round cannot be completed, if the cause is a changed definition.

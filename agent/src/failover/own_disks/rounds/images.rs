@@ -6,7 +6,7 @@ use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::message::rounds::OfferedPoint;
 use landfall_proto::model::{DiskSpec, HomeContent, Replica, RunStep};
 use landfall_proto::{Class, Code, Refusal};
-use landfall_replica::evidence::Uses;
+use landfall_replica::evidence::{IN_USE, Uses};
 use landfall_replica::home::{HomeDisk, Scope};
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::{links, room};
@@ -137,7 +137,11 @@ impl Failover {
             self.try_definition(fetch).await?;
         }
         self.choose_images(rounds, &wanted).await?;
-        let uses = self.hold_rounds(rounds).await?;
+        let remedy = "end that use, for example with `virsh blockpull` or `virsh undefine`; or give the disk a copy of its image with `virsh edit`. Then repeat the failback";
+        let uses = self
+            .hold_rounds(rounds)
+            .await
+            .map_err(|why| if why.code == IN_USE && why.remedy.is_none() { why.remedy(remedy) } else { why })?;
         let this = self.clone();
         let mut fetch = fetch.clone();
         let mut packer = Packer::new(self.node.state().resolved_settings().compression);
