@@ -12,6 +12,7 @@ mod content;
 mod copying;
 mod growth;
 mod matrix;
+mod own_disks;
 mod replica;
 mod store;
 mod trail;

@@ -949,7 +949,17 @@ fn data_messages() {
     let (passing, leaves) = (Hello::Pass(Box::new(passing)), Hello::Leaves { vm: vm() });
     check_all(
         "data_hello",
-        &[sending, copying, passing, leaves, Hello::Fetch(Form, asked), own, Hello::Rounds(Form, vm()), going_on],
+        &[
+            sending,
+            copying,
+            passing,
+            leaves,
+            Hello::Fetch(Form, asked),
+            own,
+            Hello::Rounds(Form, vm()),
+            going_on,
+            Hello::Branch(Form, vm()),
+        ],
     );
     let staged = Some(Staged { tip: tip(), extents: 77 });
     let welcomes = [

@@ -1,6 +1,8 @@
 //! Golden bytes of a failback in rounds, and of a restore in place.
 
 use landfall_proto::id::{MemberId, Root, UnixMillis};
+use landfall_proto::internal::{RecoveryStep, RestoreRequest, RunChoices};
+use landfall_proto::level::Form;
 use landfall_proto::message::data::DataRequest;
 use landfall_proto::message::rewind::FetchUse;
 use landfall_proto::message::rounds::{KnownLeaf, OfferedPoint, OldCopyBranch, RoundAnswer, RoundRequest};
@@ -47,6 +49,8 @@ fn what_home_and_the_holder_say() {
         RoundRequest::Upload(DataRequest::End { extents: 2 }),
         RoundRequest::Verify,
         RoundRequest::Overwrite(promotion_id()),
+        RoundRequest::Reserve(Form, 4096),
+        RoundRequest::OpenTarget(Form, point_name(), vec![("vda".parse().unwrap(), "sda".parse().unwrap())]),
     ];
     check_all("round_request", &requests);
     let point = OfferedPoint {
@@ -66,7 +70,38 @@ fn what_home_and_the_holder_say() {
         RoundAnswer::Working,
         RoundAnswer::Done,
         RoundAnswer::Refused(refusal()),
+        RoundAnswer::Target(Form, true),
     ];
     check_all("round_answer", &answers);
     check_all("fetch_use", &[FetchUse::Log, FetchUse::FirstPart, FetchUse::LaterPart]);
+}
+
+pub fn choices() -> RunChoices {
+    RunChoices {
+        overcommit: true,
+        no_undo: true,
+        image_dir: Some("/srv".into()),
+        reads_live_disks: true,
+        ..RunChoices::default()
+    }
+}
+
+#[test]
+fn recoveries() {
+    use RestoreRequest::{Pin, Plan, Postpone, Release, Relist};
+    let (point, until) = (point_name(), UnixMillis(5));
+    check_all(
+        "restore_request",
+        &[Plan(Vec::new(), choices()), Pin(point), Relist(point), Release(point), Postpone(point)],
+    );
+    let relist = RecoveryStep::Relist { epoch: Default::default(), from: point, number: 9, previous: point, until };
+    check_all(
+        "recovery_step",
+        &[
+            RecoveryStep::Pin(point, until),
+            relist,
+            RecoveryStep::ServeDisks(promotion_id(), 7),
+            RecoveryStep::ForgetImages(promotion_id()),
+        ],
+    );
 }

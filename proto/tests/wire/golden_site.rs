@@ -1,7 +1,7 @@
 //! Golden bytes of what concerns a site as a whole.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
-use landfall_proto::internal::{Consent, SharedFile};
+use landfall_proto::internal::{Consent, RecoveryStep, RestoreRequest, SharedFile};
 use landfall_proto::level::Form;
 use landfall_proto::message::admission::{Admission, Demand, Freshness, Supply, Verdict};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
@@ -124,6 +124,8 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::EndPause(Form, vm()),
         SiteChange::TakenOver(Form, vm(), promotion_id(), Some(UnixMillis(5))),
         SiteChange::Allow(Form, vm(), Consent::Overwrite),
+        SiteChange::BeginWith(Form, Box::new(run()), 0, 1, crate::golden_rounds::choices()),
+        SiteChange::Recovery(Form, vm(), RecoveryStep::ForgetImages(promotion_id())),
     ]
 }
 
@@ -257,6 +259,8 @@ fn site_requests() -> Vec<SiteRequest> {
         SiteRequest::Admit { form: Form, vm: vm(), overcommit: true },
         SiteRequest::Room(Form),
         SiteRequest::Takeover(Form, vm(), true),
+        SiteRequest::FailbackWith(Form, Box::new(run()), true, crate::golden_rounds::choices()),
+        SiteRequest::CheckStorage(Form, vm()),
     ]
 }
 
@@ -307,6 +311,7 @@ fn job_requests() -> Vec<MemberRequest> {
         MemberRequest::HasTestFiles(Form, vm(), promotion_id()),
         MemberRequest::LastRun(Form, vm()),
         MemberRequest::ImageUsers(Form, vm(), vec![SharedFile { inode: 7, name: "a".into(), modified: (5, 6) }]),
+        MemberRequest::CheckStorage(Form, vm()),
     ]
 }
 
@@ -437,6 +442,7 @@ fn going_back_in_time() {
         RewindRequest::Disks(Form, 5, seen_disks()),
         RewindRequest::SameDisks(Form, point_name().root),
         RewindRequest::Holds(Form),
+        RewindRequest::Restore(Form, RestoreRequest::Pin(point_name())),
     ];
     check_all("rewind_request", &requests);
     let overlap = Some(Overlap { kept_bytes: 3, differing_bytes: 2, new_bytes: 1 });

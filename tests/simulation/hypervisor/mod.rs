@@ -83,6 +83,8 @@ pub struct Host {
     pub is_storage_full: bool,
     /// Whether its guests take until further notice to shut down.
     pub holds_shutdowns: bool,
+    /// Whether its guests write only when they start or shut down.
+    pub are_guests_idle: bool,
     /// Since when the other agents of its site can ask its agent.
     pub answers_since: Option<Duration>,
     /// The VMs of which it has had the time to learn that they had gone to another site.
@@ -153,6 +155,8 @@ pub struct Hypervisors {
     pub read_whole: BTreeSet<VmId>,
     /// The VM that a person is stopping with a command of Landfall's.
     pub stopping: Option<VmId>,
+    /// The images whose storage has failed. Their guests hang.
+    damaged: BTreeSet<PathBuf>,
     /// The rules that were broken.
     pub faults: Vec<String>,
     /// All that has happened, for a failure's report.
@@ -186,6 +190,7 @@ impl Shared {
             moved_unconnected: BTreeSet::new(),
             read_whole: BTreeSet::new(),
             stopping: None,
+            damaged: BTreeSet::new(),
             faults: Vec::new(),
             steps: Vec::new(),
             begun: Instant::now(),
@@ -267,7 +272,7 @@ impl Hypervisors {
         }
         self.ask_hook(host, &domain.definition)?;
         self.ask_qemu(host, vm)?;
-        if !domain.definition.disks.values().all(|path| self.hosts[host].sees(path)) {
+        if !domain.definition.disks.values().all(|path| self.hosts[host].sees(path) && !self.damaged.contains(path)) {
             return Err("an image is missing".to_owned());
         }
         if self.user_of(&domain.definition).is_some() {
@@ -312,6 +317,7 @@ impl Hypervisors {
         self.ledger.stopped(number, host, by);
         match definition.read() {
             Ok(disks) if disks == wrote => {}
+            _ if self.damaged.iter().any(|path| definition.has(path)) => {}
             found => self.fault(format!(
                 "{} does not read what it wrote: {:?}",
                 definition.name,
@@ -335,7 +341,7 @@ impl Hypervisors {
             for (vm, shutdown) in domains.map(|(vm, domain)| (*vm, domain.shutdown)).collect::<Vec<_>>() {
                 let shutdown =
                     shutdown.filter(|(done_at, _)| *done_at <= self.now() && !self.hosts[host].holds_shutdowns);
-                if shutdown.is_some() || self.random.below(3) == 0 {
+                if shutdown.is_some() || (self.random.below(3) == 0 && !self.hosts[host].are_guests_idle) {
                     self.write(host, vm);
                 }
                 shutdown.into_iter().for_each(|(_, by)| self.switch_off(host, vm, by));
@@ -353,6 +359,9 @@ impl Hypervisors {
             .map(|(target, path)| (target.clone(), path.clone()))
             .unwrap();
         if self.hosts.iter().any(|host| host.is_storage_full && path.starts_with(host.storage())) {
+            return;
+        }
+        if self.damaged.iter().any(|path| domain.definition.has(path)) {
             return;
         }
         if domain.role == VmRole::Test {

@@ -134,6 +134,30 @@ impl Hypervisors {
         self.change_disks(host, vm, |disks| _ = disks.insert(target.to_owned(), copy));
     }
 
+    /// Deletes the image at `path`, marks it as corrupt, or makes it unreadable.
+    pub fn damage(&mut self, path: &std::path::Path, how: u64) {
+        self.record(&format!("{} is {}", path.display(), ["deleted", "corrupt", "unreadable"][how as usize % 3]));
+        std::fs::remove_file(path).unwrap();
+        match how % 3 {
+            1 => std::fs::write(path, [&b"QFI\xfb\0\0\0\x03"[..], &[0; 71], &[2], &[0; 4016]].concat()).unwrap(),
+            2 => std::fs::create_dir(path).unwrap(),
+            _ => {}
+        }
+        self.damaged.insert(path.to_owned());
+    }
+
+    /// Defines a VM whose image fails every read with EIO, as on a dead mount.
+    pub fn define_on_dead_mount(&mut self, host: usize) {
+        let path = self.hosts[host].root.join("dead.qcow2");
+        std::os::unix::fs::symlink("/proc/self/mem", &path).unwrap();
+        self.damaged.insert(path.clone());
+        let id = VmId(uuid::Uuid::from_u128(host as u128 + 1));
+        self.define(
+            host,
+            Definition { id, name: format!("dead{host}"), disks: [("vda".to_owned(), path)].into(), autostart: false },
+        );
+    }
+
     pub fn power_off(&mut self, host: usize) {
         for vm in self.hosts[host].domains.keys().copied().collect::<Vec<_>>() {
             self.destroy(host, vm);

@@ -387,6 +387,14 @@ impl VmService for Service {
         })
     }
 
+    async fn replace_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
+        sleep(CALL).await;
+        self.with(|host| {
+            host.domain(vm)
+                .map(|domain| _ = domain.definition.disks.insert(image.target.to_string(), image.path.clone()))
+        })
+    }
+
     async fn bars(&self) -> Result<Bars, Refusal> {
         self.with(|host| {
             let mut bars = Bars::default();

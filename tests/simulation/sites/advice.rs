@@ -164,7 +164,7 @@ impl History {
     }
 
     /// A command of virsh is typed on the host that the sentence names, or else on one that has the VM.
-    fn obey_virsh(&self, Advice { site, vm, command, sentence }: &Advice) -> Result<(), String> {
+    pub(super) fn obey_virsh(&self, Advice { site, vm, command, sentence }: &Advice) -> Result<(), String> {
         // The refusal of a site's command may be about another VM.
         let vm = self.vms().find(|named| command.ends_with(&self.id(*named).to_string())).unwrap_or(*vm);
         let (id, hosts) = (self.id(vm), self.world.hosts_of(*site));
@@ -178,6 +178,10 @@ impl History {
         self.record(&format!("{}$ {command}", self.world.nodes[host].name));
         match command.split(' ').nth(1) {
             Some("start") => self.hypervisors().start(host, id),
+            Some("destroy") => {
+                self.hypervisors().destroy(host, id);
+                Ok(())
+            }
             Some("undefine") => self.hypervisors().undefine(host, id),
             _ => Err(String::new()),
         }

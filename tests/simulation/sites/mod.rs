@@ -10,6 +10,7 @@ mod accidents;
 mod advice;
 mod commands;
 mod destinations;
+mod disasters;
 mod ending;
 mod every_command;
 mod expectations;

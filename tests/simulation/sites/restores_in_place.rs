@@ -28,7 +28,7 @@ impl History {
         }
         let away = self.world.state(AWAY).unwrap();
         let mut labels = away.site.labels_of(self.id(DB), Default::default());
-        assert!(labels.any(|label| label.text.contains("in place")), "the point that it needs may expire");
+        assert!(labels.any(|label| label.text.contains("target")), "the point that it needs may expire");
     }
 }
 

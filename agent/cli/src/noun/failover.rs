@@ -1,6 +1,6 @@
 //! `landfall failover`.
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use hyper::Method;
 use landfall_api::client::{Patience, route};
 use landfall_api::shapes::WaitSeconds;

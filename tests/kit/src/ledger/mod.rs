@@ -225,6 +225,11 @@ impl Ledger {
         lacking.flatten().map(|number| &self.writes[number - 1]).map(|write| write.at.max(write.back_at)).min()
     }
 
+    /// Failed storage has destroyed these `writes`, or a person has declined to save them.
+    pub fn forfeit(&mut self, writes: &Content) {
+        writes.iter().for_each(|number| self.writes[number - 1].may_be_gone = true);
+    }
+
     /// A person has given up these `disks`, such as those of a branch. What a version of the VM has must still be found.
     pub fn discard(&mut self, vm: usize, disks: &Disks) {
         let vm = &self.vms[vm];

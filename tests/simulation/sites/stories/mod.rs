@@ -24,7 +24,7 @@ const ONE_HOST: SiteShape = SiteShape { hosts: 1, shares_storage: false };
 const SHARED: SiteShape = SiteShape { hosts: 3, shares_storage: true };
 const UNSHARED: SiteShape = SiteShape { hosts: 3, shares_storage: false };
 /// Enough for hosts to notice each other, and for a recovery point.
-const A_WHILE: Duration = Duration::from_secs(30);
+pub(super) const A_WHILE: Duration = Duration::from_secs(30);
 
 /// Runs the story of the calling test, whose thread has its name.
 fn tell<F: Future<Output = String> + 'static>(seeds: u64, story: fn(u64) -> F) {
@@ -33,7 +33,7 @@ fn tell<F: Future<Output = String> + 'static>(seeds: u64, story: fn(u64) -> F) {
 
 impl History {
     /// The one host that runs the database.
-    fn host_of_db(&self) -> usize {
+    pub(super) fn host_of_db(&self) -> usize {
         let running = self.hypervisors().running(self.id(DB));
         assert_eq!(running.len(), 1, "the database runs on {running:?}");
         running[0]
@@ -44,13 +44,13 @@ impl History {
     }
 
     /// Types a command at `site` that must end with `code`, and returns what it prints.
-    async fn expect(&mut self, site: usize, line: &str, code: u8) -> String {
+    pub(super) async fn expect(&mut self, site: usize, line: &str, code: u8) -> String {
         let answer = self.type_at(self.world.agents_of(site)[0], line, false).await;
         assert_eq!(answer.code, Some(code), "{answer:?}");
         answer.stdout + &answer.stderr
     }
 
-    async fn after_an_outage(&mut self) {
+    pub(super) async fn after_an_outage(&mut self) {
         self.lose_home().await;
         while self.repair(1, true).await {}
         self.pass(A_WHILE).await;

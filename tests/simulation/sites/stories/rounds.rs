@@ -18,6 +18,17 @@ fn a_vm_comes_home_in_rounds_and_its_old_copy_stays_at_the_other_site() {
             history.pass(A_WHILE).await;
             assert_eq!(history.images_of_db(), own);
             assert!(said.contains("stays at away.example.com as branch"), "{said}");
+            assert!(said.contains("The longest downtime was"), "{said}");
+            let run = history.world.read(0, "site status last").await;
+            assert!(run["downtime_seconds"].as_u64() > Some(0), "{run}");
+            let branch = run["vms"][0]["branch"].as_str().unwrap();
+            let images = format!("{}/branch-{branch}/images", history.id(DB));
+            let copies = |history: &History| {
+                history.hypervisors().hosts.iter().filter(|host| host.storage().join(&images).exists()).count()
+            };
+            assert_eq!(copies(history), 2);
+            history.expect(1, &format!("failover discard db --branch {branch} --yes"), 0).await;
+            assert_eq!(copies(history), 0);
             let cancelled_at = history.world.state(1).unwrap().cancelled_at(history.id(DB), first_own);
             assert_eq!(cancelled_at, None, "the replica lacks the outage");
             let left = entries(&history.hypervisors().hosts[0].storage());
@@ -97,6 +108,25 @@ fn vms_that_move_from_a_site_without_room_for_replicas_keep_their_points_at_the_
             history.world.ground.limit(&storage, Some(1 << 20));
             history.expect(1, "site failback --yes", 0).await;
             assert_eq!(history.host_of_db(), 0);
+            history.end().await;
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_that_blocks_a_failback_is_named_at_both_sites_with_the_way_around_it() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            history.after_an_outage().await;
+            history.expect(1, "site failback --yes --no-wait", 0).await;
+            history.hypervisors().hosts[0].is_service_down = true;
+            history.pass(12 * A_WHILE).await;
+            for site in [0, 1] {
+                let shown = history.expect(site, "vm show db", 0).await;
+                assert!(shown.contains("it blocks a run") && shown.contains("site failback --except"), "{shown}");
+            }
+            history.hypervisors().hosts[0].is_service_down = false;
             history.end().await;
         })
         .await

@@ -1,0 +1,264 @@
+//! Histories whose fault is never repaired (R22). A person follows the printed advice, and the ledger judges the data with which the
+//! VM then runs. The seed chooses the fault, the sites and the timing.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use landfall_kit::ledger::Content;
+
+use super::stories::A_WHILE;
+use super::world::{SiteShape, cap};
+use super::{History, live};
+use crate::seeds::each_seed;
+
+const HOME: usize = 0;
+const AWAY: usize = 1;
+const DB: usize = 0;
+const FAULTS: u64 = 6;
+
+impl History {
+    /// Types `line`, and does what each error advises until a command succeeds. Returns all that was printed.
+    async fn persist(&mut self, mut site: usize, line: &str) -> String {
+        let (mut line, mut printed) = (line.to_owned(), String::new());
+        for _ in 0..4 {
+            let replicated = self.replicated_writes();
+            let answer = self.type_at(self.world.agents_of(site)[0], &format!("{line} --yes"), false).await;
+            printed += &format!("{}{}", answer.stdout, answer.stderr);
+            if line.contains("--no-undo") {
+                let given_up = &self.missing_writes() - &replicated;
+                self.hypervisors().ledger.forfeit(&given_up);
+            }
+            if answer.code == Some(0) {
+                return printed;
+            }
+            let remedy = answer.remedy();
+            if remedy.contains("with --no-undo") {
+                line += " --no-undo";
+            }
+            for mut advice in self.advice_in(&remedy, site, DB) {
+                if let Some(command) = advice.command.strip_prefix("landfall ") {
+                    (site, line) = (advice.site, command.to_owned());
+                    break;
+                }
+                advice.site = HOME;
+                self.obey_virsh(&advice).unwrap();
+            }
+            self.pause(&[3, 8]).await;
+        }
+        panic!("the advice does not recover the VM: {printed}");
+    }
+
+    fn replicated_writes(&self) -> Content {
+        let points = self.vms().flat_map(|vm| self.reachable_points(vm, self.world.agents_of(AWAY)[0]));
+        points.flat_map(|point| point.disks.into_values().flatten()).collect()
+    }
+
+    async fn restore_to_newest(&self) -> String {
+        let points = self.world.read(self.world.agents_of(AWAY)[0], "point list db").await;
+        format!("vm restore db --point {}", points.as_array().unwrap().last().unwrap()["point"])
+    }
+
+    /// Returns the damaged image.
+    async fn damage_db(&mut self, how: u64) -> PathBuf {
+        let host = self.host_of_db();
+        let image = self
+            .random
+            .one_of(self.hypervisors().hosts[host].domains[&self.id(DB)].definition.disks.values().cloned())
+            .unwrap();
+        self.hypervisors().damage(&image, how);
+        let destroyed = self.missing_writes();
+        self.hypervisors().ledger.forfeit(&destroyed);
+        self.pause(&[15, 40]).await;
+        image
+    }
+
+    async fn restart_agents(&mut self, site: usize) {
+        for host in self.world.hosts_of(site) {
+            self.world.kill_agent(host).await;
+            self.world.start_agent(host).await;
+        }
+    }
+
+    /// Leaves the guests at the other site some space, but less than the reserve for failovers.
+    async fn fill_other_site(&mut self) {
+        self.expect(AWAY, "settings set failover_reserve=1000", 0).await;
+        self.pass(2 * A_WHILE).await;
+    }
+
+    /// Powers the old copies off, and accepts the loss of what only they have.
+    fn give_up_old_copies(&self) {
+        for (vm, host) in self.vms().flat_map(|vm| self.world.hosts_of(HOME).into_iter().map(move |host| (vm, host))) {
+            let mut all = self.hypervisors();
+            all.destroy(host, self.id(vm));
+            let disks = all.hosts[host].domains.get(&self.id(vm)).map(|domain| domain.definition.read().unwrap());
+            all.ledger.discard(vm, &disks.unwrap_or_default());
+        }
+    }
+
+    async fn until_db_runs_at(&mut self, site: usize) {
+        let runs = |history: &Self| {
+            history.hypervisors().running(history.id(DB)).iter().any(|host| history.world.nodes[*host].site == site)
+        };
+        assert!(self.wait_until(20 * A_WHILE, runs).await, "the VM does not run at site {site}");
+        self.find_writes();
+    }
+
+    async fn restore_of_a_damaged_image(&mut self, variant: u64) {
+        let image = self.damage_db(variant).await;
+        let (existed, discards) = (image.exists(), variant % 6 == 4);
+        let line = self.restore_to_newest().await + if discards { " --discard-damaged" } else { "" };
+        self.persist(HOME, &line).await;
+        self.expect(HOME, "vm start db", 0).await;
+        assert_eq!(image.exists(), existed && !discards);
+        self.end().await;
+    }
+
+    async fn failover_from_failed_storage(&mut self, variant: u64) {
+        self.damage_db(variant + 1).await;
+        let line = format!("site failover {}", cap(HOME));
+        if variant % 2 == 1 {
+            let said = self.persist(HOME, &line).await;
+            assert!(said.contains("virsh destroy"), "the move leaves the VM out without a way forward: {said}");
+        }
+        let said = self.persist(AWAY, &format!("{line} --except web")).await;
+        assert!(said.contains("is unreadable") && !said.contains("lose nothing"), "{said}");
+        self.until_db_runs_at(AWAY).await;
+        self.pass(A_WHILE).await;
+        self.persist(AWAY, "site failback").await;
+        self.end().await;
+    }
+
+    async fn restore_after_a_flood(&mut self, variant: u64) {
+        self.expect(AWAY, "settings set rewind=off", 0).await;
+        self.expect(HOME, "vm set db --recovery-points 0", 0).await;
+        self.expect(HOME, "vm pause web", 0).await;
+        self.world.narrow_lines(5000);
+        self.pass(A_WHILE / 2).await;
+        let (line, arrivals) = (self.restore_to_newest().await, self.arrivals);
+        self.persist(HOME, &format!("{line} --no-wait")).await;
+        self.restart_agents(AWAY).await;
+        if variant % 2 == 1 {
+            self.pass(A_WHILE).await;
+            let shown = self.expect(HOME, "site status last", 0).await;
+            assert!(shown.contains("--no-undo"), "{shown}");
+            self.persist(HOME, "site cancel").await;
+            self.persist(HOME, &format!("{line} --no-undo")).await;
+        } else {
+            // Its guest writes faster than the link can carry.
+            let host = self.host_of_db();
+            self.hypervisors().hosts[host].are_guests_idle = true;
+        }
+        self.wait_until(60 * A_WHILE, |history| history.arrivals > arrivals || history.is_at_rest()).await;
+        self.watch();
+        assert!(self.arrivals > arrivals, "the clean point is lost");
+        let holder = self.world.state(AWAY).unwrap().replicas.get(&self.id(DB)).unwrap().holder;
+        let holder = self.world.state(AWAY).unwrap().members.get(&holder).unwrap().node.to_string();
+        let holder = self.world.nodes.iter().position(|node| node.name == holder).unwrap();
+        let events = self.world.call(holder, "event tail --no-follow").await.stdout;
+        assert!(events.contains("which is now also point"), "the restored blocks travel back: {events}");
+    }
+
+    async fn failback_from_a_full_site(&mut self, variant: u64) {
+        let home_host = self.host_of_db();
+        self.after_an_outage().await;
+        self.fill_other_site().await;
+        self.world.narrow_lines(30_000);
+        self.give_up_old_copies();
+        if variant % 3 == 1 {
+            self.hypervisors().hosts[home_host].equipment.fails.insert(self.vms[DB]);
+        }
+        self.persist(AWAY, "site failback --discard-old-copy --no-wait").await;
+        if variant % 2 == 1 {
+            tokio::time::sleep(Duration::from_millis(self.random.below(15_000) as u64)).await;
+            self.restart_agents(self.random.below(2)).await;
+        }
+        if variant % 3 == 1 {
+            assert!(self.wait_until(60 * A_WHILE, Self::is_at_rest).await);
+            self.until_db_runs_at(AWAY).await;
+            self.hypervisors().hosts[home_host].equipment.fails.clear();
+            self.pass(2 * A_WHILE).await;
+            self.persist(AWAY, "site failback --discard-old-copy --no-wait").await;
+        }
+        self.wait_until(20 * A_WHILE, |history| !history.phases(DB, AWAY).contains(&"failed_over")).await;
+        self.until_db_runs_at(HOME).await;
+        if variant.is_multiple_of(3) {
+            self.lose_home_again().await;
+        }
+    }
+
+    /// The other site still has no point of what the VM has written there.
+    async fn lose_home_again(&mut self) {
+        let writes = |history: &Self| -> Content {
+            let host = history.host_of_db();
+            history.hypervisors().ledger.disks_on(DB, host).values().flatten().copied().collect()
+        };
+        let unreplicated = &writes(self) - &self.replicated_writes();
+        self.pass(A_WHILE).await;
+        self.lose(HOME).await;
+        self.pass(6 * A_WHILE).await;
+        let line = if self.seed / FAULTS % 2 == 1 {
+            "failover unplanned db".to_owned()
+        } else {
+            format!("site failover {}", cap(HOME))
+        };
+        self.persist(AWAY, &line).await;
+        self.until_db_runs_at(AWAY).await;
+        assert!(!writes(self).is_disjoint(&unreplicated), "the failover ignores the newer images");
+    }
+
+    async fn failback_of_a_large_old_copy(&mut self) {
+        self.expect(HOME, "vm pause db", 0).await;
+        self.pass(A_WHILE).await;
+        self.after_an_outage().await;
+        self.fill_other_site().await;
+        let answer = self.type_at(self.world.agents_of(AWAY)[0], "site failback --yes", false).await;
+        let advice = self.advice_in(&answer.remedy(), AWAY, DB).remove(0);
+        assert_eq!(advice.command, "landfall site failback --discard-old-copy");
+        self.find_writes();
+        self.give_up_old_copies();
+        self.persist(self.random.below(2), "site failback --discard-old-copy --no-wait").await;
+        self.until_db_runs_at(HOME).await;
+    }
+
+    async fn recovery_beside_a_dead_mount(&mut self) {
+        self.expect(HOME, "site protect --off", 0).await;
+        (0..self.world.nodes.len()).for_each(|host| self.hypervisors().define_on_dead_mount(host));
+        let point = self.world.read(0, "point create db").await["point"].clone();
+        self.pause(&[8, 40]).await;
+        self.persist(HOME, &format!("vm restore db --point {point}")).await;
+        self.after_an_outage().await;
+        self.persist(AWAY, "site failback").await;
+        self.until_db_runs_at(HOME).await;
+    }
+}
+
+async fn history(seed: u64) -> String {
+    let variant = seed / FAULTS;
+    let hosts = [[1, 1], [1, 3], [1, 1], [3, 1], [1, 2]][variant as usize % 5];
+    let shapes = hosts.map(|hosts| SiteShape { hosts, shares_storage: false });
+    live(History::new(seed, &shapes, vec![[0, 1]]).with_busy_guests(1), async |history| {
+        if !history.world.ground.is_mounted() {
+            return;
+        }
+        history.pause(&[0, 3, 15]).await;
+        match seed % FAULTS {
+            0 => history.restore_of_a_damaged_image(variant).await,
+            1 => history.failover_from_failed_storage(variant).await,
+            2 => history.restore_after_a_flood(variant).await,
+            3 => history.failback_from_a_full_site(variant).await,
+            4 => history.failback_of_a_large_old_copy().await,
+            _ => history.recovery_beside_a_dead_mount().await,
+        }
+    })
+    .await
+}
+
+#[test]
+fn a_recovery_needs_nothing_from_the_broken_part() {
+    each_seed("sites::disasters::a_recovery_needs_nothing_from_the_broken_part", FAULTS, history);
+}
+
+#[test]
+fn it_needs_nothing_in_further_histories() {
+    each_seed("sites::disasters::it_needs_nothing_in_further_histories", 60 - FAULTS, |seed| history(seed + FAULTS));
+}
