@@ -210,7 +210,7 @@ impl Membership {
             Self { enrolment, control: control.clone(), kv: store, tasks, broken: watch::Sender::new(None) };
         let confirmed = Confirmed::new(Arc::clone(&node.outside.clock), timing.lease());
         let receiver =
-            Receiver::new(node.clone(), control.replicas.clone(), control.senders.clone(), confirmed.clone());
+            Receiver::new(node.clone(), control.replicas.clone(), Arc::new(control.senders.clone()), confirmed.clone());
         let gossip = GossipInbox::new(Arc::clone(&node.outside.clock));
         let services = services_of(control, &gossip, &receiver, &identity_files);
         membership.start_vital_workers(health);

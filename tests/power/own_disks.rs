@@ -119,7 +119,7 @@ impl States {
             }
             Way::Whole | Way::Parts => disks.add_old(image_in(folder))?,
         }
-        loop {
+        for _ in 0..10 {
             disks.write(&Ok(Vec::new()), &|_| ())?;
             if disks.holds().is_some() {
                 return Ok(());
@@ -129,13 +129,14 @@ impl States {
             if disks.open_round().is_none() {
                 disks.begin_round(
                     point.clone(),
-                    if way == Way::Parts { Scope::Part(140 << 10) } else { Scope::Whole },
+                    if way == Way::Parts { Scope::Part(270 << 10) } else { Scope::Whole },
                     log.clone(),
                 )?;
             }
             disks.fetch(&mut holder, &mut |_| Ok(()))?;
             disks.check()?;
         }
+        panic!("the rounds make no progress")
     }
 }
 

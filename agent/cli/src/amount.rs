@@ -9,7 +9,6 @@ use landfall_api::shapes::vm::CopyProgress;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::session::Session;
 
 /// Reads a duration, such as 30s, 15 min, 1h30m or 7d.
 pub(super) fn duration(text: &str) -> Result<Duration, Refusal> {
@@ -44,8 +43,8 @@ impl<const DEFAULT: u64> Waiting<DEFAULT> {
     }
 
     /// The same for a transfer, which can take days. A person at a terminal sees its progress, and can press Ctrl-C.
-    pub(super) fn for_transfer(self, session: &mut Session<'_>) -> Option<WaitSeconds> {
-        self.or(if session.console().can_ask() { WaitSeconds::MAX } else { DEFAULT })
+    pub(super) fn for_transfer(self, is_terminal: bool) -> Option<WaitSeconds> {
+        self.or(if is_terminal { WaitSeconds::MAX } else { DEFAULT })
     }
 
     /// The same with another default.

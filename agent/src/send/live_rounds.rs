@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use landfall_proto::id::{Root, VmId};
 use landfall_proto::internal::RecoveryStep;
 use landfall_proto::message::rounds::OfferedPoint;
@@ -10,6 +11,7 @@ use landfall_proto::model::{PointName, VmSpec};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::folder::leftover;
 use landfall_replica::folder::run::images_of;
+use landfall_replica::internal::RoundSource;
 use landfall_store::State;
 use landfall_store::internal::serves_disks;
 use landfall_store::state::Outbound;
@@ -21,6 +23,7 @@ use tokio::time::timeout;
 use super::live_disks::{FOLDER, LiveDisks, SharedDisks};
 use super::senders::Senders;
 use crate::codes;
+use crate::keep::receive::live::{LiveRounds, LockedSource};
 use crate::node::blocking::blocking;
 
 /// How long home waits for a round before it is told why.
@@ -37,17 +40,6 @@ impl Senders {
         self.node().state().makes_own_points(vm)
             && (self.replicas.lacks_room(vm)
                 || self.any_figures(vm).and_then(|figures| figures.fault).is_some_and(is_full))
-    }
-
-    /// Commits that the failback of `vm` reads its disks, if it must.
-    pub(crate) async fn serve_disks_if_full(&self, vm: VmId) -> Result<(), Refusal> {
-        let state = self.node().state();
-        let is_known = state.vm(vm).peer().is_some_and(|home| state.level_with(home) >= feature::RECOVERY);
-        if !is_known || serves_disks(&state, vm) || !self.lacks_space(vm) {
-            return Ok(());
-        }
-        self.live_report(vm)?;
-        self.commit_live(vm).await
     }
 
     async fn commit_live(&self, vm: VmId) -> Result<(), Refusal> {
@@ -115,8 +107,37 @@ impl Senders {
         live.offered.as_ref().map(|offered| offered.round.point).ok_or_else(moved_on)
     }
 
-    /// Opens the next round, or again the one that is `wanted`.
-    pub(crate) async fn open_live(
+    /// Removes the files of the failbacks that have ended, once nothing reads them.
+    pub(super) fn forget_live(&self, state: &State) {
+        self.live.lock().retain(|vm, live| {
+            let Some(mut live) = Arc::clone(live).try_lock_owned().ok().filter(|_| !serves_disks(state, *vm)) else {
+                return true;
+            };
+            self.node().tasks.spawn(async move {
+                _ = blocking(move || {
+                    live.release();
+                    leftover::remove(&live.folder)
+                })
+                .await;
+            });
+            false
+        });
+    }
+}
+
+#[async_trait]
+impl LiveRounds for Senders {
+    async fn serve_disks_if_full(&self, vm: VmId) -> Result<(), Refusal> {
+        let state = self.node().state();
+        let is_known = state.vm(vm).peer().is_some_and(|home| state.level_with(home) >= feature::RECOVERY);
+        if !is_known || serves_disks(&state, vm) || !self.lacks_space(vm) {
+            return Ok(());
+        }
+        self.live_report(vm)?;
+        self.commit_live(vm).await
+    }
+
+    async fn open_live(
         &self,
         vm: VmId,
         outbound: Outbound,
@@ -150,18 +171,18 @@ impl Senders {
         Ok(offered)
     }
 
-    /// The disks of `vm`, as long as they offer the state `root`.
-    pub(crate) async fn live_disks_at(&self, vm: VmId, root: Root) -> Result<OwnedMutexGuard<LiveDisks>, Refusal> {
+    async fn live_disks_at(&self, vm: VmId, root: Root) -> Result<LockedSource, Refusal> {
         let live = self.live_of(vm).lock_owned().await;
         live.offered
             .as_ref()
             .is_some_and(|offered| offered.round.point.root == root)
-            .then_some(live)
+            .then(|| -> LockedSource {
+                Box::new(OwnedMutexGuard::map(live, |live| live as &mut (dyn RoundSource + Send)))
+            })
             .ok_or_else(moved_on)
     }
 
-    /// A session has ended, so nothing more is read of `vm`.
-    pub(crate) async fn release_live(&self, vm: VmId) {
+    async fn release_live(&self, vm: VmId) {
         let live = self.live.lock().get(&vm).and_then(|live| Arc::clone(live).try_lock_owned().ok());
         if let Some(mut live) = live {
             _ = blocking(move || {
@@ -170,22 +191,5 @@ impl Senders {
             })
             .await;
         }
-    }
-
-    /// Removes the files of the failbacks that have ended, once nothing reads them.
-    pub(super) fn forget_live(&self, state: &State) {
-        self.live.lock().retain(|vm, live| {
-            let Some(mut live) = Arc::clone(live).try_lock_owned().ok().filter(|_| !serves_disks(state, *vm)) else {
-                return true;
-            };
-            self.node().tasks.spawn(async move {
-                _ = blocking(move || {
-                    live.release();
-                    leftover::remove(&live.folder)
-                })
-                .await;
-            });
-            false
-        });
     }
 }

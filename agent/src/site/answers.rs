@@ -167,7 +167,7 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
         SiteRequest::Stuck(_, vms) => record_stuck(context, from, &vms).await.map(|()| None)?,
         SiteRequest::Obeys(_, vm) | SiteRequest::CheckStorage(_, vm) if state.vm(vm).peer() != Some(from) => None,
         SiteRequest::CheckStorage(_, vm) => {
-            return super::storage_faults::damage(context, vm).await.map_or(Ok(None), Err);
+            return crate::vms::actions::storage_checks::damage(context, vm).await.map_or(Ok(None), Err);
         }
         SiteRequest::Obeys(_, vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
         report => news_in(&state, from, report)?,

@@ -42,7 +42,7 @@ mod sharing;
 pub mod signs;
 mod starting;
 pub mod steps;
-pub(crate) mod storage_faults;
+mod storage_faults;
 
 use std::time::Duration;
 

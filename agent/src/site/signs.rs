@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::site::{GuestSigns, Signs};
 use landfall_proto::model::{Goal, PromotionId, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::service::VmState;
 use landfall_vm::site::{Addressed, Guest, GuestQuestion};
 use tokio::time::{Instant, sleep};
 
 use super::{minutes, screens};
+use crate::codes;
 use crate::decide::failover::network::planned;
 use crate::decide::failover::paused;
 use crate::decide::site::run::node_of;
@@ -71,10 +72,27 @@ pub(super) fn of(context: &AgentContext, vm: VmId) -> Signs {
         fault: unaddressed
             .or(home.fault.clone())
             .or(figures.fault)
-            .or(not_sending.filter(|_| run.goal != Goal::Restore)),
+            .or(not_sending.filter(|_| run.goal != Goal::Restore))
+            .or_else(|| {
+                service_down(&context.node)
+                    .filter(|_| state.inbound_step(vm).is_some_and(|step| step < RunStep::Stopping))
+            }),
         guest,
         ..home
     }
+}
+
+/// Without its VM service, a host can neither stop an old copy nor know that its images are unused.
+fn service_down(node: &Node) -> Option<Refusal> {
+    node.vms.vms().is_none().then(|| {
+        let host = crate::vms::status::census::name(&node.state(), node.me);
+        Refusal::new(
+            Class::Unreachable,
+            codes::VM_SERVICE_UNREACHABLE,
+            format!("the VM service of {host} does not report"),
+        )
+        .remedy(format!("`landfall doctor` on {host} says why"))
+    })
 }
 
 /// Corrects the `signs` of VMs that seem to be off before they leave: they may have just migrated, or started (R18).

@@ -18,7 +18,6 @@ use landfall_store::internal::choices_of;
 use tokio::time::Instant;
 
 use super::large::in_turns;
-use super::storage_faults::damage_at;
 use super::{ask_node, ask_peer, room};
 use crate::codes;
 use crate::decide::keep::dating;
@@ -28,6 +27,7 @@ use crate::decide::site::run::repeating::{EXCEPTED, may_go_back};
 use crate::decide::vms::verb::runs_from_later;
 use crate::failover::admission::Start;
 use crate::node::{heard, question, sight};
+use crate::vms::actions::storage_checks::damage_at;
 use crate::vms::actions::{failover, rewinding};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;

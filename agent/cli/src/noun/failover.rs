@@ -201,7 +201,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             (vm, request, "starting the test")
         }
         Verb::Planned { vm, sure, overcommit: force, dry_run, waiting } => {
-            let (wait_seconds, Confirmation { yes, name }) = (waiting.for_transfer(session), sure);
+            let (wait_seconds, Confirmation { yes, name }) = (waiting.for_transfer(session.console().can_ask()), sure);
             let request = FailoverRequest { yes, name, force, dry_run, wait_seconds, ..FailoverAction::Planned.into() };
             (vm, request, "moving the VM")
         }
@@ -235,7 +235,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             (vm, request, "cancelling the failover")
         }
         Verb::Reverse { vm, dry_run, waiting } => {
-            let wait_seconds = waiting.for_transfer(session);
+            let wait_seconds = waiting.for_transfer(session.console().can_ask());
             let request = FailoverRequest { dry_run, wait_seconds, ..FailoverAction::Reverse.into() };
             (vm, request, "reversing the replication")
         }

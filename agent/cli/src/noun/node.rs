@@ -63,7 +63,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::List => session.read::<Vec<NodeStatus>>("/v1/nodes").await,
         Verb::Show { node } => session.read::<NodeDetail>(&route(&["nodes", node.as_str()])).await,
         Verb::Remove { node, waiting } => {
-            let wait = waiting.for_transfer(session);
+            let wait = waiting.for_transfer(session.console().can_ask());
             let path = route(&["nodes", node.as_str()]) + &query(wait);
             let answer = session.ask(Method::DELETE, &path, None::<&()>, wait, "removing").await?;
             session.print::<NodeRemoved>(&answer)

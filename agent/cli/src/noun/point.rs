@@ -123,7 +123,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             })
         }
         Verb::Verify { vm, point, waiting } => {
-            let request = PointVerify { point, wait_seconds: waiting.for_transfer(session) };
+            let request = PointVerify { point, wait_seconds: waiting.for_transfer(session.console().can_ask()) };
             let path = route(&["vms", &vm.to_string(), "points", "verify"]);
             let answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, "verifying").await?;
             session.report(&answer, |PointProof { uuid, point, bytes: size, copies, .. }| {

@@ -256,7 +256,7 @@ async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended>
     } else {
         session.console().data(&answer.line())?;
     }
-    match waiting.for_transfer(session) {
+    match waiting.for_transfer(session.console().can_ask()) {
         Some(limit) => site_run::first_points(limit, session).await,
         None => Ok(()),
     }

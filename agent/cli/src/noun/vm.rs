@@ -244,7 +244,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 take_over,
                 untracked,
                 decrypted,
-                wait_seconds: waiting.for_transfer(session),
+                wait_seconds: waiting.for_transfer(session.console().can_ask()),
             };
             enable(&vm, &request, recovery_points, session).await
         }
@@ -257,11 +257,12 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let mut request = Restart::default();
             request.overcommit = overcommit;
             (request.vm, request.to, request.wait_seconds) =
-                (Some(vm.to_string()), Some(to), waiting.for_transfer(session));
+                (Some(vm.to_string()), Some(to), waiting.for_transfer(session.console().can_ask()));
             super::restart::move_vm(request, session).await
         }
         Verb::Move { vm, to, restart: false, waiting, .. } => {
-            move_replica(&vm, VmMove { to, wait_seconds: waiting.for_transfer(session) }, session).await
+            move_replica(&vm, VmMove { to, wait_seconds: waiting.for_transfer(session.console().can_ask()) }, session)
+                .await
         }
         Verb::Pause(asked) => vm_pause::run(asked, session).await,
         Verb::Resume { vm } => change(session, Method::POST, &at(&vm, &["resume"]), "replication is resumed").await,

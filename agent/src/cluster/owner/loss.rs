@@ -13,26 +13,21 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use landfall_api::events::Happening;
 use landfall_proto::id::MemberId;
 use landfall_proto::message::control::StagingFaults;
 use landfall_proto::model::{Command, Replica};
 use landfall_proto::seam::Time;
 use landfall_store::State;
+use landfall_store::internal::images_to_resume;
 use tokio::sync::watch;
 
 use crate::cluster::owner::notices::Notices;
-use crate::decide::cluster::node_loss::DownSince;
-use crate::decide::cluster::node_loss::{self, Watch};
+use crate::decide::cluster::node_loss::{self, DownSince, Watch};
 use crate::decide::cluster::rehoming::{self, Nodes, Patience, Rehome, Unable};
 use crate::decide::keep::placement::{self, NodeState, PlacementRequest};
-use crate::node::Node;
-use crate::node::assignment;
-use crate::node::peers;
-use crate::node::question;
-use crate::node::reach;
-use crate::node::sight;
 use crate::node::targets::control_target;
-use landfall_api::events::Happening;
+use crate::node::{Node, assignment, peers, question, reach, sight};
 
 /// How often the owner checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -98,7 +93,10 @@ pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
         drop_useless_copies(&node, &state, &nodes, patience).await;
         // A failed-over replica stays, because its node may run it, however silent. A replica whose old disks are not
         // imported yet stays with those disks.
-        let stays = |vm: &landfall_proto::id::VmId| state.vm(*vm).is_pinned();
+        // So does one whose holder is full, and has images that are newer than all points.
+        let has_newer_images =
+            |vm| images_to_resume(&state, vm, 0).is_some_and(|images| !nodes.down.contains_key(&images.host));
+        let stays = |vm: &landfall_proto::id::VmId| state.vm(*vm).is_pinned() || has_newer_images(*vm);
         for replica in state.replicas.values().filter(|replica| !stays(&replica.vm.id)) {
             let now = node.outside.clock.now();
             if let Some(rehome) = rehoming::rehome(replica, &nodes, patience, now) {

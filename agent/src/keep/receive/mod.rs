@@ -6,6 +6,7 @@
 pub(crate) mod barred;
 mod fetch;
 mod landing;
+pub mod live;
 mod old_copy;
 mod own;
 mod refusing;
@@ -46,7 +47,6 @@ use crate::keep::replicas::{Replicas, SharedStore, mending};
 use crate::keep::transfer;
 use crate::node::blocking::blocking;
 use crate::node::{Node, admission, assignment, confirm, peers};
-use crate::send::senders::Senders;
 
 /// How long an opener may take to say what it wants.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
@@ -62,7 +62,7 @@ const FRAMES_AHEAD: usize = 4;
 pub struct Receiver {
     pub(crate) node: Node,
     pub(crate) replicas: Replicas,
-    senders: Senders,
+    senders: Arc<dyn live::LiveRounds>,
     pub(crate) pending: Pending,
     pub(crate) applying: Applying,
     confirmed: confirm::Confirmed,
@@ -94,7 +94,12 @@ struct Admitted {
 
 impl Receiver {
     /// A receiver for `replicas`.
-    pub fn new(node: Node, replicas: Replicas, senders: Senders, confirmed: confirm::Confirmed) -> Self {
+    pub fn new(
+        node: Node,
+        replicas: Replicas,
+        senders: Arc<dyn live::LiveRounds>,
+        confirmed: confirm::Confirmed,
+    ) -> Self {
         let (pending, applying) = (Pending::default(), Applying::default());
         Self { node, replicas, senders, pending, applying, confirmed, sessions: Arc::default(), rounds: Arc::default() }
     }

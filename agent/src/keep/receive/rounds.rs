@@ -241,7 +241,7 @@ impl Receiver {
         blocking(move || {
             let Opened { offer, packer, .. } = &mut *session.lock();
             let source: &mut dyn RoundSource = match &mut live {
-                Some(live) => &mut **live,
+                Some(live) => &mut ***live,
                 None => offer.as_mut().ok_or_else(out_of_order)?,
             };
             Ok(match request {

@@ -22,4 +22,5 @@ pub mod restarting;
 pub mod rewinding;
 pub(crate) mod rights;
 pub(crate) mod seeds;
+pub(crate) mod storage_checks;
 pub(crate) mod unbarring;

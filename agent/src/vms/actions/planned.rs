@@ -83,7 +83,7 @@ pub(crate) async fn prepare_there(
     }
     let (notes, figures, silence) =
         tokio::join!(sender_notes(node, primary), sender_figures(context, primary), sightings::silence(node));
-    if let Some(damage) = crate::site::storage_faults::damage(context, vm).await {
+    if let Some(damage) = crate::vms::actions::storage_checks::damage(context, vm).await {
         (plan.loss_seconds, plan.loss_bytes) = (None, None);
         return blockers.push(damage);
     }

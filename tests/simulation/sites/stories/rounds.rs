@@ -121,8 +121,10 @@ fn a_vm_that_blocks_a_failback_is_named_at_both_sites_with_the_way_around_it() {
             history.after_an_outage().await;
             history.expect(1, "site failback --yes --no-wait", 0).await;
             history.hypervisors().hosts[0].is_service_down = true;
-            history.pass(12 * A_WHILE).await;
+            history.pass(5 * A_WHILE).await;
             for site in [0, 1] {
+                let run = history.expect(site, "site status last", 0).await;
+                assert!(run.contains("VM service"), "{run}");
                 let shown = history.expect(site, "vm show db", 0).await;
                 assert!(shown.contains("it blocks a run") && shown.contains("site failback --except"), "{shown}");
             }

@@ -11,7 +11,7 @@ use crate::codes;
 use crate::decide::operations::silence;
 use crate::node::heard::is_heard;
 use crate::node::{peers, question};
-use crate::site::storage_faults::damage_at;
+use crate::vms::actions::storage_checks::damage_at;
 use crate::vms::context::AgentContext;
 
 /// Asks the primary's site, and puts what that shows into the plan.
@@ -23,7 +23,7 @@ pub(super) async fn ask(
     prepared: &mut Prepared,
 ) {
     let (site, name, asked_at) = (&replica.primary, &replica.vm.name, Instant::now());
-    prepared.plan.warnings.extend(crate::site::storage_faults::last_images_note(state, replica.vm.id));
+    prepared.plan.warnings.extend(crate::vms::actions::storage_checks::last_images_note(state, replica.vm.id));
     let Some(peer) = state.peers.get(site) else { return };
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
     let runs = peers::first_answer(&context.node, peer, &question::runs(replica.vm.id)).await;
