@@ -303,6 +303,10 @@ impl Situation<'_> {
             {
                 self.held_up(row, reading, FOR_EVER)
             }
+            // Waiting frees no space, and the VM runs.
+            Some(Signs { fault: Some(full), .. }) if full.code == codes::DISK_FULL => {
+                self.held_up(row, full, FAULT_MINUTES)
+            }
             Some(signs) => {
                 self.unless(row, signs.fault.clone().or(self.silence(FAULT_MINUTES)).as_ref(), SILENT_MINUTES)
             }
