@@ -101,13 +101,15 @@ impl Failover {
             self.step(vm, Step::Sending, Some(vm));
             self.fault(vm, Task::OfferHome, None);
         }
+        let stored =
+            async { if is_last { self.send_last_writes(run).await } else { self.senders.point_now(vm, false).await } };
         let taking = async {
-            if serves_disks(&self.node.state(), vm) {
-                return self.read_live_disks(run, is_last).await.map(|point| (point, None));
+            tokio::select! {
+                biased;
+                full = self.until_disks_are_served(vm) => full?,
+                taken = stored => return taken.map(|taken| (name_of(&taken.point), Some(taken))),
             }
-            let taken =
-                if is_last { self.send_last_writes(run).await } else { self.senders.point_now(vm, false).await }?;
-            Ok((name_of(&taken.point), Some(taken)))
+            self.read_live_disks(run, is_last).await.map(|point| (point, None))
         };
         let mut states = self.node.consensus.watch_state();
         let ended =
@@ -118,6 +120,15 @@ impl Failover {
         };
         let offer = FailbackStep::Offer { token, point, is_last };
         self.node.proposer.commit(failback_command(vm, offer)).await.map(drop)
+    }
+
+    /// The point that is being made may be the first that does not fit.
+    async fn until_disks_are_served(&self, vm: VmId) -> Result<(), Refusal> {
+        while !serves_disks(&self.node.state(), vm) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            self.senders.serve_disks_if_full(vm).await?;
+        }
+        Ok(())
     }
 
     /// The present state of the VM's disks. If it `is_last`, nothing can have been written after it.
