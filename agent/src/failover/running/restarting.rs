@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
+use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, FailbackStep, PointName, PromotionId, Replica, StayChange, StayStep};
 use landfall_proto::{Class, Refusal, feature};
@@ -20,6 +21,7 @@ use crate::decide::keep::dating::name_of;
 use crate::decide::vms::verb::{failback_command, stay_command};
 use crate::failover::Failover;
 use crate::failover::own_disks::pending_starts;
+use crate::keep::receive::live::LiveRounds;
 use crate::node::sightings;
 use crate::send::on_demand::Taken;
 
