@@ -9,7 +9,7 @@ use landfall_store::State;
 use landfall_store::internal::downtime_seconds;
 use landfall_store::state::departure_in;
 
-use super::run::obstacles::stalled;
+use super::run::obstacles::{self, stalled};
 use crate::codes;
 use crate::operations::silence::loss_if_died;
 
@@ -191,7 +191,7 @@ fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMil
         verify_seconds: progress.verified.map(|(_, millis)| millis.div_ceil(1000)),
         branch: progress.branch.map(|branch| branch.to_string()),
         notes: progress.note.iter().cloned().chain(way_out.and_then(|fault| fault.remedy.clone())).collect(),
-        obstacle: stalled(state, run, row).or(progress.obstacle.clone().map(|(obstacle, _)| obstacle)).map(Into::into),
+        obstacle: stalled(state, run, row).or(obstacles::shown(progress)).map(Into::into),
         fault: progress.fault.clone().map(Into::into),
     }
 }

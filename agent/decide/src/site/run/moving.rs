@@ -32,7 +32,7 @@ fn first_fault(run: &SiteRun) -> Option<Refusal> {
 /// Why home would not start a VM of its `half` from the images that it has written.
 fn redefinition(half: &SiteRun) -> Option<Refusal> {
     half.taking_part().find_map(|row| {
-        let (why, _) = row.progress.obstacle.clone().filter(|(why, _)| why.code == codes::IMAGES_REDEFINED)?;
+        let why = super::obstacles::shown(&row.progress).filter(|why| why.code == codes::IMAGES_REDEFINED)?;
         Some(Refusal { message: format!("{}: {}", row.name, why.message), ..why })
     })
 }
