@@ -197,17 +197,13 @@ impl State {
             SiteChange::Protect(rule) => self.protect(rule.as_ref())?,
             SiteChange::Exempt(vm) => self.site.exempt(*vm),
             SiteChange::Boot(vm, boot) => {
-                boot.check()?;
-                self.change_plan(*vm, |plan| plan.boot = *boot)?;
+                boot.check().and_then(|()| self.change_plan(*vm, |plan| plan.boot = *boot))?
             }
             SiteChange::Profile(vm, profile) => {
                 self.change_plan(*vm, |plan| plan.profile = profile.clone().bounded())?
             }
             SiteChange::Plans(from, plans) => self.take_plans(from, plans),
-            SiteChange::Unprotected(from, names) if self.peers.contains(from) => {
-                self.site.unprotected.put(from.clone(), names.iter().take(SiteRun::VMS_MAX).cloned().collect());
-            }
-            SiteChange::Unprotected(from, _) => return Err(Refusal::not_found("peer", from.as_str())),
+            SiteChange::Unprotected(from, names) => self.learn_unprotected(from, names)?,
             SiteChange::Proofs(from, proofs) => self.take_proofs(from, proofs),
             SiteChange::Begin(run) => self.begin_run(entry, run, None)?,
             SiteChange::BeginWith(_, part, before, all, choices) => {
@@ -267,6 +263,11 @@ impl State {
             _ => return Err(Refusal::invalid("change", "", "upgrade this host")),
         }
         Ok(Outcome::Done)
+    }
+
+    fn learn_unprotected(&mut self, peer: &Fqdn, names: &[VmName]) -> Result<(), Refusal> {
+        self.site_of_peer(peer)?.unprotected.put(peer.clone(), names.iter().take(SiteRun::VMS_MAX).cloned().collect());
+        Ok(())
     }
 
     /// The tables, for a change that `peer` reports. Refused unless it is paired.
