@@ -6,6 +6,7 @@ use landfall_api::shapes::Utc;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::home::HomeDisks;
+use landfall_replica::image::{Image, ImageFormat, qcow2};
 use landfall_replica::internal::{check_header, is_damage};
 use landfall_vm::faults::concerns;
 use landfall_vm::launching::is_disk_of_guest;
@@ -19,6 +20,18 @@ use crate::node::blocking::blocking;
 
 fn damaged(why: &Refusal) -> Refusal {
     Refusal::new(Class::Refused, codes::DISK_DAMAGED, why.message.clone())
+}
+
+/// Refuses to discard an overlay that may be intact: it is also unreadable if only its backing file is away. Blocks.
+pub(super) fn refuse_discarding_overlay(image: &Image) -> Result<(), Refusal> {
+    let is_sound = image.format == ImageFormat::Qcow2 && check_header(image).is_ok();
+    let Some(backing) = qcow2::inspect(&image.path).ok().filter(|_| is_sound).and_then(|layer| layer.backing) else {
+        return Ok(());
+    };
+    let message =
+        format!("{} is not deleted, because only its backing file {backing} may be at fault", image.path.display());
+    Err(Refusal::new(Class::Refused, codes::DISK_DAMAGED, message)
+        .remedy("bring the backing file back, or repeat the restore without --discard-damaged"))
 }
 
 impl Failover {
@@ -95,5 +108,23 @@ impl Failover {
             "to start it from its last point, run {power_off}`landfall failover unplanned {vm}` at {}",
             primary.to
         )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_overlay_is_discarded_only_if_it_is_damaged_itself() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("overlay.qcow2");
+        let mut create = std::process::Command::new("qemu-img");
+        create.args("create -q -u -f qcow2 -F qcow2 -b unmounted.qcow2".split(' ')).arg(&path).arg("1M");
+        assert!(create.status().unwrap().success());
+        let image = Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Qcow2, bytes: 1 << 20 };
+        assert_eq!(refuse_discarding_overlay(&image).unwrap_err().code, codes::DISK_DAMAGED);
+        std::fs::write(&image.path, [7; 4096]).unwrap();
+        refuse_discarding_overlay(&image).unwrap();
     }
 }

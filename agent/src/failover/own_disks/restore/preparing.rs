@@ -23,7 +23,9 @@ use crate::decide::keep::dating::name_of;
 use crate::decide::keep::share::size;
 use crate::decide::site::run_view::exact;
 use crate::failover::Failover;
+use crate::failover::own_disks::damage::refuse_discarding_overlay;
 use crate::failover::own_disks::survey::Objections;
+use crate::node::blocking::blocking;
 use crate::node::rewind::Made;
 use crate::send::on_demand::Taken;
 
@@ -71,6 +73,11 @@ impl Failover {
                     "power the VM off with `virsh destroy {vm}` on {}, and repeat the restore",
                     self.node.name
                 )));
+            }
+            if choices.discard_damaged {
+                let images =
+                    Vec::from_iter(report.images.iter().filter(|image| damaged.contains_key(&image.target)).cloned());
+                blocking(move || images.iter().try_for_each(refuse_discarding_overlay)).await?;
             }
             let is_intact =
                 |disk: &DiskSpec| is_disk_of_guest(disk.target.as_str()) && !damaged.contains_key(&disk.target);

@@ -25,6 +25,7 @@ use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::{Change, Content, Disk, DiskAction, OTHER_PLACE, new_image_note, unusable};
 use crate::decide::keep::copies::single_copy;
 use crate::failover::Failover;
+use crate::failover::own_disks::damage::refuse_discarding_overlay;
 use crate::failover::own_disks::growth::Growth;
 use crate::failover::own_disks::line::Line;
 use crate::failover::own_disks::rounds::definition::is_defined;
@@ -172,6 +173,7 @@ impl Failover {
             };
             job.with(move |disks, _| {
                 if discards && image.path.is_file() {
+                    refuse_discarding_overlay(&image)?;
                     evidence::decide(
                         vec![(image.path.clone(), Data::Discarded)],
                         &with_neighbours(planned.uses, std::slice::from_ref(&image)),
