@@ -244,7 +244,7 @@ impl Survey {
         let Some(content) = disk.wanted else { return Ok(DiskAction::NotWanted) };
         let may_get_new = self.purpose == Purpose::Homecoming;
         match (&disk.image, &found.objection) {
-            (None, _) if may_get_new => self.new_image(content, found, "it has no old image on this host"),
+            (None, _) if may_get_new => self.new_image(content, found, "it has no readable old image on this host"),
             (None, _) => Ok(DiskAction::Gone),
             (Some(_), _) if content.change == Change::None => Ok(DiskAction::Unchanged),
             (Some(_), Some(objection)) if self.is_restore() && objection.code == codes::DISK_DAMAGED => {

@@ -3,10 +3,11 @@
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_proto::id::UnixMillis;
+use landfall_proto::internal::RunChoices;
 use landfall_proto::model::{Goal, Primary, Progress, RunStep, RunVm, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::downtime_seconds;
+use landfall_store::internal::{choices_of, downtime_seconds};
 use landfall_store::state::departure_in;
 
 use super::run::obstacles::{self, stalled};
@@ -92,7 +93,7 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
             Some(nothing.remedy("install QEMU's guest agent, or name a port: `landfall vm set VM --port PORT`").into());
     }
     status.summary = match run.vms.first().filter(|_| run.goal.is_restore()) {
-        Some(row) => summary_of_restore(run, row, status.state, state.primaries.get(&row.vm)),
+        Some(row) => summary_of_restore(run, row, status.state, state.primaries.get(&row.vm), &choices_of(state, run)),
         None => summary(run, &status),
     };
     let downtime = id.and_then(|id| downtime_seconds(state, id)).filter(|_| status.state != RunState::Running);
@@ -201,6 +202,7 @@ fn summary_of_restore(
     RunVm { name, progress, .. }: &RunVm,
     state: RunState,
     primary: Option<&Primary>,
+    choices: &RunChoices,
 ) -> String {
     let is_rewind = run.goal == Goal::Rewind;
     let number = progress.point.map_or(0, |point| point.sequence);
@@ -226,6 +228,9 @@ fn summary_of_restore(
         // The note names the point that undoes it, from just before the first write.
         _ if progress.note.is_some() => {
             format!("The restore of {name} to {point} has written to its images, and then failed.")
+        }
+        _ if choices.discard_damaged => {
+            format!("{name} is not restored, and its damaged images may be deleted already. Repeat the restore.")
         }
         _ => format!("{name} is not restored: its images are as they were."),
     }

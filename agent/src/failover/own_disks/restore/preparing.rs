@@ -70,7 +70,8 @@ impl Failover {
             }
             if report.state == VmState::Running {
                 return Err(why.remedy(format!(
-                    "power the VM off with `virsh destroy {vm}` on {}, and repeat the restore",
+                    "copy what you need out of the guest, because its writes since the last point get no undo point; \
+                     then power the VM off with `virsh destroy {vm}` on {}, and repeat the restore",
                     self.node.name
                 )));
             }
@@ -213,7 +214,8 @@ impl Failover {
     async fn upload_present(&self, restore: &Restore) -> Result<Taken, Refusal> {
         let vm = restore.vm();
         let skip = format!(
-            "`landfall vm restore {vm} --point {} --no-undo`",
+            "to skip the undo point, run `landfall site cancel {}` and then `landfall vm restore {vm} --point {} --no-undo`",
+            restore.number,
             restore.progress.point.map_or(0, |point| point.sequence)
         );
         let explain = async {
@@ -223,14 +225,7 @@ impl Failover {
                 let after = self.senders.figures(vm).unwrap_or_default();
                 if after.fault.is_none() {
                     let pending = Refusal::new(Class::Unreachable, codes::UNDO_PENDING, pending_undo(&before, &after));
-                    self.fault(
-                        vm,
-                        Task::Restore,
-                        Some(pending.remedy(format!(
-                            "to skip it, run `landfall site cancel {}` and then {skip}",
-                            restore.number
-                        ))),
-                    );
+                    self.fault(vm, Task::Restore, Some(pending.remedy(&skip)));
                 }
             }
         };
@@ -240,7 +235,7 @@ impl Failover {
         };
         let taken = taken.map_err(|why| {
             let first = why.remedy.clone().map(|remedy| remedy + "; ").unwrap_or_default();
-            why.remedy(format!("{first}{skip} needs no undo point"))
+            why.remedy(format!("{first}{skip}"))
         })?;
         self.fault(vm, Task::Restore, None);
         Ok(taken)
