@@ -165,7 +165,7 @@ fn a_server_that_says_nonsense_or_nothing_is_refused_in_time() {
         ("huge", |handle| [&chunk(handle, 1, 1, &[])[..16], &[255; 20]].concat(), "not asked for"),
         ("simple", |handle| simple(handle, 0), "simple reply"),
         ("other", |_| b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec(), "it begins with"),
-        ("worn", |handle| chunk(handle, 1, 0x8001, b"\0\0\0\x05\0\x04worn"), "the server reports: worn (Input/output"),
+        ("worn", |handle| chunk(handle, 1, 0x8001, b"\0\0\0\x05\0\x04worn"), "worn (Input/output"),
     ];
     for (name, answer, why) in answers {
         let refusal = says(name, greeting(), answer).unwrap_err();
