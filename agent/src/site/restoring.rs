@@ -123,9 +123,7 @@ fn describe(context: &AgentContext, state: &State, plan: RunPlan) -> RunStatus {
 /// Before the run begins, because its undo point would displace the target.
 async fn pin_target(node: &Node, run: &SiteRun) -> Result<(), Refusal> {
     let state = node.state();
-    let pins = run.goal == Goal::Restore
-        && state.level_with(&run.peer) >= feature::RECOVERY
-        && !planted::is(Bug::TargetNotPinned);
+    let pins = run.goal == Goal::Restore && state.level_with(&run.peer) >= feature::RECOVERY;
     let target = run.vms.first().and_then(|row| state.primaries.get(&row.vm).zip(row.progress.point));
     let Some((primary, point)) = target.filter(|_| pins) else { return Ok(()) };
     rewind::tell(node, primary, RestoreRequest::Pin(point)).await

@@ -6,6 +6,7 @@ use landfall_api::events::Happening;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::internal::RecoveryStep;
 use landfall_proto::model::{Label, PointName};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::internal::{is_relisting, pinned_points};
 use tokio::time::timeout;
@@ -37,6 +38,9 @@ impl Replicas {
             let message =
                 format!("{} fetches point {} of {}, to restore it", replica.primary, point.sequence, replica.vm.name);
             self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
+        }
+        if planted::is(Bug::TargetNotPinned) {
+            return Ok(());
         }
         self.node.proposer.commit(RecoveryStep::Pin(point, self.in_days(Label::DAYS_MAX)).command(vm)).await.map(drop)
     }

@@ -110,8 +110,8 @@ impl Failover {
             }
         };
         tokio::select! {
-        Ok(taken) = self.senders.point_now(vm, false) => Ok(taken),
-        why = late => Err(why),
+            Ok(taken) = self.senders.point_now(vm, false) => Ok(taken),
+            why = late => Err(why),
         }
     }
 
@@ -230,8 +230,8 @@ impl Failover {
             }
         };
         let taken = tokio::select! {
-        taken = self.while_wanted(restore, self.senders.point_now(vm, false)) => taken,
-        never = explain => never,
+            taken = self.while_wanted(restore, self.senders.point_now(vm, false)) => taken,
+            never = explain => never,
         };
         let taken = taken.map_err(|why| {
             let first = why.remedy.clone().map(|remedy| remedy + "; ").unwrap_or_default();
