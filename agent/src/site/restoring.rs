@@ -16,8 +16,7 @@ use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Goal, HistoryStep, Progress, PromotionId, RunOptions, SiteRun};
-use landfall_proto::planted::Bug;
-use landfall_proto::{Class, Refusal, feature, planted};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::check_restore;
 

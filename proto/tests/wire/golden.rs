@@ -925,7 +925,7 @@ fn figures() -> Figures {
 }
 
 #[test]
-fn data_messages() {
+fn data_greetings() {
     let sending = Hello::Send {
         vm: vm(),
         epoch: epoch(4),
@@ -970,6 +970,10 @@ fn data_messages() {
         Welcome::Working(Form),
     ];
     check_all("data_welcome", &welcomes);
+}
+
+#[test]
+fn data_messages() {
     let change_set = ChangeSet {
         base: Some(tip()),
         tip: tip(),

@@ -373,7 +373,7 @@ fn usage() -> VmUsage {
 }
 
 pub fn commands() -> impl Iterator<Item = Command> {
-    changes().into_iter().into_iter().map(|change| Command::Site(Form, Box::new(change)))
+    changes().into_iter().map(|change| Command::Site(Form, Box::new(change)))
 }
 
 pub fn requests() -> Vec<ControlRequest> {
