@@ -189,10 +189,10 @@ fn of_failbacks() -> Vec<Found> {
     const STORY: &str = "sites::stories::rounds::a_vm_comes_home_in_rounds_and_its_old_copy_stays_at_the_other_site";
     vec![
         seeded("1", line(LastRoundNotAwaited, "R21", Simulation, STORY, "does not start with what it wrote")),
-        seeded("1", line(UnsentNotKept, "R15", Simulation, STORY, "are lost")),
-        seeded("1", line(HandBackForksBack, "R21", Simulation, STORY, "lacks the outage")),
         seeded("1", line(TakeoverIsOldCopy, "R15", Simulation, TAKEOVER, "replaces production")),
         seeded("2..3", line(TargetNotPinned, "R22", Simulation, DISASTERS, "the clean point is lost")),
         seeded("3..4", line(LastImagesIgnored, "R22", Simulation, DISASTERS, "ignores the newer images")),
+        seeded("1", line(UnsentNotKept, "R15", Simulation, STORY, "are lost")),
+        seeded("1", line(HandBackForksBack, "R21", Simulation, STORY, "lacks the outage")),
     ]
 }
