@@ -259,7 +259,9 @@ impl RoundSource for LiveDisks {
             closed => match disk.origin.open()? {
                 Reading::Slices(slices) => closed.insert((number, slices)),
                 image => {
-                    return differing_blocks(number, disk.spec.bytes, known, |offset, data| image.read_at(offset, data));
+                    return differing_blocks(number, disk.spec.bytes, known, |offset, data| {
+                        image.read_at(offset, data)
+                    });
                 }
             },
         };
