@@ -3,9 +3,9 @@
 use landfall_kit::process::{Node, eventually};
 
 use crate::debian::{self, Purpose};
-use crate::machine::{Machine, path, xml};
+use crate::machine::{Disk, Machine, path, xml};
 use crate::site;
-use crate::stage::{LONG, MAIL, R_CAP, clusters, goes_on, listed, now, replicated};
+use crate::stage::{LONG, MAIL, R_CAP, clusters, goes_on, listed, now, paused, replicated};
 
 /// Types a restore, and returns the command that undoes it.
 #[track_caller]
@@ -78,4 +78,43 @@ fn a_restore_needs_room_and_gives_the_vm_a_new_generation() {
     restore(p1, &format!("vm restore {MAIL} --point {point}"));
     assert_eq!(host.run("tail", &["-c", "2", &image]).trim(), "y");
     assert_ne!(generation(), before);
+}
+
+#[test]
+fn a_mount_that_hangs_blocks_neither_the_restore_of_another_vm_nor_that_of_its_own() {
+    let Some(site) = site("a restore beside a mount that hangs", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (p1, pool) = (p.first(), "/var/lib/libvirt/images");
+    let shell = |script: &str| host.run("sh", &["-ec", &format!("mkdir -p {pool}; cd {pool}; {script}")]);
+    // Nobody reads the FUSE device, so each access waits as on a hard NFS mount without its server.
+    let hang = |folder: &str| {
+        shell(&format!(
+            "exec 3<>/dev/fuse; mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0,allow_other none {folder}; \
+             sleep 300 >/dev/null 2>&1 & echo $! >>holders"
+        ))
+    };
+    let define = |name: &str| {
+        shell(&format!(
+            "mkdir {name}; qemu-img create -q -f qcow2 {name}/vda 8M; qemu-io -c 'write -P 7 0 1M' {name}/vda"
+        ));
+        Machine::at(&site, host, name).define(&[Disk::of("vda", format!("{pool}/{name}/vda").as_ref())], "");
+    };
+    define(MAIL);
+    replicated(&r, &p);
+    let line = format!("vm restore {MAIL} --point {}", p1.cli(["point", "create", MAIL])["point"]);
+    paused(p1, || shell("qemu-io -c 'write -P 8 0 1M' mail/vda"));
+
+    define("other");
+    hang("other");
+    restore(p1, &line);
+    shell("qemu-io -r -U -c 'read -P 7 0 1M' mail/vda");
+
+    hang(MAIL);
+    shell("mkdir spare");
+    let answer = p1.call_within(LONG, format!("{line} --yes --image-dir {pool}/spare").split(' '));
+    assert_eq!(answer.code, Some(0), "{}{}", answer.stdout, answer.stderr);
+    assert!(host.virsh(&["dumpxml", MAIL]).contains("spare/mail-vda.qcow2"));
+    shell("qemu-io -r -U -c 'read -P 7 0 1M' spare/mail-vda.qcow2");
+    // A process cannot exit while the kernel holds one of its threads.
+    shell("kill $(cat holders)");
 }

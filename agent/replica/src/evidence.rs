@@ -12,6 +12,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use crate::codes;
+use crate::image::hung_mounts::{check_responds, start_probes};
 use crate::image::links;
 
 /// The code of the refusal for a file that somebody uses.
@@ -138,8 +139,12 @@ pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> 
         Refusal { remedy: why.remedy.clone(), ..Refusal::new(why.class, USE_UNKNOWN, message) }
     })?;
     let Some(file) = links::identity(path) else { return Ok(()) };
+    // The file system of `path` has just responded, so a path that hangs is a different file.
+    start_probes(uses.iter().map(|one| one.path.as_path()));
+    let is_same_file =
+        |other: &Path| other == path || (check_responds(other).is_ok() && links::identity(other) == Some(file));
     let mut uses = uses.iter().filter(|one| !(one.is_base && planted::is(Bug::BaseImageOverwritten)));
-    let Some(FileUse { by, .. }) = uses.find(|one| counts(&one.by) && links::identity(&one.path) == Some(file)) else {
+    let Some(FileUse { by, .. }) = uses.find(|one| counts(&one.by) && is_same_file(&one.path)) else {
         return Ok(());
     };
     let message = match by {

@@ -10,7 +10,9 @@ pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 use crate::folder::run::{partial_name, tests_in};
 pub use crate::home::restoring::Recovering;
 pub use crate::home::sources::{RoundSource, differing_blocks, index_hashes, offer_renamed};
-pub use crate::image::file_system::may_be_shared;
+pub use crate::image::damage::{check_header, is_damage, name_disk};
+pub use crate::image::file_system::{may_be_shared, shared_bytes};
+pub use crate::image::hung_mounts::{check_responds, start_probes};
 
 /// Whether a replica's `folder` has files of the test failover `id`, including files that are being created or deleted.
 pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {
@@ -18,8 +20,6 @@ pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {
     let is_partial = |test| folder.join(partial_name(id, test)).exists();
     is_partial(true) || tests_in(folder).contains(&id) || is_partial(false)
 }
-pub use crate::image::damage::{check_header, is_damage, name_disk};
-pub use crate::image::file_system::shared_bytes;
 
 /// Lists the point `from` again as the newest, with this `number` and time. Repeating it is harmless. Blocks.
 pub fn relist(

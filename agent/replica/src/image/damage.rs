@@ -8,6 +8,7 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::refusal::Class;
 
 use super::durable::fault;
+use super::hung_mounts::check_responds;
 use super::indirect::is_indirect;
 use super::{Image, ImageFormat, Source, qcow2};
 use crate::codes;
@@ -36,6 +37,7 @@ pub fn name_disk(mut source: Source, disk: &DiskTarget) -> Source {
 /// Refuses an image that is missing, unreadable, or marked as corrupt. Only its header is read. Blocks.
 pub fn check_header(image: &Image) -> Result<(), Refusal> {
     let path = &image.path;
+    check_responds(path)?;
     if is_indirect(path) {
         return Ok(());
     }

@@ -14,6 +14,7 @@ use landfall_proto::Refusal;
 use serde_json::Value;
 
 use super::durable::{fault, folder_of};
+use super::hung_mounts::check_responds;
 use super::indirect::{is_indirect, network_name, stored_in};
 use super::qcow2::{self, CHAIN_MAX, MAGIC, be32, be64};
 use super::qemu::is_device;
@@ -41,6 +42,7 @@ pub(super) fn identity_of(found: &fs::Metadata) -> (u64, u64) {
 
 /// The header of a qcow2 image; `None` for anything else, and for what is not there.
 fn header(path: &Path) -> Result<Option<Vec<u8>>, Refusal> {
+    check_responds(path)?;
     let read = || -> io::Result<Option<Vec<u8>>> {
         let kind = fs::metadata(path)?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
@@ -135,7 +137,8 @@ pub fn beside(path: &Path) -> Result<Vec<(PathBuf, Vec<PathBuf>)>, Refusal> {
     for folder in folders {
         for entry in fs::read_dir(folder).map_err(|error| fault("list", folder, &error))? {
             let other = entry.map_err(|error| fault("list", folder, &error))?.path();
-            if identity(&other) != identity(path) {
+            // It may be a symbolic link to a mount that hangs.
+            if check_responds(&other).is_ok() && identity(&other) != identity(path) {
                 let needed = bases(&other).and_then(|bases| Ok([written(&other)?.split_off(1), bases].concat()));
                 // A volume that is not active here cannot be opened, and neither can an image that is being replaced for its damage.
                 let is_damaged = needed.as_ref().is_err_and(|why| why.code == crate::codes::IO_ERROR);

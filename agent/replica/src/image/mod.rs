@@ -30,6 +30,7 @@ mod file;
 pub(crate) mod file_system;
 mod hashes;
 pub(crate) mod holes;
+pub(crate) mod hung_mounts;
 pub mod index;
 mod index_folder;
 mod index_parts;

@@ -159,7 +159,7 @@ impl Source {
     /// never less. `None` where that is not known.
     pub fn changed(&self) -> Result<Option<Vec<Range<u64>>>, Refusal> {
         match &self.form {
-            Form::View(view) => view.changed(),
+            Form::View(view) => view.changed().map_err(|why| self.locate(0, why)),
             Form::Raw { .. } | Form::Qcow2(_) | Form::Served { .. } => Ok(None),
         }
     }
@@ -168,7 +168,8 @@ impl Source {
     pub fn changed_blocks(&self) -> Result<Option<Blocks>, Refusal> {
         let Form::View(view) = &self.form else { return Ok(None) };
         let mut blocks = Blocks::default();
-        Ok(view.each_changed(&mut |range| blocks.insert(range))?.then_some(blocks))
+        let is_tracked = view.each_changed(&mut |range| blocks.insert(range)).map_err(|why| self.locate(0, why))?;
+        Ok(is_tracked.then_some(blocks))
     }
 
     /// The file's stamp for [`super::may_skip`]; `None` where the disk is more than one regular file, or none.

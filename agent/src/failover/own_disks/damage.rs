@@ -7,7 +7,7 @@ use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::home::HomeDisks;
 use landfall_replica::image::{Image, ImageFormat, qcow2};
-use landfall_replica::internal::{check_header, is_damage};
+use landfall_replica::internal::{check_header, check_responds, is_damage};
 use landfall_vm::faults::concerns;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
@@ -18,12 +18,13 @@ use crate::codes;
 use crate::failover::Failover;
 use crate::node::blocking::blocking;
 
-fn damaged(why: &Refusal) -> Refusal {
+pub(super) fn damaged(why: &Refusal) -> Refusal {
     Refusal::new(Class::Refused, codes::DISK_DAMAGED, why.message.clone())
 }
 
 /// Refuses to discard an overlay that may be intact: it is also unreadable if only its backing file is away. Blocks.
 pub(super) fn refuse_discarding_overlay(image: &Image) -> Result<(), Refusal> {
+    check_responds(&image.path).map_err(|why| damaged(&why).remedy("repeat the restore without --discard-damaged"))?;
     let is_sound = image.format == ImageFormat::Qcow2 && check_header(image).is_ok();
     let Some(backing) = qcow2::inspect(&image.path).ok().filter(|_| is_sound).and_then(|layer| layer.backing) else {
         return Ok(());

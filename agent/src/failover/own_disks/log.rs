@@ -10,6 +10,7 @@ use landfall_proto::message::rounds::OfferedPoint;
 use landfall_replica::home::HomeDisks;
 use landfall_replica::image::indirect::is_encrypted;
 use landfall_replica::image::{durable, room};
+use landfall_replica::internal::check_responds;
 use landfall_vm::service::Image;
 
 use super::line::Line;
@@ -68,12 +69,15 @@ impl Failover {
         let beside = images
             .iter()
             .map(|image| image.path.as_path())
-            .filter(|path| is_plain && path.is_file())
+            .filter(|path| is_plain && check_responds(path).is_ok() && path.is_file())
             .map(durable::folder_of);
         let has_replicas = state.replicas.values().any(|replica| replica.is_kept_at(self.node.me));
         let mut places = BTreeMap::new();
-        for folder in
-            [usual.as_path()].into_iter().chain(storage.clone()).chain(beside).filter(|folder| folder.is_dir())
+        for folder in [usual.as_path()]
+            .into_iter()
+            .chain(storage.clone())
+            .chain(beside)
+            .filter(|folder| check_responds(folder).is_ok() && folder.is_dir())
         {
             let balance = room::balance(folder)?;
             let is_reserved = has_replicas && storage.clone().any(|location| location == folder);

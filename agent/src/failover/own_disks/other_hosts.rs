@@ -16,7 +16,7 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::evidence::{FileUse, User};
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::links;
-use landfall_replica::internal::may_be_shared;
+use landfall_replica::internal::{check_responds, may_be_shared, start_probes};
 use landfall_store::State;
 use landfall_store::internal::has_consent;
 use landfall_vm::service::Image;
@@ -54,6 +54,7 @@ impl RemoteUses {
 
 /// `None` unless `path` is a regular file. Blocks.
 fn identify(path: &Path) -> Option<SharedFile> {
+    check_responds(path).ok()?;
     let path = stored_in(path).canonicalize().ok()?;
     let file = path.metadata().ok().filter(|file| file.is_file())?;
     Some(SharedFile {
@@ -116,6 +117,7 @@ impl Failover {
     pub(crate) async fn image_users(&self, vm: VmId, files: Vec<SharedFile>) -> Result<MemberAnswer, Refusal> {
         let uses = uses_of_others(&self.node, vm).await?;
         blocking(move || {
+            start_probes(uses.iter().map(|one| one.path.as_path()));
             let used: Vec<_> = uses
                 .into_iter()
                 .filter_map(|one| match one.by {

@@ -13,8 +13,9 @@ use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::indirect::{is_encrypted, stored_in};
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Image, durable, links, mounts, room};
-use landfall_replica::internal::shared_bytes;
+use landfall_replica::internal::{check_responds, shared_bytes, start_probes};
 
+use super::damage::damaged;
 use super::encryption::{encrypted_disks, refuse_plain_disk};
 use super::failback::arriving;
 use crate::codes;
@@ -67,6 +68,13 @@ impl Failover {
         request
             .objections
             .extend(images.iter().filter_map(|image| Some((image.target.clone(), self.read_error(vm, &image.path)?))));
+        let probed = images.clone();
+        let hung = move || {
+            start_probes(probed.iter().map(|image| image.path.as_path()));
+            let objection = |image: Image| Some((image.target, damaged(&check_responds(&image.path).err()?)));
+            Ok(Objections::from_iter(probed.into_iter().filter_map(objection)))
+        };
+        request.objections.extend(blocking(hung).await?);
         images.retain(|image| !request.is_damaged(&image.target));
         let pool = async {
             if request.disks.iter().any(|disk| request.may_replace(disk)) {
@@ -125,7 +133,7 @@ impl Request {
     fn damaged_bytes(&self, disk: &Disk) -> u64 {
         disk.image
             .as_ref()
-            .filter(|_| self.is_damaged(&disk.target))
+            .filter(|image| self.is_damaged(&disk.target) && check_responds(&image.path).is_ok())
             .map_or(0, |image| super::growth::allocated_bytes(stored_in(&image.path)))
     }
 
@@ -139,10 +147,10 @@ impl Request {
         // A restore leaves the size of an image as it is.
         let bytes = if matches!(self.purpose, Purpose::Restore(_)) { image.bytes } else { content.bytes };
         let wanted = DiskSpec { target: image.target.clone(), bytes };
-        let unfit = match refuse_unfit(std::slice::from_ref(image), &[wanted], uses, volumes) {
-            _ if self.is_damaged(&disk.target) => None,
-            Err(why) if why.code == USE_UNKNOWN || why.class != Class::Refused => return Err(why),
-            found => found.err(),
+        let check = || refuse_unfit(std::slice::from_ref(image), &[wanted], uses, volumes);
+        let unfit = match (!self.is_damaged(&disk.target)).then(check).and_then(Result::err) {
+            Some(why) if why.code == USE_UNKNOWN || why.class != Class::Refused => return Err(why),
+            unfit => unfit,
         };
         let objection = self.objections.get(&disk.target).cloned().or(unfit);
         let file = if objection.is_none() { file_of(image)? } else { None };
@@ -155,6 +163,7 @@ impl Request {
         mount_points.extend(self.mount_points.iter().cloned());
         let is_usable = |folder: &PathBuf| {
             let is_folder = folder.is_absolute()
+                && check_responds(folder).is_ok()
                 && folder.read_dir().is_ok_and(|mut names| names.next().is_none_or(|name| name.is_ok()))
                 && !folder.starts_with("/dev");
             is_folder && !mounts::awaits_mount(folder, &mount_points)

@@ -12,7 +12,7 @@ use landfall_replica::home::{Holder, HomeDisks, Scope};
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{BLOCK_BYTES, durable};
-use landfall_replica::internal::Recovering;
+use landfall_replica::internal::{Recovering, check_responds};
 use landfall_store::State;
 use landfall_vm::service::{Image, Terms};
 use landfall_vm::site::Reservation;
@@ -172,7 +172,7 @@ impl Failover {
                 return Err(changed());
             };
             job.with(move |disks, _| {
-                if discards && image.path.is_file() {
+                if discards && check_responds(&image.path).is_ok() && image.path.is_file() {
                     refuse_discarding_overlay(&image)?;
                     evidence::decide(
                         vec![(image.path.clone(), Data::Discarded)],

@@ -11,6 +11,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::indirect::{self, is_encrypted};
 use landfall_replica::image::qcow2::{self, MAGIC};
+use landfall_replica::internal::check_responds;
 
 use super::layers::{self, Layer};
 use crate::codes;
@@ -166,10 +167,14 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
                 "let root read and write the image. On NFS, export it to this host with no_root_squash: libvirt reaches \
                  images as QEMU's user, Landfall as root"
             }
-            _ => "make the image available on this host, or correct its path with `virsh edit VM`",
+            _ => {
+                "make the image available on this host, or correct its path with `virsh edit VM`. \
+                  If the image is lost, `landfall vm restore VM` rebuilds it from a recovery point"
+            }
         };
         refused(codes::IMAGE_UNUSABLE, format!("cannot be read: {}: {error}", path.display())).remedy(remedy)
     };
+    check_responds(path).map_err(|_| unusable(io::Error::other("its file system does not respond")))?;
     let mut file = File::open(path).map_err(unusable)?;
     let (bytes, snapshots, encrypted) = match format {
         ImageFormat::Qcow2 => {

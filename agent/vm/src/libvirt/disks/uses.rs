@@ -7,6 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::evidence::{FileUse, User, Uses};
 use landfall_replica::image::indirect::of_network;
+use landfall_replica::internal::start_probes;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -67,6 +68,7 @@ pub(in crate::libvirt) async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
         named.push((by, files(virsh, &Element::domain(&xml)?).await?));
     }
     blocking(move || {
+        start_probes(named.iter().flat_map(|(_, files)| files).map(|(path, _)| path.as_path()));
         let mut uses = Vec::new();
         for (by, files) in named {
             for (path, is_qcow2) in files {
