@@ -6,7 +6,6 @@ use landfall_proto::model::RunStep;
 use tokio::time::sleep;
 
 use super::commands::date;
-use super::failbacks::TIGHT_ROOM;
 use super::world::{INTERVAL, MINUTE, SiteShape};
 use super::{History, live};
 use crate::seeds::each_seed;
@@ -14,6 +13,9 @@ use crate::seeds::each_seed;
 const HOME: usize = 0;
 const AWAY: usize = 1;
 const DB: usize = 0;
+
+/// The storage location gets twice this: enough for one part, but not for the whole log of 368 KiB.
+const TIGHT_ROOM: u64 = 170 << 10;
 
 impl History {
     fn step_of_restore(&self) -> Option<RunStep> {
