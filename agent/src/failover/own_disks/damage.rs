@@ -114,18 +114,22 @@ impl Failover {
 
 #[cfg(test)]
 mod tests {
+    use landfall_kit::content::with_qemu_img;
+
     use super::*;
 
     #[test]
     fn an_overlay_is_discarded_only_if_it_is_damaged_itself() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("overlay.qcow2");
-        let mut create = std::process::Command::new("qemu-img");
-        create.args("create -q -u -f qcow2 -F qcow2 -b unmounted.qcow2".split(' ')).arg(&path).arg("1M");
-        assert!(create.status().unwrap().success());
-        let image = Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Qcow2, bytes: 1 << 20 };
-        assert_eq!(refuse_discarding_overlay(&image).unwrap_err().code, codes::DISK_DAMAGED);
-        std::fs::write(&image.path, [7; 4096]).unwrap();
-        refuse_discarding_overlay(&image).unwrap();
+        with_qemu_img("discarding an overlay", |qemu_img| {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path().join("overlay.qcow2");
+            let mut create = std::process::Command::new(qemu_img);
+            create.args("create -q -u -f qcow2 -F qcow2 -b unmounted.qcow2".split(' ')).arg(&path).arg("1M");
+            assert!(create.status().unwrap().success());
+            let image = Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Qcow2, bytes: 1 << 20 };
+            assert_eq!(refuse_discarding_overlay(&image).unwrap_err().code, codes::DISK_DAMAGED);
+            std::fs::write(&image.path, [7; 4096]).unwrap();
+            refuse_discarding_overlay(&image).unwrap();
+        });
     }
 }
