@@ -10,6 +10,7 @@ pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 use crate::folder::run::{partial_name, tests_in};
 pub use crate::home::restoring::Recovering;
 pub use crate::home::sources::{RoundSource, differing_blocks, index_hashes, offer_renamed};
+pub use crate::image::compressed::{uncompressed_file_bytes, uncompressed_layer_bytes};
 pub use crate::image::damage::{check_header, is_damage, name_disk};
 pub use crate::image::file_system::{may_be_shared, shared_bytes};
 pub use crate::image::hung_mounts::{check_responds, start_probes};

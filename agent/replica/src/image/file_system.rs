@@ -39,6 +39,10 @@ pub fn shared_bytes(path: &Path) -> u64 {
         .sum()
 }
 
+pub(super) fn is_on_zfs(path: &Path) -> bool {
+    kind(path) == Some(ZFS)
+}
+
 fn is_exported(path: &Path, exports: &str) -> bool {
     exports
         .lines()

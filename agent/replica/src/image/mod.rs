@@ -19,6 +19,7 @@ pub mod change_set;
 pub(crate) mod clusters;
 mod coalescer;
 pub mod compare;
+pub(crate) mod compressed;
 mod cut;
 pub(crate) mod damage;
 pub(crate) mod digest;

@@ -6,13 +6,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use landfall_proto::Refusal;
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{FilesUse, LocalImage, StoredFiles, VmFiles};
 use landfall_proto::model::{Command, DiskSpec};
+use landfall_proto::{Refusal, feature};
+use landfall_replica::image::qcow2;
+use landfall_replica::internal::{uncompressed_file_bytes, uncompressed_layer_bytes};
 use landfall_store::State;
+use landfall_vm::retired::retired_images;
+use landfall_vm::service::{Image, ImageFormat, VmReport};
 use serde::Serialize;
 
 use super::Replicas;
@@ -22,9 +25,6 @@ use crate::decide::keep::placement::is_outdated;
 use crate::node::answers::fits;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
-use landfall_replica::image::qcow2;
-use landfall_vm::retired::retired_images;
-use landfall_vm::service::{Image, ImageFormat, VmReport};
 
 /// The prefix of a VM's file after the VM has left the folder; the failover's id follows.
 const SET_ASIDE: &str = "vm.toml.";
@@ -171,18 +171,20 @@ fn local_image(image: &Image) -> Option<LocalImage> {
     Some(LocalImage { target: image.target.clone(), path, format, allocated: allocated(image) })
 }
 
-/// What an image takes of the file system, with everything below it; `None` if that is unknown. Blocks.
+/// Estimates the uncompressed data in an image and its backing files; `None` if that is unknown. Blocks.
 pub(crate) fn allocated(image: &Image) -> Option<u64> {
-    let files: Vec<PathBuf> = if image.format == ImageFormat::Qcow2 {
-        let (layers, base) = qcow2::chain(&image.path).ok()?;
-        layers.into_iter().map(|layer| layer.path).chain(base).collect()
-    } else {
-        vec![image.path.clone()]
+    let (layers, base) = match image.format {
+        ImageFormat::Qcow2 => qcow2::chain(&image.path).ok()?,
+        _ => (Vec::new(), Some(image.path.clone())),
     };
-    files.iter().try_fold(0_u64, |sum, file| {
+    let file_bytes = |file: &Path| {
         let found = fs::metadata(file).ok().filter(fs::Metadata::is_file)?;
-        Some(sum.saturating_add(found.blocks().saturating_mul(STAT_BLOCK)))
-    })
+        Some(uncompressed_file_bytes(file).unwrap_or(found.blocks().saturating_mul(STAT_BLOCK)))
+    };
+    // Guests do not write compressed clusters, so only the bottom layer is worth the reads.
+    let bottom = layers.last().map(|layer| file_bytes(&layer.path).max(uncompressed_layer_bytes(layer)));
+    let others = layers.iter().rev().skip(1).map(|layer| &layer.path).chain(&base);
+    others.map(|file| file_bytes(file)).chain(bottom).try_fold(0_u64, |sum, bytes| Some(sum.saturating_add(bytes?)))
 }
 
 /// The images that the descriptions set aside below `path` name for `vm`, as far as they are there. If the VM's `disks`
