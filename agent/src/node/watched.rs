@@ -15,6 +15,17 @@ use crate::decide::operations::notice::Watcher;
 #[derive(Clone, Debug, Default)]
 pub struct Watch(Arc<Mutex<Watched>>);
 
+/// What the probes of a booting guest have found.
+#[derive(Clone, Debug, Default)]
+pub struct BootingGuest {
+    /// Whether the guest answers.
+    pub signs: GuestSigns,
+    /// Why the guest did not take its new addresses.
+    pub unaddressed: Option<Refusal>,
+    /// A warning about an adapter that has no network on this host.
+    pub unplugged: Option<String>,
+}
+
 /// What is remembered.
 #[derive(Debug, Default)]
 pub struct Watched {
@@ -26,8 +37,8 @@ pub struct Watched {
     pub site: Watcher,
     /// The condition that there is no owner, which each node reports itself.
     pub alone: Watcher,
-    /// What the guests of this node have said in a run, by their failovers, and why they do not take their addresses.
-    pub guests: BTreeMap<PromotionId, (GuestSigns, Option<Refusal>)>,
+    /// The guests that are booting on this node for a run, by their failovers.
+    pub guests: BTreeMap<PromotionId, BootingGuest>,
     /// The last day of each VM that this node sends or receives, oldest first.
     pub history: BTreeMap<VmId, VecDeque<Sample>>,
 }

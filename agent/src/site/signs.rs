@@ -12,7 +12,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::service::VmState;
 use landfall_vm::site::{Addressed, Guest, GuestQuestion};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{minutes, screens};
 use crate::codes;
@@ -20,9 +20,13 @@ use crate::decide::failover::network::planned;
 use crate::decide::failover::paused;
 use crate::decide::site::run::node_of;
 use crate::failover::test_vm;
+use crate::node::watched::BootingGuest;
 use crate::node::{Node, sightings};
 use crate::send::left_out;
 use crate::vms::context::AgentContext;
+
+/// How long the VM service may take to list its findings.
+const NOTES_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How often a guest is asked.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,7 +50,7 @@ pub(super) fn of(context: &AgentContext, vm: VmId) -> Signs {
             && report.state == VmState::Running
             && (run.arrives || !planted::is(Bug::MovedVmStaysOff))
     };
-    let (guest, unaddressed) =
+    let BootingGuest { signs: guest, unaddressed, unplugged } =
         row.progress.failover.and_then(|id| context.watch.lock().guests.get(&id).cloned()).unwrap_or_default();
     let is_about_to_stop = !run.arrives && row.progress.step == RunStep::Prepared;
     let may_start_again = is_about_to_stop && !context.failover.has_unlocked(vm);
@@ -78,6 +82,7 @@ pub(super) fn of(context: &AgentContext, vm: VmId) -> Signs {
                     .filter(|_| state.inbound_step(vm).is_some_and(|step| step < RunStep::Stopping))
             }),
         guest,
+        note: unplugged.or(home.note),
         ..home
     }
 }
@@ -153,7 +158,7 @@ pub(super) async fn ask_guests(context: &AgentContext) {
     let is_new = |(id, _): &(PromotionId, VmId)| !context.watch.lock().guests.contains_key(id);
     while states.wait_for(|state| booting(state, context).iter().any(is_new)).await.is_ok() {
         for (id, vm) in booting(&context.node.state(), context).into_iter().filter(is_new) {
-            context.watch.lock().guests.insert(id, (GuestSigns::Unknown, None));
+            context.watch.lock().guests.insert(id, BootingGuest::default());
             let own = context.clone();
             context.node.tasks.spawn(async move {
                 follow(&own, id, vm).await;
@@ -163,8 +168,16 @@ pub(super) async fn ask_guests(context: &AgentContext) {
     }
 }
 
+/// A guest agent answers without a network, so the result would otherwise look good.
+async fn find_unplugged_adapter(node: &Node, vm: VmId) -> Option<String> {
+    let notes = timeout(NOTES_DEADLINE, node.vms.notes(Some(vm))).await.ok()?;
+    let note = notes.into_iter().find(|note| note.code == codes::ADAPTER_UNCONNECTED)?;
+    Some(format!("{}; run `landfall doctor` for the fix", note.message))
+}
+
 async fn follow(context: &AgentContext, id: PromotionId, vm: VmId) {
     let node = &context.node;
+    let unplugged = find_unplugged_adapter(node, vm).await;
     let mut pictured = None::<Instant>;
     let mut open_since = None;
     let mut has_answered = false;
@@ -181,7 +194,7 @@ async fn follow(context: &AgentContext, id: PromotionId, vm: VmId) {
                 screens::take(node, run.token, vm, running_vm(run, row)).await;
                 pictured = Some(Instant::now());
             }
-            context.watch.lock().guests.insert(id, (signs, unaddressed));
+            context.watch.lock().guests.insert(id, BootingGuest { signs, unaddressed, unplugged: unplugged.clone() });
         }
         sleep(ASK_INTERVAL).await;
     }

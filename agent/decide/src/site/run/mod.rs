@@ -366,7 +366,12 @@ impl Situation<'_> {
 
     fn booting(&self, row: &RunVm) -> Option<Order> {
         let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), SILENT_MINUTES) };
-        let (booted, since) = (self.at(row, RunStep::Booted), row.progress.since);
+        let note = match (&row.progress.note, &signs.note) {
+            (Some(known), Some(new)) if !known.contains(new) => Some(format!("{new}; {known}")),
+            (known, new) => known.clone().or(new.clone()),
+        };
+        let booted = Progress { note, ..self.at(row, RunStep::Booted) };
+        let since = row.progress.since;
         let (is_drill, proven) = (self.run.goal == Goal::Drill, self.state.site.proven.get(&row.vm));
         let verdict = match &signs.guest {
             GuestSigns::Answers(proof) => {

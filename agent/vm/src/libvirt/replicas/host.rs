@@ -50,6 +50,8 @@ pub struct Host {
     pub version: (u32, u32),
     /// The UUIDs of libvirt's secrets.
     pub secrets: BTreeSet<String>,
+    /// The libvirt networks that are defined, but not started.
+    pub inactive_networks: BTreeSet<String>,
     /// The names of its network filters.
     pub filters: BTreeSet<String>,
     /// Whether TPMs can be emulated.
@@ -151,7 +153,9 @@ impl Host {
             xml.contains("secret"),
             xml.contains("<filterref"),
         ];
-        let lists: [&[&str]; 3] = [&["net-list", "--name"], &["secret-list"], &["nwfilter-list"]];
+        // The last list only improves a message, so it is never needed.
+        let lists: [&[&str]; 4] =
+            [&["net-list", "--name"], &["secret-list"], &["nwfilter-list"], &["net-list", "--name", "--inactive"]];
         let (mut answers, failure) = virsh.each_undiagnosed(ASK, &lists).await?;
         for ((answer, list), is_needed) in answers.iter_mut().zip(lists).zip(are_needed) {
             if is_needed && failure.is_some() && answer.trim().is_empty() {
@@ -160,6 +164,7 @@ impl Host {
         }
         let rows = |answer: usize| answers[answer].lines().map(str::trim).filter(|row| !row.is_empty());
         self.networks = rows(0).map(str::to_owned).collect();
+        self.inactive_networks = rows(3).map(str::to_owned).collect();
         self.secrets = rows(1).filter_map(|row| row.split(' ').next()).map(str::to_owned).collect();
         self.filters = rows(2).filter_map(|row| row.split_once(' ')).map(|(_, name)| name.trim().to_owned()).collect();
         Ok(())

@@ -127,6 +127,10 @@ impl Deriving<'_> {
             }
             self.miss_own_network(&mac, here);
         }
+        if found.is_none() && self.host.inactive_networks.contains(here) {
+            self.note_inactive(&mac, here);
+            return unplug(adapter);
+        }
         let Some((kind_now, key)) = found else {
             self.note_unconnected(&mac, &format!("this host has no network {}", quoted(here)), Some(&name));
             return unplug(adapter);
@@ -208,6 +212,17 @@ impl Deriving<'_> {
             "copy it: `virsh nwfilter-dumpxml FILTER` at the VM's site, `virsh nwfilter-define FILE` on this host";
         self.missing(codes::FILTER_MISSING, message, remedy);
         adapter.remove(&["filterref"]);
+    }
+
+    fn note_inactive(&mut self, mac: &str, network: &str) {
+        let network = quoted(network);
+        let message = format!("adapter {} is not connected, because the network {network} is inactive", quoted(mac));
+        let remedy = format!(
+            "run `virsh net-start {network}` and `virsh net-autostart {network}`. If the VM has already failed over, \
+             also attach the adapter to that network with `virsh edit {}`, then stop and start the VM",
+            self.wanted.id
+        );
+        self.note(codes::ADAPTER_UNCONNECTED, message, &remedy);
     }
 
     fn note_forbidden(&mut self, mac: &str, network: &str) {
