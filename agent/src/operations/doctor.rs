@@ -3,10 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
+use landfall_api::shapes::site::SiteStatus;
+use landfall_api::shapes::vm::Health;
+use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
 use landfall_store::State;
+use landfall_vm::config::VmServiceKind;
 use tokio::time::{Instant, timeout_at};
 
 use super::lines::try_all;
@@ -22,20 +27,17 @@ use crate::decide::operations::{forgotten, silence};
 use crate::decide::site;
 use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::programs;
-use crate::node::Node;
-use crate::node::sight;
+use crate::node::{Node, sight};
 use crate::site::{estimating, fitting, overview, room, steps};
 use crate::vms::context::AgentContext;
 use crate::vms::status;
 use crate::vms::status::notes;
-use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
-use landfall_api::shapes::site::SiteStatus;
-use landfall_api::shapes::vm::Health;
-use landfall_api::shapes::wait::WaitSeconds;
-use landfall_vm::config::VmServiceKind;
 
 /// The default time limit: two failing handshakes in a row, and a margin.
 pub const DEFAULT_SECONDS: u64 = 10;
+
+/// How long new settings normally take to reach every VM service, and to show in gossip.
+const SETTINGS_GRACE_MS: u64 = 10_000;
 
 /// Checks everything, for at most `wait`.
 pub async fn examine(context: &AgentContext, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
@@ -167,8 +169,10 @@ fn committed(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let candidates = sight::candidates(node, VmId(uuid::Uuid::nil()));
     let own = certificate_expiry(node);
     let facts_of = |member: MemberId| node.view.borrow().get(&member).and_then(|seen| seen.facts.clone());
+    let now = node.outside.clock.wall();
+    let are_settings_new = state.settings.history.iter().any(|change| now.0.abs_diff(change.at.0) < SETTINGS_GRACE_MS);
     Ok(Facts {
-        now: node.outside.clock.wall(),
+        now,
         cluster: ClusterFact {
             cap: status.cap.to_string(),
             owned: status.owner.is_some(),
@@ -180,7 +184,8 @@ fn committed(node: &Node, state: &State) -> Result<Facts, Refusal> {
             .into_iter()
             .map(|candidate| {
                 let facts = facts_of(candidate.member);
-                node_fact(state, candidate, is_live, facts.as_ref())
+                let fact = node_fact(state, candidate, is_live, facts.as_ref());
+                NodeFact { settings_behind: fact.settings_behind && !are_settings_new, ..fact }
             })
             .collect(),
         rotation: status.ca.rotation.as_ref().map(|rotation| RotationFact {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_api::shapes::words::Activity;
 use landfall_proto::message::control::{Compared, InFlight};
 use landfall_proto::message::data::Tip;
@@ -17,7 +18,6 @@ use crate::decide::send::resync::{self, Indexes};
 use crate::decide::send::window::Ended;
 use crate::node::blocking::blocking;
 use crate::send::session::{Session, SessionError};
-use landfall_api::events::Happening;
 
 /// How often a scheduled first copy checks the wall clock, which may be set meanwhile.
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
@@ -25,8 +25,8 @@ const CLOCK_CHECK: Duration = Duration::from_secs(1);
 /// For how many intervals a VM that cannot be read is no failure.
 const PATIENCE: u32 = 2;
 
-/// The same at the shortest intervals: a migration or a backup does not get quicker with them.
-const PATIENCE_LEAST: Duration = Duration::from_secs(60);
+/// The same at the shortest intervals: a migration, a backup or the minute of a boot does not get quicker with them.
+const PATIENCE_LEAST: Duration = Duration::from_secs(90);
 
 /// How a cycle began.
 pub(super) struct Begun {

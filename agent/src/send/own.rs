@@ -24,6 +24,9 @@ use crate::decide::vms::verb::change_command;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 
+/// A VM is not read while it boots, so being busy is expected for this long after a failover.
+const BOOT_GRACE_MS: u64 = 120_000;
+
 /// The pause after a description was refused. Each try is an entry of the log.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
@@ -127,7 +130,10 @@ impl Senders {
     pub(super) fn notes_of_own(&self, state: &State) -> Vec<Note> {
         let note = |vm: VmId| {
             let figures = self.any_figures(vm).filter(|_| state.makes_own_points(vm))?;
-            let (what, why) = match (figures.fault, figures.reading.0.left_out) {
+            let now = self.node().outside.clock.wall();
+            let may_boot = state.fork_of(vm).is_some_and(|fork| now.0.saturating_sub(fork.at.0) < BOOT_GRACE_MS);
+            let fault = figures.fault.filter(|fault| !may_boot || fault.code != codes::VM_BUSY);
+            let (what, why) = match (fault, figures.reading.0.left_out) {
                 (Some(fault), _) => ("it is failed over, and gets no new recovery points", fault),
                 (None, left_out) => ("it is failed over, and its new recovery points lack a disk", left_out?),
             };
