@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use landfall_api::events::Events;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::Authority;
 use landfall_proto::calls::Calls;
 use landfall_proto::certificate::NodeKey;
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::{Endpoint, Role};
-use landfall_proto::id::{ClusterName, Fqdn, InterfaceName};
+use landfall_proto::id::{ClusterName, Fqdn, InterfaceName, UnixMillis};
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::message::control::CaKey;
 use landfall_proto::message::join::{Ask, JoinAnswer};
@@ -20,28 +21,24 @@ use landfall_proto::tls::Identity;
 use landfall_proto::trust::{Trust, TrustView};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::room::StateRoom;
-use landfall_store::State;
-use landfall_store::consensus;
 use landfall_store::files::Files;
 use landfall_store::kv::Kv;
 use landfall_store::state::Survivor;
+use landfall_store::{State, consensus};
+use landfall_vm::config::{NodeConfig, NodeFile};
+use landfall_vm::service::VmService;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
-use crate::cap_address;
-use crate::cluster::membership::enrolment;
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles, STORE_FOLDER};
-use crate::cluster::membership::join;
+use crate::cluster::membership::{enrolment, join};
 use crate::cluster::owner;
-use crate::codes;
 use crate::member::{MemberSetup, Membership};
 use crate::node::answers::mismatched;
 use crate::node::vm_side::VmSide;
 use crate::node::workers::Supervisor;
 use crate::seams::Seams;
-use landfall_api::events::Events;
-use landfall_vm::config::{NodeConfig, NodeFile};
-use landfall_vm::service::VmService;
+use crate::{cap_address, codes};
 
 /// How long a stopping agent tries to hand the CAP over: its first lease, and an owner change on a busy machine. A
 /// process supervisor waits much longer before it kills.
@@ -159,6 +156,10 @@ impl Agent {
     /// What happened lately.
     pub fn events(&self) -> &Events {
         &self.inner.events
+    }
+
+    pub(crate) fn wall_time(&self) -> UnixMillis {
+        self.inner.seams.outside.clock.wall()
     }
 
     pub(crate) fn supervisor(&self) -> &Supervisor {

@@ -5,6 +5,7 @@ mod cap_address;
 mod clusters;
 mod doctor;
 mod draining;
+mod host_check;
 mod leaving;
 mod lines;
 mod pairing;
@@ -385,7 +386,10 @@ impl Operations for Agent {
     }
 
     async fn doctor(&self, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
-        doctor::examine(&self.context()?, wait).await
+        match self.context() {
+            Ok(context) => doctor::examine(&context, wait).await,
+            Err(no_site) => Ok(host_check::check_host(self, no_site).await),
+        }
     }
 
     async fn event_tail(&self, query: EventQuery) -> Result<Stream<Event>, Refusal> {
