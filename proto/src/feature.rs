@@ -103,3 +103,7 @@ pub const CONSENTS: Level = Level(8);
 pub const FORMER_POINTS: Level = Level(8);
 /// Runs have typed options, a restore pins and relists its target, and a failback can leave a full site.
 pub const RECOVERY: Level = Level(8);
+/// A site tells its peer why it could not take over from it.
+pub const SHARED_READINESS: Level = Level(8);
+/// The excluded disks of a replicated VM can be changed.
+pub const DISK_EXCLUSION: Level = Level(8);

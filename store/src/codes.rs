@@ -14,6 +14,7 @@ landfall_proto::declare_codes! {
     CAP_IN_USE = "cap_in_use", Stays, "That CAP is pinned to another CA.";
     COMPLETED = "completed", Stays, "The failover is final, and cannot be taken back.";
     DEPARTED = "departed", Stays, "The other site has taken the right to run the VM already.";
+    DISKS_IN_USE = "disks_in_use", Stays, "The excluded disks of a VM cannot be changed during a failover, failback or restore.";
     DRAINED = "drained", Stays, "The host is drained.";
     FAILING_OVER = "failing_over", Stays, "The VM is in a planned failover.";
     FEWER_POINTS = "fewer_points", Stays, "The replica keeps fewer points than were asked for.";

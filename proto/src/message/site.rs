@@ -78,6 +78,8 @@ pub enum SiteRequest {
     FailbackWith(Form<8>, Box<SiteRun>, bool, crate::internal::RunChoices),
     /// Refuse if a disk of this VM is unreadable.
     CheckStorage(Form<8>, VmId),
+    /// Asks what would keep the other site from starting the VMs of the asking site.
+    Readiness(Form<8>),
 }
 
 /// A run as it would begin, with what a person should know before.
@@ -111,6 +113,8 @@ pub enum SiteAnswer {
     Room(Form<7>, SiteRoom),
     /// To Takeover: when.
     Takeover(Form<8>, Option<UnixMillis>),
+    /// Answers `Readiness` with the obstacles.
+    Readiness(Form<8>, Vec<Refusal>),
 }
 
 /// A request of a member, for a run or for the page.

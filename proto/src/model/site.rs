@@ -406,4 +406,6 @@ pub enum SiteChange {
     BeginWith(Form<8>, Box<SiteRun>, u32, u32, crate::internal::RunChoices),
     /// A step of a restore or of a failback, at the site of the replica.
     Recovery(Form<8>, VmId, crate::internal::RecoveryStep),
+    /// Replaces the list of disks that are excluded from the replication of this VM.
+    Exclude(Form<8>, VmId, Vec<DiskTarget>),
 }

@@ -126,6 +126,7 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::Allow(Form, vm(), Consent::Overwrite),
         SiteChange::BeginWith(Form, Box::new(run()), 0, 1, crate::golden_rounds::choices()),
         SiteChange::Recovery(Form, vm(), RecoveryStep::ForgetImages(promotion_id())),
+        SiteChange::Exclude(Form, vm(), vec!["vdb".parse().unwrap()]),
     ]
 }
 
@@ -261,6 +262,7 @@ fn site_requests() -> Vec<SiteRequest> {
         SiteRequest::Takeover(Form, vm(), true),
         SiteRequest::FailbackWith(Form, Box::new(run()), true, crate::golden_rounds::choices()),
         SiteRequest::CheckStorage(Form, vm()),
+        SiteRequest::Readiness(Form),
     ]
 }
 
@@ -274,6 +276,7 @@ fn site_answers() -> Vec<SiteAnswer> {
         SiteAnswer::Admission(Form, admission()),
         SiteAnswer::Room(Form, SiteRoom { copies: 2, hosts: vec![HostRoom { node: node("r1"), free_bytes: 9 }] }),
         SiteAnswer::Takeover(Form, Some(UnixMillis(5))),
+        SiteAnswer::Readiness(Form, vec![refusal()]),
     ]
 }
 

@@ -2,18 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use landfall_proto::feature;
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, MemberId, SenderEpoch, UnixMillis, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::{Answer, Bandwidth, Frequency, Outcome, Primary, VmSpec};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 
 use super::pause::check_start;
 use super::vm::{check_excluded, check_points, check_vm};
 use super::{Entry, State};
-use crate::codes;
-use crate::limits;
+use crate::{codes, limits};
 
 /// How a VM is to be replicated.
 #[derive(Clone, Copy)]
@@ -127,6 +125,20 @@ impl State {
             replica.recovery_points = recovery_points.unwrap_or(replica.recovery_points);
         }
         Ok(Outcome::Done)
+    }
+
+    /// Replaces the excluded disks. A failover, failback or restore has planned with the present list, so it must finish first.
+    pub(super) fn set_excluded(&mut self, vm: VmId, disks: &[DiskTarget]) -> Result<(), Refusal> {
+        if self.vm(vm).is_in_failover() || self.site.run_of(vm).is_some() || self.site.half_restored.contains(&vm) {
+            let message = "the excluded disks cannot be changed during a failover, failback or restore";
+            return Err(Refusal::new(Class::Refused, codes::DISKS_IN_USE, message)
+                .remedy("finish that first; `landfall site status` shows the next step"));
+        }
+        check_excluded(&self.require_primary(vm)?.vm.clone().without(disks), disks)?;
+        if let Some(primary) = self.primaries.edit(&vm) {
+            primary.excluded = disks.to_vec();
+        }
+        Ok(())
     }
 
     pub(super) fn disable(&mut self, entry: Entry, vm: VmId) -> Answer {

@@ -256,6 +256,7 @@ impl State {
             SiteChange::Unbar(_, vm) => self.unbar(entry, *vm)?,
             SiteChange::TakenOver(_, vm, run, at) => self.learn_takeover(*vm, *run, *at)?,
             SiteChange::Recovery(_, vm, step) => self.recovery_step(entry, *vm, *step)?,
+            SiteChange::Exclude(_, vm, disks) => self.set_excluded(*vm, disks)?,
             SiteChange::Allow(_, vm, consent) => self.allow(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),
