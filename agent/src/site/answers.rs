@@ -150,6 +150,7 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
         SiteRequest::Needs(_, loads) => {
             return Ok(Some(SiteAnswer::Needs(Form, fitting::needs_here(context, from, loads).await?)));
         }
+        SiteRequest::Readiness(_) => return Ok(Some(super::overview::takeover_obstacles(context, from).await)),
         SiteRequest::Room(_) => return Ok(Some(SiteAnswer::Room(Form, estimating::room_for(node, from)?))),
         SiteRequest::Admit { vm, overcommit, .. } => {
             return admission::peer::answer(&context.failover, from, vm, overcommit).await.map(Some);

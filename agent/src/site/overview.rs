@@ -1,18 +1,30 @@
 //! `site status`: protection, memory and runs, for each peer.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
 use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::run::NodeMemory;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
+use landfall_proto::feature;
+use landfall_proto::id::Fqdn;
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Peer, Replica};
 use landfall_store::State;
+use tokio::time::timeout;
 
 use super::{protecting, room};
 use crate::decide::site;
+use crate::decide::site::readiness::PeerObstacles;
 use crate::decide::site::{capacity, readiness, run_view};
-use crate::node::sight;
+use crate::node::{question, sight};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use crate::vms::status::{list, notes};
+
+/// How long a replica site may take to check its readiness. Monitoring programs wait ten seconds in all.
+const PEER_DEADLINE: Duration = Duration::from_secs(6);
 
 /// How the site stands.
 pub async fn status(context: &AgentContext) -> SiteStatus {
@@ -24,9 +36,41 @@ pub async fn status(context: &AgentContext) -> SiteStatus {
     SiteStatus { protection, unprotected, peers, next }
 }
 
-/// The same with the verdicts.
+/// Returns the site's status, and whether each site could take over from the other.
 pub async fn with_verdicts(context: &AgentContext) -> SiteOverview {
-    let (status, vms, short_room, notes) = tokio::join!(
+    Box::pin(judge_readiness(context, ask_replica_sites(context))).await
+}
+
+/// Tells the site `primary` why this site could not take over from it.
+pub(super) async fn takeover_obstacles(context: &AgentContext, primary: &Fqdn) -> SiteAnswer {
+    let overview = Box::pin(judge_readiness(context, async { PeerObstacles::new() })).await;
+    let verdict = overview.readiness.into_iter().find(|verdict| verdict.from == *primary);
+    SiteAnswer::Readiness(Form, verdict.map(readiness::shared_obstacles).unwrap_or_default())
+}
+
+async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
+    let state = context.node.state();
+    let can_tell = |peer: &&Peer| {
+        peer.list.level.0 >= feature::SHARED_READINESS
+            && state.primaries.values().any(|primary| primary.to == peer.list.cap)
+    };
+    let question = question::site(SiteRequest::Readiness(Form));
+    let ask = async |site: Fqdn| {
+        if context.watch.silent_since(&site).is_some() {
+            return (site, None);
+        }
+        match timeout(PEER_DEADLINE, super::ask_peer(&context.node, &site, &question, PEER_DEADLINE)).await {
+            Ok(Ok(SiteAnswer::Readiness(_, obstacles))) => (site, Some(obstacles)),
+            _ => (site, None),
+        }
+    };
+    let requests: Vec<_> = state.peers.values().filter(can_tell).map(|peer| ask(peer.list.cap.clone())).collect();
+    join_all(requests).await.into_iter().collect()
+}
+
+async fn judge_readiness(context: &AgentContext, peer_obstacles: impl Future<Output = PeerObstacles>) -> SiteOverview {
+    let (peer_obstacles, status, vms, short_room, notes) = tokio::join!(
+        peer_obstacles,
         status(context),
         Box::pin(list(context)),
         Box::pin(room::findings(context)),
@@ -34,7 +78,14 @@ pub async fn with_verdicts(context: &AgentContext) -> SiteOverview {
     );
     let state = context.node.state();
     let notes: Vec<_> = notes.into_iter().map(|(_, note)| note).collect();
-    let seen = readiness::Seen { state: &state, site: &status, vms: &vms, short_room: &short_room, notes: &notes };
+    let seen = readiness::Seen {
+        state: &state,
+        site: &status,
+        vms: &vms,
+        short_room: &short_room,
+        notes: &notes,
+        peer_obstacles: &peer_obstacles,
+    };
     SiteOverview { readiness: seen.verdicts(), host_loss: seen.host_loss(), status }
 }
 

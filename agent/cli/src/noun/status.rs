@@ -6,7 +6,7 @@ use landfall_api::shapes::loss;
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::node::NodeState;
 use landfall_api::shapes::peer::PeerStatus;
-use landfall_api::shapes::readiness::{Readiness, SiteOverview};
+use landfall_api::shapes::readiness::{Readiness, SiteOverview, Verdict};
 use landfall_api::shapes::site::SiteAction;
 use landfall_api::shapes::vm::VmStatus;
 use landfall_api::web::Page;
@@ -101,12 +101,16 @@ impl ToText for Overview {
             .each("takeover", self.verdicts());
         let next = site.iter().flat_map(|site| &site.status.next).find(|next| next.action != SiteAction::Drill);
         let Some((first, more)) = doctor.shown().split_first() else {
-            return facts.fact("to do", next.map_or("nothing", |next| &next.sentence)).text(style);
+            let unready = site.iter().flat_map(|site| &site.readiness).find(|one| one.verdict != Verdict::Ready);
+            let remedy = unready.and_then(|one| one.reasons.first()).map(|reason| &reason.remedy);
+            return facts
+                .fact("to do", next.map(|next| &next.sentence).or(remedy).map_or("nothing", String::as_str))
+                .text(style);
         };
         facts
-            .each("all VMs", next.map(|next| &next.sentence))
             .fact(&word(&first.level), format!("{}: {}", first.about, first.message))
             .fact("to do", &first.remedy)
+            .each("all VMs", next.map(|next| &next.sentence))
             .each("also", (!more.is_empty()).then(|| format!("{} more: `landfall doctor`", more.len())))
             .text(style)
     }

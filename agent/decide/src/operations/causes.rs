@@ -48,12 +48,12 @@ pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
     causes.sort_by_key(|finding| match finding.code.as_str() {
         // Without a majority, no other remedy for a failed-over VM works.
         codes::NO_QUORUM if is_outage => 0,
-        // Its one command serves all those VMs.
-        codes::PEER_SILENT if orphans.len() > 1 => 1,
         codes::RUNS_TWICE => 1,
-        codes::PRIMARY_SILENT | codes::SENDER_SILENT | codes::FAILED_OVER_STOPPED => 2,
-        codes::HOLDER_SILENT | codes::RIGHT_UNKNOWN if is_outage => 2,
-        _ => 3,
+        // Its remedy is the one command that starts all those VMs.
+        codes::PEER_SILENT if !orphans.is_empty() && state.level >= feature::RUNS => 2,
+        codes::PRIMARY_SILENT | codes::SENDER_SILENT | codes::FAILED_OVER_STOPPED => 3,
+        codes::HOLDER_SILENT | codes::RIGHT_UNKNOWN if is_outage => 3,
+        _ => 4,
     });
     causes
 }

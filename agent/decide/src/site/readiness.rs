@@ -1,18 +1,52 @@
 //! Whether one site could take over from another: the only place that decides it.
 
+use std::collections::BTreeMap;
+
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::readiness::{Readiness, Verdict};
 use landfall_api::shapes::run::RunState;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
 use landfall_api::shapes::vm::{Health, VmStatus};
+use landfall_proto::id::Fqdn;
 use landfall_proto::message::reading::Note;
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::named;
 use super::run_view::vms;
 use crate::codes;
 use crate::operations::causes::span;
+
+/// The obstacles that only the replica site can see. No others are sent to the primary site, or accepted by it.
+const SHARED_CODES: [&str; 6] = [
+    codes::SITE_TOO_SMALL,
+    codes::ROOM_SHORT,
+    codes::MISSING_HERE,
+    codes::VM_CRITICAL,
+    codes::DRILL_FAILED,
+    codes::DRILL_OVERDUE,
+];
+/// How many characters of another site's message are shown.
+const PEER_MESSAGE_MAX: usize = 300;
+
+/// The obstacles that each replica site reported, or `None` if it was asked and did not answer.
+pub type PeerObstacles = BTreeMap<Fqdn, Option<Vec<Refusal>>>;
+
+/// Selects the reasons of `verdict` that its primary site cannot see for itself.
+pub fn shared_obstacles(verdict: Readiness) -> Vec<Refusal> {
+    let share = |reason: Finding| {
+        let code = SHARED_CODES.into_iter().find(|code| *code == reason.code)?;
+        // The local message may name paths, and the VMs of a third site.
+        let message = if code == codes::ROOM_SHORT {
+            "the replica storage is low on disk space".to_owned()
+        } else {
+            reason.message
+        };
+        Some(Refusal::new(Class::Refused, code, message))
+    };
+    verdict.reasons.into_iter().filter_map(share).collect()
+}
 
 /// All that the verdicts depend on.
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +61,8 @@ pub struct Seen<'a> {
     pub short_room: &'a [Finding],
     /// What the VM services have found.
     pub notes: &'a [Note],
+    /// What the replica sites report.
+    pub peer_obstacles: &'a PeerObstacles,
 }
 
 /// The reasons of one verdict.
@@ -41,7 +77,7 @@ impl Against<'_> {
         self.reasons.push(Finding { level, code: code.to_owned(), about, message, remedy: remedy.to_owned() });
     }
 
-    /// Adds "`what`: their names", if there are such VMs.
+    /// Adds `what`, followed by their names, if there are such VMs.
     fn of_vms<'a>(
         &mut self,
         (level, code): (Level, &str),
@@ -51,7 +87,7 @@ impl Against<'_> {
     ) {
         let names: Vec<String> = such.cloned().collect();
         if !names.is_empty() {
-            self.add(level, code, format!("{what}: {}", named(&names)), remedy);
+            self.add(level, code, format!("{what} {}", named(&names)), remedy);
         }
     }
 }
@@ -77,26 +113,29 @@ impl Seen<'_> {
                 level: Level::Critical,
                 code: code.to_owned(),
                 about: here.to_string(),
-                message: format!("{what}: {}", named(&names)),
-                remedy: "`landfall doctor` says why".to_owned(),
+                message: format!("{what} {}", named(&names)),
+                remedy: "run `landfall doctor` for the cause".to_owned(),
             })
         };
         let reasons = [
-            reason(codes::HOLDER_SILENT, "on a host that does not answer"),
-            reason(codes::SINGLE_COPY, "on one host alone"),
-            reason(codes::POINTS_STOPPED, "without new recovery points of all disks"),
+            reason(codes::HOLDER_SILENT, "an unreachable host was running"),
+            reason(codes::SINGLE_COPY, "only one host has the data of"),
+            reason(codes::POINTS_STOPPED, "no complete recovery points are being made of"),
         ];
         let reasons: Vec<Finding> = reasons.into_iter().flatten().collect();
         let (verdict, cost) = if !reasons.is_empty() {
-            (Verdict::NotReady, "more of the failed-over VMs' writes than one interval".to_owned())
+            (Verdict::NotReady, "more than one replication interval of data".to_owned())
         } else if !self.state.knows_own_points() {
-            (Verdict::NotReady, "all that its failed-over VMs have written: a host runs an older version".to_owned())
+            (Verdict::NotReady, "all data written since the failover, because a host runs an older version".to_owned())
         } else if all.iter().any(|vm| !self.state.makes_own_points(vm.uuid)) {
-            (Verdict::NotReady, "all that its failed-over VMs have written: their points have not begun".to_owned())
+            (
+                Verdict::NotReady,
+                "all data written since the failover, until the first new recovery points exist".to_owned(),
+            )
         } else if replicas().any(|replica| replica.in_sync.len() == 1) {
-            (Verdict::NotReady, "all that its failed-over VMs have written here: they have no second copy".to_owned())
+            (Verdict::NotReady, "all data written since the failover, because there is no second copy".to_owned())
         } else {
-            (Verdict::Ready, format!("about {} of the writes of its failed-over VMs", span(interval.into())))
+            (Verdict::Ready, format!("about {} of the failed-over VMs' writes", span(interval.into())))
         };
         let sentence = format!("The loss of a host would cost {cost}");
         Some(Readiness { from: here.clone(), to: here.clone(), verdict, sentence, reasons })
@@ -116,6 +155,8 @@ impl Seen<'_> {
         self.of_replication(&mut against, &all, receives);
         if receives {
             self.of_this_site(&mut against, &all);
+        } else {
+            self.add_peer_obstacles(&mut against);
         }
         self.of_drills(&mut against, &all, receives);
         let mut reasons = against.reasons;
@@ -123,7 +164,7 @@ impl Seen<'_> {
         let (here, name) = (self.state.cap()?.clone(), &peer.cluster);
         let (verdict, sentence) = match (reasons.first().map(|worst| worst.level), receives) {
             (None, true) => (Verdict::Ready, format!("This site could take over from {name} now")),
-            (None, false) => (Verdict::Ready, format!("Every VM is protected at {name}, and has booted there")),
+            (None, false) => (Verdict::Ready, format!("{name} could take over from this site now")),
             (Some(Level::Critical), true) => {
                 (Verdict::NotReady, format!("This site could not take over all of {name}"))
             }
@@ -131,7 +172,7 @@ impl Seen<'_> {
                 (Verdict::NotReady, format!("{name} could not take over all of this site"))
             }
             (_, true) => (Verdict::Unproven, format!("This site could take over from {name}, but that is not proven")),
-            (_, false) => (Verdict::Unproven, format!("Every VM is protected at {name}, but that is not proven")),
+            (_, false) => (Verdict::Unproven, format!("{name} could take over from this site, but that is not proven")),
         };
         let (from, to) = if receives { (peer.cap.clone(), here) } else { (here, peer.cap.clone()) };
         Some(Readiness { from, to, verdict, sentence, reasons })
@@ -143,60 +184,87 @@ impl Seen<'_> {
         let theirs = self.state.site.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
         let (count, site) = if receives { (theirs, peer.cluster.as_str()) } else { (own.count(), "this site") };
         if count > 0 {
-            let remedy = format!("`landfall site protect` at {site}; with --except for those that need none");
+            let remedy = format!("run `landfall site protect` at {site}, with --except for VMs that need no replica");
             against.add(
                 Level::Critical,
                 codes::VM_UNPROTECTED,
-                format!("{} of {site} without a replica", vms(count)),
+                format!("there is no replica of {} of {site}", vms(count)),
                 &remedy,
             );
         }
         let names = |are: fn(&VmStatus) -> bool| all.iter().filter(move |vm| are(vm)).map(|vm| &vm.name);
-        let doctor = "`landfall doctor` says why";
+        let doctor = "run `landfall doctor` for the cause";
         let has_none = |vm: &VmStatus| vm.recoverable_rpo_seconds.is_none() || vm.phase == Some(Phase::Returning);
-        against.of_vms((Level::Critical, codes::NO_POINT), "no recovery point to start from", names(has_none), doctor);
+        against.of_vms((Level::Critical, codes::NO_POINT), "there is no recovery point of", names(has_none), doctor);
         let is_late = |vm: &VmStatus| vm.health_details.iter().any(|detail| detail.code == codes::POINT_LATE);
-        against.of_vms((Level::Critical, codes::POINT_LATE), "the newest point is late", names(is_late), doctor);
+        against.of_vms(
+            (Level::Critical, codes::POINT_LATE),
+            "replication is behind schedule for",
+            names(is_late),
+            doctor,
+        );
         // That its site is silent is what a takeover is for.
         let is_broken = |vm: &VmStatus| {
             vm.health_details.iter().any(|one| one.severity == Health::Critical && one.code != codes::PRIMARY_SILENT)
         };
-        against.of_vms((Level::Critical, codes::VM_CRITICAL), "a critical fault", names(is_broken), doctor);
+        against.of_vms((Level::Critical, codes::VM_CRITICAL), "a critical error affects", names(is_broken), doctor);
+    }
+
+    fn add_peer_obstacles(&self, against: &mut Against<'_>) {
+        let peer = against.peer;
+        let Some(answer) = self.peer_obstacles.get(&peer.cap) else { return };
+        let remedy = format!("run `landfall doctor` at {} for the details", peer.cluster);
+        let Some(obstacles) = answer else {
+            return against.add(Level::Warning, codes::NO_ANSWER, format!("{} did not answer", peer.cluster), &remedy);
+        };
+        for code in SHARED_CODES {
+            let is_new = against.reasons.iter().all(|reason| reason.code != code);
+            let Some(obstacle) = obstacles.iter().find(|obstacle| is_new && obstacle.code == code) else { continue };
+            let level = if code == codes::DRILL_OVERDUE { Level::Warning } else { Level::Critical };
+            let message = obstacle.message.chars().filter(|letter| !letter.is_control()).take(PEER_MESSAGE_MAX);
+            against.add(level, code, message.collect(), &remedy);
+        }
     }
 
     fn of_this_site(&self, against: &mut Against<'_>, all: &[&VmStatus]) {
         let short = against.peer.without_memory.iter();
-        against.of_vms((Level::Critical, codes::SITE_TOO_SMALL), "not enough memory", short, "add memory or a host");
+        against.of_vms(
+            (Level::Critical, codes::SITE_TOO_SMALL),
+            "there is not enough memory to start",
+            short,
+            "add memory or a host",
+        );
         if let Some(short) = self.short_room.first() {
             against.add(Level::Critical, codes::ROOM_SHORT, short.message.clone(), &short.remedy);
         }
         let lacking = all.iter().filter(|vm| self.notes.iter().any(|note| note.vm == vm.uuid && is_lack(note)));
-        let what = "a network or a device is missing here";
+        let what = "a network or device is missing for";
         against.of_vms(
             (Level::Critical, codes::MISSING_HERE),
             what,
             lacking.map(|vm| &vm.name),
-            "`landfall doctor` says which",
+            "run `landfall doctor` to see which one",
         );
     }
 
     fn of_drills(&self, against: &mut Against<'_>, all: &[&VmStatus], receives: bool) {
         let peer = against.peer;
-        let remedy = format!("`landfall site drill` at {}", if receives { "this site" } else { peer.cluster.as_str() });
+        let remedy =
+            format!("run `landfall site drill` at {}", if receives { "this site" } else { peer.cluster.as_str() });
         let drill = peer.drill.as_ref().filter(|drill| receives && drill.state == RunState::Failed);
         let failed = drill.iter().flat_map(|drill| super::failed_in(drill, |id| all.iter().any(|vm| vm.uuid == id)));
         let failed: Vec<String> = failed.collect();
         against.of_vms(
             (Level::Critical, codes::DRILL_FAILED),
-            "failed in the last drill",
+            "the last drill failed for",
             failed.iter(),
-            "`landfall site report` shows why",
+            "run `landfall site report` for the cause",
         );
         // A drill leaves a VM that is off as it is.
         let runs =
             |vm: &VmStatus| self.state.site.plans.get(&vm.uuid).is_none_or(|plan| plan.profile.off_since.is_none());
         let unproven = all.iter().filter(|vm| vm.proven_at.is_none() && runs(vm)).map(|vm| &vm.name);
-        against.of_vms((Level::Warning, codes::VM_UNPROVEN), "not yet seen to boot in a drill", unproven, &remedy);
+        against.of_vms((Level::Warning, codes::VM_UNPROVEN), "no drill has booted", unproven, &remedy);
         if peer.drill_overdue_since.is_some() && receives {
             against.add(Level::Warning, codes::DRILL_OVERDUE, "a scheduled drill has not run".to_owned(), &remedy);
         }
