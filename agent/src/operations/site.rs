@@ -9,6 +9,7 @@ use landfall_api::shapes::adoption::{SiteAdopt, SiteAdopted};
 use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
 use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus};
 use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
+use landfall_api::shapes::disks::DiskSelection;
 use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
 use landfall_api::shapes::pause::VmPause;
 use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
@@ -40,7 +41,7 @@ use crate::failover::test_vm;
 use crate::node::answers::mismatched;
 use crate::site::{self, ask_node, commands, overview, plans, protecting, screens};
 use crate::vms::actions::points::with_point;
-use crate::vms::actions::rewinding;
+use crate::vms::actions::{adjusting, rewinding};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{name, resolve};
 use crate::vms::status::history;
@@ -187,6 +188,10 @@ impl SiteOperations for Agent {
             earlier: earlier.unwrap_or_default(),
         };
         Ok(RunReport { id, html: report.html() })
+    }
+
+    async fn vm_select_disks(&self, vm: VmSelector, request: DiskSelection) -> Result<VmDetail, Refusal> {
+        adjusting::select_disks(&self.context()?, &vm, request).await
     }
 
     async fn vm_boot(&self, vm: VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {

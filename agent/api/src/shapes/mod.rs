@@ -16,6 +16,7 @@ pub mod cluster;
 pub mod connection;
 pub mod consent;
 pub mod disabled;
+pub mod disks;
 pub mod doctor;
 pub mod estimate;
 pub mod event;

@@ -20,6 +20,7 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::connection::*;
     pub(crate) use crate::shapes::consent::*;
     pub(crate) use crate::shapes::disabled::*;
+    pub(crate) use crate::shapes::disks::*;
     pub(crate) use crate::shapes::doctor::*;
     pub(crate) use crate::shapes::estimate::*;
     pub(crate) use crate::shapes::event::*;
@@ -312,6 +313,10 @@ macro_rules! site_operations {
         /// Sets when a VM starts in a run, and what shows that it is ready.
         PATCH "/v1/vms/{vm}/boot" => "vm set"
         call vm_boot(path vm: VmSelector, body request: BootSet) -> Result<VmBoot, Refusal>;
+        /// Changes which disks of a VM are replicated.
+        PATCH "/v1/vms/{vm}/disks" => "vm set --exclude"
+        call vm_select_disks(path vm: VmSelector, body request: DiskSelection)
+            -> Result<VmDetail, Refusal> { Err(not_supported()) }
         /// Pauses the replication of a VM for a time, or waits until other programs can work on the VM.
         PUT "/v1/vms/{vm}/pause" => "vm pause --wait"
         call vm_pause_with(path vm: VmSelector, body request: VmPause)

@@ -37,6 +37,7 @@ pub(super) mod token;
 mod upgrade;
 pub(super) mod vm;
 mod vm_brief;
+mod vm_disks;
 mod vm_pause;
 mod vm_restore;
 mod vm_text;

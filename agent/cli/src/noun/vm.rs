@@ -5,6 +5,7 @@ use hyper::Method;
 use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::disabled::VmDisabled;
+use landfall_api::shapes::disks::DiskSelection;
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::restart::Restart;
 use landfall_api::shapes::site::{BootSet, VmBoot};
@@ -16,7 +17,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, NodeName};
 use landfall_proto::model::{Bandwidth, Frequency};
 
-use super::{rewind, vm_brief, vm_pause, vm_restore};
+use super::{rewind, vm_brief, vm_disks, vm_pause, vm_restore};
 use crate::amount::{HOUR, MINUTE, Waiting, duration, query};
 use crate::moment;
 use crate::peer_name::PeerName;
@@ -134,6 +135,8 @@ pub(crate) enum Verb {
         /// unchanged. Example: --port 5432
         #[arg(long, value_name = "PORT")]
         port: Option<u16>,
+        #[command(flatten)]
+        disks: vm_disks::DiskOptions,
     },
     /// Ends the replication of a VM. At the primary's site, this ends it on both sides; at the replica's site,
     /// only there, and a primary that still sends places the replica again.
@@ -248,9 +251,9 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             };
             enable(&vm, &request, recovery_points, session).await
         }
-        Verb::Set { vm, limit, frequency, recovery_points, order, port } => {
-            set(&vm, VmSet { frequency_seconds: frequency, recovery_points, limit }, BootSet { order, port }, session)
-                .await
+        Verb::Set { vm, limit, frequency, recovery_points, order, port, disks } => {
+            let options = VmSet { frequency_seconds: frequency, recovery_points, limit };
+            set(&vm, options, BootSet { order, port }, disks.into(), session).await
         }
         Verb::Disable { vm, waiting } => disable(&vm, waiting.limit(), session).await,
         Verb::Move { vm, to, restart: true, overcommit, waiting } => {
@@ -298,7 +301,20 @@ async fn resync(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended>
     change(session, Method::POST, &at(vm, &["resync"]), done).await
 }
 
-async fn set(vm: &VmSelector, request: VmSet, boot: BootSet, session: &mut Session<'_>) -> Result<(), Ended> {
+async fn set(
+    vm: &VmSelector,
+    request: VmSet,
+    boot: BootSet,
+    disks: DiskSelection,
+    session: &mut Session<'_>,
+) -> Result<(), Ended> {
+    let summary = |vm: VmDetail| Summary::of(format!("{} now replicates {}.", vm.status.name, vm_brief::options(&vm)));
+    if disks != DiskSelection::default() {
+        let answer = session.ask(Method::PATCH, &at(vm, &["disks"]), Some(&disks), None, "changing the disks").await?;
+        if request == VmSet::default() && boot == BootSet::default() {
+            return session.report(&answer, summary);
+        }
+    }
     if boot != BootSet::default() {
         let answer = session.ask(Method::PATCH, &at(vm, &["boot"]), Some(&boot), None, "changing the plan").await?;
         if request == VmSet::default() {
@@ -307,9 +323,7 @@ async fn set(vm: &VmSelector, request: VmSet, boot: BootSet, session: &mut Sessi
     }
     let answer =
         session.ask(Method::PATCH, &at(vm, &["replication"]), Some(&request), None, "changing replication").await?;
-    session.report(&answer, |vm: VmDetail| {
-        Summary::of(format!("{} now replicates {}.", vm.status.name, vm_brief::options(&vm)))
-    })
+    session.report(&answer, summary)
 }
 
 fn enabled(typed: &VmSelector, request: &VmEnable, vm: &VmDetail) -> Summary {

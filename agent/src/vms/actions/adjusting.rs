@@ -1,15 +1,22 @@
 //! `vm set`: what is changed of a running replication.
 
-use landfall_proto::model::Command;
-use landfall_proto::{Class, Refusal};
+use std::collections::BTreeSet;
+
+use landfall_api::shapes::disks::DiskSelection;
+use landfall_api::shapes::vm::{VmDetail, VmSelector};
+use landfall_api::shapes::vm_set::VmSet;
+use landfall_proto::id::DiskTarget;
+use landfall_proto::level::Form;
+use landfall_proto::model::{Command, SiteChange};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_vm::launching::is_disk_of_guest;
 
 use super::pausing::{record_event, sending};
 use crate::codes;
-use crate::node::levels::check_frequency;
+use crate::node::levels::{check_frequency, known_everywhere};
 use crate::vms::context::AgentContext;
+use crate::vms::status::census::census;
 use crate::vms::status::show;
-use landfall_api::shapes::vm::{VmDetail, VmSelector};
-use landfall_api::shapes::vm_set::VmSet;
 
 /// Changes the interval, points or limit of a VM. The other side is asked first, so that its refusal changes nothing
 /// here. If the local change then fails, repeating the command completes it.
@@ -38,5 +45,39 @@ pub async fn set(context: &AgentContext, vm: &VmSelector, request: VmSet) -> Res
     let command = Command::Adjust { vm: id, frequency: frequency_seconds, recovery_points, limit };
     context.node.proposer.commit(command).await?;
     record_event(context, id, "replication_changed", "has new replication options");
+    show(context, &id.into()).await
+}
+
+/// Changes which disks are replicated. The sender then treats them like disks that were detached or attached.
+pub async fn select_disks(
+    context: &AgentContext,
+    vm: &VmSelector,
+    request: DiskSelection,
+) -> Result<VmDetail, Refusal> {
+    known_everywhere(&context.node, "changing the excluded disks", feature::DISK_EXCLUSION)?;
+    let primary = sending(context, vm).await?;
+    let id = primary.vm.id;
+    // Only the VM's host knows a new disk that cannot be replicated.
+    let spec = census(&context.node).await.local.remove(&id).map_or(primary.vm, |(_, local)| local.vm);
+    let disks: Vec<_> =
+        spec.disks.into_iter().map(|disk| disk.target).filter(|disk| is_disk_of_guest(disk.as_str())).collect();
+    let names = disks.iter().map(DiskTarget::as_str).collect::<Vec<_>>().join(", ");
+    let mut excluded = BTreeSet::from_iter(primary.excluded);
+    if let Some(unknown) =
+        request.exclude.iter().chain(&request.include).find(|disk| !disks.contains(disk) && !excluded.contains(*disk))
+    {
+        return Err(Refusal::invalid("disk", unknown.as_str(), &format!("the VM's disks are: {names}")));
+    }
+    if let Some(both) = request.exclude.iter().find(|disk| request.include.contains(disk)) {
+        return Err(Refusal::invalid("disk", both.as_str(), "either exclude the disk or include it"));
+    }
+    excluded.extend(request.exclude);
+    excluded.retain(|disk| !request.include.contains(disk));
+    if disks.iter().all(|disk| excluded.contains(disk)) {
+        return Err(Refusal::invalid("exclude", &names, "leave at least one disk to replicate"));
+    }
+    let change = SiteChange::Exclude(Form, id, excluded.into_iter().collect());
+    context.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
+    record_event(context, id, "replication_changed", "has a new list of excluded disks");
     show(context, &id.into()).await
 }
