@@ -3,12 +3,12 @@
 use std::fmt;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 
+use landfall_api::shapes::Failure;
+use landfall_proto::{Class, Refusal};
+
 use crate::codes;
 use crate::style::Style;
 use crate::table::printable;
-use landfall_proto::{Class, Refusal};
-
-use landfall_api::shapes::Failure;
 
 /// The streams of a command.
 pub struct Console {
@@ -81,6 +81,15 @@ impl Console {
             interactive,
             failure_format,
             style: Style::default(),
+        }
+    }
+
+    /// Formats the output as for a person at a terminal of this width, with times in UTC.
+    #[must_use]
+    pub fn with_width(self, columns: usize) -> Self {
+        Self {
+            style: Style { width: Some(columns.max(1)), zone: Some(jiff::tz::TimeZone::UTC), ..Style::default() },
+            ..self
         }
     }
 

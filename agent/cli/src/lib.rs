@@ -25,17 +25,17 @@ mod session;
 mod style;
 mod summary;
 mod table;
+mod vm_names;
 
 use std::ffi::OsString;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
-use landfall_api::client::Client;
-use landfall_proto::{Class, Refusal};
-
 use command::{Cli, Command};
 pub use console::Console;
 use console::FailureFormat;
 pub use hooks::{Demo, Hooks};
+use landfall_api::client::Client;
+use landfall_proto::{Class, Refusal};
 use session::{Ended, Session};
 
 /// The declaration of the command line, with the settings in the help of `settings set`.

@@ -4,6 +4,8 @@ use std::io;
 use std::time::Duration;
 
 use hyper::Method;
+use landfall_api::client::{Answer, Client, Feed, Message, Patience};
+use landfall_api::shapes::WaitSeconds;
 use landfall_proto::{Class, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,8 +16,6 @@ use crate::codes;
 use crate::console::{Console, Format};
 use crate::summary::Summary;
 use crate::table::ToText;
-use landfall_api::client::{Answer, Client, Feed, Message, Patience};
-use landfall_api::shapes::WaitSeconds;
 
 /// How a command ended early.
 #[derive(Debug)]
@@ -90,7 +90,23 @@ impl<'a> Session<'a> {
 
     /// Reads `path`.
     pub(super) async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T, Refusal> {
-        self.client.send(Method::GET, path, None::<&()>, Patience::Quick).await?.shape()
+        self.get(path).await?.shape()
+    }
+
+    async fn get(&self, path: &str) -> Result<Answer, Refusal> {
+        self.learn_vm_names(self.client.send(Method::GET, path, None::<&()>, Patience::Quick).await).await
+    }
+
+    /// Passes `reply` on, after fetching the VM names that a person needs to read it.
+    async fn learn_vm_names(&self, reply: Result<Answer, Refusal>) -> Result<Answer, Refusal> {
+        if self.is_brief() {
+            let text = match &reply {
+                Ok(answer) => String::from_utf8_lossy(&answer.line()).into_owned(),
+                Err(refusal) => refusal.to_string(),
+            };
+            Box::pin(self.console.style.vm_names.fetch_for(&text, &self.client)).await;
+        }
+        reply
     }
 
     /// Whether answers are printed as text, not as JSON.
@@ -105,7 +121,7 @@ impl<'a> Session<'a> {
 
     /// Reads `path` and prints it.
     pub(super) async fn read<T: DeserializeOwned + ToText>(&mut self, path: &str) -> Result<(), Ended> {
-        let answer = self.client.send(Method::GET, path, None::<&()>, Patience::Quick).await?;
+        let answer = self.get(path).await?;
         self.print::<T>(&answer)
     }
 
@@ -159,7 +175,8 @@ impl<'a> Session<'a> {
     ) -> Result<Answer, Ended> {
         let (client, in_background) =
             (self.client.clone(), method != Method::GET && matches!(patience, Patience::Waiting(_)));
-        Ok(self.wait_for(client.send(method, path, body, patience), in_background, doing).await??)
+        let reply = self.wait_for(client.send(method, path, body, patience), in_background, doing).await?;
+        Ok(self.learn_vm_names(reply).await?)
     }
 
     /// From now on, the progress line is what `line` makes of the answer of `route`, if anything.

@@ -3,11 +3,13 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
+use crate::vm_names::VmNames;
+
 /// A time as the agent writes it.
 const UTC: &str = "2026-01-01T00:00:00.000Z";
 
 /// What a pipe gets, and what a terminal gets instead.
-const PLAIN_HEADINGS: [(&str, &str); 8] = [
+const PLAIN_HEADINGS: [(&str, &str); 10] = [
     ("NODE", "HOST"),
     ("CLUSTER", "SITE"),
     ("TICKS", "POINTS"),
@@ -15,7 +17,9 @@ const PLAIN_HEADINGS: [(&str, &str); 8] = [
     ("nodes", "hosts"),
     ("cluster", "site"),
     ("replica cluster", "replica site"),
-    ("initial copy starts", "first copy starts"),
+    ("ROOM ON", "SPACE ON"),
+    ("exposure", "RPO"),
+    ("first copy", "initial replication"),
 ];
 
 /// The default is that of a pipe.
@@ -25,13 +29,19 @@ pub(super) struct Style {
     pub width: Option<usize>,
     /// The zone in which times are shown.
     pub zone: Option<TimeZone>,
+    /// The names that replace UUIDs in suggested commands.
+    pub vm_names: VmNames,
 }
 
 impl Style {
     /// For the terminal at standard output; 80 columns if it reports no width.
     pub(super) fn of_terminal() -> Self {
         let columns = rustix::termios::tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col);
-        Self { width: Some(if columns == 0 { 80 } else { columns.into() }), zone: Some(TimeZone::system()) }
+        Self {
+            width: Some(if columns == 0 { 80 } else { columns.into() }),
+            zone: Some(TimeZone::system()),
+            ..Self::default()
+        }
     }
 
     /// Whether the short form is shown: on a terminal, without `--wide`.
@@ -58,7 +68,7 @@ impl Style {
     /// `label` and `text`, wrapped with a hanging indent. Words and `commands` stay whole, so that they can be copied;
     /// one that is too long gets less indent.
     pub(super) fn paragraph(&self, label: &str, text: &str) -> String {
-        let (text, indent) = (self.times(text), label.chars().count());
+        let (text, indent) = (self.times(&self.vm_names.substitute(text)), label.chars().count());
         let Some(width) = self.width else { return format!("{}\n", format!("{label}{text}").trim_end()) };
         let (mut out, mut used, mut quoted) = (label.to_owned(), indent, false);
         let ends_word = |letter: char| {
@@ -85,7 +95,7 @@ mod tests {
 
     #[test]
     fn words_and_commands_stay_whole() {
-        let style = Style { width: Some(22), zone: None };
+        let style = Style { width: Some(22), ..Style::default() };
         assert_eq!(
             style.paragraph("to do: ", "if it is down, run `landfall vm list` now"),
             "to do: if it is down,\n       run\n    `landfall vm list`\n       now\n"
@@ -94,7 +104,7 @@ mod tests {
 
     #[test]
     fn only_a_time_that_is_a_whole_word_becomes_local() {
-        let style = Style { width: None, zone: TimeZone::get("Europe/Berlin").ok() };
+        let style = Style { zone: TimeZone::get("Europe/Berlin").ok(), ..Style::default() };
         let text = format!("since {UTC}; {UTC}.raw /{UTC}");
         assert_eq!(style.times(&text), format!("since 2026-01-01 01:00:00 CET; {UTC}.raw /{UTC}"));
         assert_eq!(Style::default().times(&text), text);

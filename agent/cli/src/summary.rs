@@ -7,6 +7,7 @@ use landfall_proto::id::VmId;
 
 use crate::style::Style;
 use crate::table::printable;
+use crate::vm_names::is_plain_word;
 
 /// A few sentences, each with its label.
 #[derive(Debug)]
@@ -46,8 +47,7 @@ impl Summary {
 /// The VM in a suggested command: as it was typed if a shell takes that as one plain word, else its UUID.
 pub(super) fn vm_argument(typed: &VmSelector, uuid: VmId) -> String {
     let typed = typed.to_string();
-    let is_plain = !typed.starts_with('-') && typed.chars().all(|c| c.is_alphanumeric() || "._-".contains(c));
-    if is_plain { typed } else { uuid.to_string() }
+    if is_plain_word(&typed) { typed } else { uuid.to_string() }
 }
 
 /// `count` with its noun: 1 host, 2 hosts.

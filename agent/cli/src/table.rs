@@ -1,7 +1,8 @@
 //! Plain text for people: aligned columns, no colour.
 
-use crate::style::Style;
 use std::fmt::Display;
+
+use crate::style::Style;
 
 /// A shape with a text form for people.
 pub(super) trait ToText {
@@ -154,7 +155,7 @@ mod tests {
 
     #[test]
     fn a_terminal_says_host_and_a_pipe_keeps_the_heading_that_scripts_know() {
-        let terminal = Style { width: None, zone: Some(jiff::tz::TimeZone::UTC) };
+        let terminal = Style { zone: Some(jiff::tz::TimeZone::UTC), ..Style::default() };
         let facts = Facts::default().fact("cluster", "node");
         assert_eq!(Table::new(["NODE"]).text(&terminal) + &facts.text(&terminal), "HOST\nsite  node\n");
         let pipe = Style::default();

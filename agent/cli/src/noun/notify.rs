@@ -89,7 +89,7 @@ fn no_recipient(hook: &Path) -> Refusal {
 }
 
 fn with_local_times(notice: Notice) -> Notice {
-    let style = Style { width: None, zone: Some(jiff::tz::TimeZone::system()) };
+    let style = Style { zone: Some(jiff::tz::TimeZone::system()), ..Style::default() };
     let subject = printable(&style.times(&notice.subject)).chars().take(SUBJECT_MAX).collect();
     Notice { subject, text: style.times(&notice.text), ..notice }
 }
@@ -141,7 +141,7 @@ fn message(to: &str, notice: &Notice) -> String {
         let word = |some: &[char]| format!("=?UTF-8?B?{}?=", BASE64.encode(String::from_iter(some).as_bytes()));
         subject = letters.chunks(9).map(word).collect::<Vec<_>>().join("\n ");
     }
-    let lines = Style { width: Some(76), zone: None };
+    let lines = Style { width: Some(76), ..Style::default() };
     let text: String = notice.text.lines().map(|line| lines.paragraph("", line)).collect();
     format!(
         "To: {to}\nSubject: {subject}\nAuto-Submitted: auto-generated\nMIME-Version: 1.0\n\

@@ -102,7 +102,27 @@ impl ToText for SiteEstimate {
                 (self.first_copy_bytes > 0).then(|| format!("{}; {first_copy}", bytes(self.first_copy_bytes))),
             );
         let heading = Summary::of("An estimate, without compression:").text(style);
-        format!("\n{heading}{}\n{}\n{}{notes}", vms.text(style), sums.text(style), hosts.text(style))
+        let verdict = Summary::of(verdict(self)).text(style);
+        format!("\n{heading}{}\n{}\n{}{notes}{verdict}", vms.text(style), sums.text(style), hosts.text(style))
+    }
+}
+
+/// The last line: whether everything fits, or what is short.
+fn verdict(estimate: &SiteEstimate) -> String {
+    let shortage = |host: &HostEstimate| {
+        let missing = host.needed_bytes.checked_sub(host.free_bytes?).filter(|missing| *missing > 0)?;
+        Some(format!("{} needs {} more disk space", host.node.as_ref()?, bytes(missing)))
+    };
+    let mut shortages: Vec<String> = estimate.hosts.iter().filter_map(shortage).collect();
+    if estimate.line_kbit.is_some_and(|kbit| kbit <= estimate.needed_kbit) {
+        shortages.push("the VMs write more than the link can carry".to_owned());
+    }
+    if !shortages.is_empty() {
+        format!("Result: {}.", shortages.join("; "))
+    } else if estimate.hosts.iter().any(|host| host.free_bytes.is_none()) {
+        "Result: replication fits at this site. The free space at the other site is not known.".to_owned()
+    } else {
+        "Result: replication fits.".to_owned()
     }
 }
 
@@ -130,7 +150,7 @@ mod tests {
     fn without_a_counted_vm_there_are_notes_and_no_sums() {
         let mut estimate = SiteEstimate::default();
         estimate.notes.push("p1 does not answer".to_owned());
-        let text = estimate.text(&Style { width: None, zone: None });
+        let text = estimate.text(&Style::default());
         assert!(text.contains("p1 does not answer") && !text.contains("0 B"), "{text}");
     }
 

@@ -17,7 +17,7 @@ use landfall_api::shapes::wait::timed_out;
 use landfall_proto::{Class, Refusal};
 use tokio::time::Instant;
 
-use super::site_text;
+use super::{site_text, vm_brief};
 use crate::codes;
 use crate::session::{Ended, Session};
 use crate::table::{ToText, printable};
@@ -123,11 +123,15 @@ pub(super) async fn first_points(limit: WaitSeconds, session: &mut Session<'_>) 
     let begun = Instant::now();
     loop {
         let vms: Vec<VmStatus> = session.fetch("/v1/vms").await?;
+        session.console().progress("");
         let is_sent = |vm: &&VmStatus| vm.role == VmRole::Primary && vm.replica_cluster.is_some();
         let unsent = vms.iter().filter(is_sent).find(|vm| vm.last_point_at.is_none());
         let Some(vm) = unsent.or(vms.iter().find(|vm| vm.phase == Some(Phase::Reversing))) else { return Ok(()) };
         if begun.elapsed() >= limit.duration() {
             return Err(timed_out("the rule is set", &format!("{} has no recovery point yet", vm.name), limit).into());
+        }
+        if let Some(activity) = vm_brief::activity(vm) {
+            session.console().progress(&format!("{}: {activity}", vm.name));
         }
         tokio::time::sleep(4 * POLL).await;
     }

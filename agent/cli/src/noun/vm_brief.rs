@@ -4,6 +4,7 @@ use landfall_api::shapes::loss;
 use landfall_api::shapes::next::{Need, NextStep, Phase};
 use landfall_api::shapes::vm::{Health, ReplicationState, ReplicationStatistics, VmDetail, VmRole, VmState, VmStatus};
 use landfall_proto::message::control::Consistency;
+use landfall_vm::launching::is_disk_of_guest;
 
 use crate::amount::{bytes, progress, rate, seconds, whole_units};
 use crate::codes;
@@ -107,6 +108,8 @@ pub(super) fn facts(vm: &VmDetail) -> Facts {
         .each("health", has_health(status).then(|| health(status)));
     let way = if status.role == VmRole::Primary { "to" } else { "from" };
     let is_replicated = status.exposure().is_some();
+    let disks = vm.disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
+    let disks: Vec<String> = disks.map(|disk| format!("{} {}", disk.target, bytes(disk.bytes))).collect();
     problems(facts, vm)
         .each("progress", copy(status))
         .each("first copy at", vm.starts_at.filter(|_| status.last_point_at.is_none()))
@@ -127,14 +130,7 @@ pub(super) fn facts(vm: &VmDetail) -> Facts {
         .each("proven", status.proven_at)
         .each("boot order", status.order.filter(|order| *order != 5))
         .each("ready at port", status.port)
-        .each(
-            "disks",
-            (!vm.disks.is_empty()).then(|| {
-                joined(
-                    &vm.disks.iter().map(|disk| format!("{} {}", disk.target, bytes(disk.bytes))).collect::<Vec<_>>(),
-                )
-            }),
-        )
+        .each("disks", (!disks.is_empty()).then(|| joined(&disks)))
         .each("stale disk", &vm.stale_images)
         .each("note", &vm.notes)
 }

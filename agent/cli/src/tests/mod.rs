@@ -18,6 +18,8 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use landfall_api::server::{LocalSocket, serve};
+use landfall_api::shapes::fake::Fake;
 use landfall_proto::Refusal;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -25,8 +27,6 @@ use tokio::sync::oneshot;
 
 use super::{Console, Demo, Hooks, run};
 use crate::style::Style;
-use landfall_api::server::{LocalSocket, serve};
-use landfall_api::shapes::fake::Fake;
 
 /// What a test waits for at most.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -125,7 +125,7 @@ fn start(reader: Reader, stdin: &str, arguments: &[&str], hooks: &Recorded, out:
     let terminal = !matches!(reader, Reader::Script);
     let stdin = Box::new(Cursor::new(stdin.as_bytes().to_vec()));
     let mut console = Console::new(stdin, Box::new(out.clone()), Box::new(err.clone()), (terminal, terminal));
-    console.style = Style { width: matches!(reader, Reader::Terminal).then_some(80), zone: None };
+    console.style = Style { width: matches!(reader, Reader::Terminal).then_some(80), ..Style::default() };
     let arguments = ["landfall"].iter().chain(arguments).map(OsString::from);
     run(arguments, &mut console, hooks)
 }

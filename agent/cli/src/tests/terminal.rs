@@ -1,14 +1,14 @@
 //! The short forms of a terminal, and peers by their names.
 
-use serde_json::json;
-
-use super::*;
-use crate::table::ToText;
 use landfall_api::shapes::next::{Need, NextStep, Phase};
 use landfall_api::shapes::vm::ReplicationState;
 use landfall_api::shapes::{Utc, samples};
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::Side;
+use serde_json::json;
+
+use super::*;
+use crate::table::ToText;
 
 /// Every command that changes something, with words of its summary.
 const CHANGES: &str = "
@@ -41,7 +41,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 fn terminal() -> Style {
-    Style { width: Some(80), zone: None }
+    Style { width: Some(80), ..Style::default() }
 }
 
 fn next(need: Need, sentence: &str) -> Option<NextStep> {

@@ -94,7 +94,19 @@ pub fn estimate(vms: &[CountedVm], line_kbit: Option<u64>, there: Option<&SiteRo
         notes: Vec::new(),
     };
     estimate.notes = notes(&estimate);
+    estimate.notes.extend(preparation_note(vms));
     estimate
+}
+
+/// Estimates how long a host needs to extend its table of zeroes by `bytes`: one slow core takes seven minutes per TiB.
+pub fn preparation_minutes(bytes: u64) -> u64 {
+    bytes.saturating_mul(7).div_ceil(1 << 40)
+}
+
+fn preparation_note(vms: &[CountedVm]) -> Option<String> {
+    let largest = vms.iter().filter(|vm| !vm.is_replicated).max_by_key(|vm| vm.usage.disk_bytes)?;
+    let minutes = preparation_minutes(largest.usage.disk_bytes);
+    (minutes > 1).then(|| format!("{} may wait up to {minutes} min for its initial replication, while each host prepares once for large disks", largest.name))
 }
 
 fn hosts_here(vms: &[CountedVm]) -> Vec<HostEstimate> {
