@@ -61,13 +61,27 @@ impl Write for Screen {
 impl World {
     /// Types `landfall` and `line` at a host whose agent runs. The world may change before the answer comes.
     pub fn call(&self, host: usize, line: &str) -> impl Future<Output = Answer> + use<> {
+        self.call_with(host, line, |console| console)
+    }
+
+    /// Like `call`, with a console that `adjust` has changed.
+    pub fn call_with(
+        &self,
+        host: usize,
+        line: &str,
+        adjust: fn(Console) -> Console,
+    ) -> impl Future<Output = Answer> + use<> {
         let life = self.nodes[host].life.as_ref().expect("the agent runs");
         let (client, mut alive) = (life.client.clone(), life.alive.subscribe());
         let arguments = ["landfall"].into_iter().chain(line.split(' ')).map(Into::into).collect();
         async move {
             let (stdout, stderr) = (Screen::default(), Screen::default());
-            let mut console =
-                Console::new(Box::new(io::empty()), Box::new(stdout.clone()), Box::new(stderr.clone()), (false, false));
+            let mut console = adjust(Console::new(
+                Box::new(io::empty()),
+                Box::new(stdout.clone()),
+                Box::new(stderr.clone()),
+                (false, false),
+            ));
             let code = tokio::select! {
                 biased;
                 _ = alive.changed() => None,

@@ -5,6 +5,7 @@ mod home_images;
 mod hosts;
 mod old_copies;
 mod outages;
+mod output;
 mod parts;
 mod rounds;
 mod runs;

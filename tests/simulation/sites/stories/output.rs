@@ -1,0 +1,129 @@
+//! What an admin reads on a terminal. `LANDFALL_WRITE_DOCS=1` rewrites the snapshot, for review in the diff.
+
+use super::{A_WHILE, DB, ONE_HOST, tell};
+use crate::sites::world::MINUTE;
+use crate::sites::{History, live};
+
+const SNAPSHOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/simulation/sites/stories/tutorial.txt");
+const HOME: usize = 0;
+const AWAY: usize = 1;
+
+/// Hides times, sizes and identifiers, which change with unrelated code, and the alignment that depends on them.
+fn mask(text: &str) -> String {
+    let mask_word = |word| match word {
+        "h1" | "a1" => word,
+        _ if word.contains(|letter: char| letter.is_ascii_digit()) => "#",
+        "KiB" | "MiB" | "GiB" => "B",
+        _ => word,
+    };
+    text.lines().map(|line| line.split_whitespace().map(mask_word).collect::<Vec<_>>().join(" ") + "\n").collect()
+}
+
+impl History {
+    /// Runs commands that change nothing, on a terminal so wide that no line wraps.
+    async fn show(&self, site: usize, lines: &[&str]) -> String {
+        let mut shown = String::new();
+        for line in lines {
+            let answer = self.world.call_with(site, line, |console| console.with_width(1000)).await;
+            shown += &format!(
+                "\n{}# landfall {line}\n{}",
+                self.world.nodes[site].name,
+                mask(&(answer.stdout + &answer.stderr))
+            );
+        }
+        shown
+    }
+
+    /// Runs a command that the ledger must know of.
+    async fn perform(&mut self, site: usize, line: &str) -> String {
+        let answer = self.type_at(site, line, false).await;
+        format!("\n{}# landfall {line} | cat\n{}", self.world.nodes[site].name, mask(&answer.stdout))
+    }
+}
+
+#[test]
+fn the_story_of_the_tutorial_reads_as_its_snapshot() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            let mut story = history.show(HOME, &["status", "vm list"]).await;
+            story += &history.perform(AWAY, "site drill").await;
+            history.pass(A_WHILE).await;
+            story += &history.show(AWAY, &["status"]).await;
+
+            story += "\n(Home loses power.)\n";
+            history.lose(HOME).await;
+            history.pass(3 * MINUTE).await;
+            story += &history.show(AWAY, &["status", "site failover home --dry-run"]).await;
+            story += &history.perform(AWAY, "site failover home.example.com --yes").await;
+            history.pass(MINUTE).await;
+            story += &history.show(AWAY, &["status"]).await;
+
+            story += "\n(Home is back.)\n";
+            history.repair(1, true).await;
+            history.pass(2 * MINUTE).await;
+            story += &history.show(HOME, &["status"]).await;
+            story += &history.show(AWAY, &["status", "site failback --dry-run"]).await;
+            story += &history.perform(AWAY, "site failback --yes").await;
+            history.pass(2 * MINUTE).await;
+            story += &history.show(HOME, &["status"]).await;
+
+            if std::env::var_os("LANDFALL_WRITE_DOCS").is_some() {
+                std::fs::write(SNAPSHOT, &story).unwrap();
+            }
+            assert!(
+                story == std::fs::read_to_string(SNAPSHOT).unwrap(),
+                "the output differs from {SNAPSHOT}:\n{story}"
+            );
+        })
+        .await
+    });
+}
+
+#[test]
+fn both_sites_give_the_same_takeover_verdict() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            if !history.world.ground.is_mounted() {
+                return;
+            }
+            history.world.ground.fill(&history.hypervisors().hosts[AWAY].storage(), true);
+            history.pass(A_WHILE).await;
+            for site in [HOME, AWAY] {
+                let verdict = &history.world.read(site, "site status").await["readiness"][0];
+                assert!(
+                    verdict["verdict"] == "not_ready" && verdict["reasons"].to_string().contains("room_short"),
+                    "{verdict}"
+                );
+            }
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_disk_is_excluded_and_included_while_its_vm_replicates() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            for wrong in
+                ["--exclude vdz", "--exclude machine", "--exclude vda --exclude vdb", "--exclude vdb --include vdb"]
+            {
+                history.expect(HOME, &format!("vm set db {wrong}"), 2).await;
+            }
+            history.expect(AWAY, "vm set db --exclude vdb", 3).await;
+            for (option, is_replicated) in [("--exclude", false), ("--include", true)] {
+                history.expect(HOME, &format!("vm set db {option} vdb"), 0).await;
+                history.pass(MINUTE).await;
+                let state = history.world.state(AWAY).unwrap();
+                let disks = &state.replicas.get(&history.id(DB)).unwrap().vm.disks;
+                assert_eq!(disks.iter().any(|disk| disk.target.as_str() == "vdb"), is_replicated);
+                assert_eq!(history.world.read(HOME, "vm show db").await["health"], "normal");
+            }
+            history.lose(HOME).await;
+            history.pass(2 * MINUTE).await;
+            history.expect(AWAY, "site failover home.example.com --yes", 0).await;
+            history.expect(AWAY, "vm set db --exclude vdb", 3).await;
+            history.end().await;
+        })
+        .await
+    });
+}
