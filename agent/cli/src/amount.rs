@@ -28,7 +28,7 @@ pub(super) const HOUR: u64 = 3600;
 /// `--wait` and `--timeout`, with the default timeout in seconds.
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct Waiting<const DEFAULT: u64> {
-    /// Waits until the work is done. Default: returns once it has begun.
+    /// Wait for the operation to finish. Default: return as soon as it starts.
     #[arg(long)]
     wait: bool,
     #[arg(long, value_name = "DURATION", value_parser = timeout)]

@@ -12,9 +12,9 @@ use crate::console::Format;
 use crate::hooks::Demo;
 use crate::noun;
 
-/// Landfall replicates virtual machines to a second site, and starts them there if their own site fails.
+/// Landfall replicates virtual machines to a second site, and starts them there if the primary site fails.
 ///
-/// A site has one or more hosts, and any of them accepts any command for its site. `landfall status` shows what to do now.
+/// A site consists of one or more hosts. You can run commands on any host of the site. Start with `landfall status`.
 #[derive(Debug, Parser)]
 #[command(
     name = "landfall",
@@ -27,15 +27,15 @@ use crate::noun;
     unreachable.\nData goes to standard output, messages go to standard error. A failure is one JSON object there, \
     unless standard output is a terminal.")]
 pub(super) struct Cli {
-    /// The socket of the agent to ask. Example: --socket /run/landfall/r1.sock
+    /// Path to the agent's socket. Example: --socket /run/landfall/r1.sock
     #[arg(long, global = true, env = "LANDFALL_SOCKET", default_value = "/run/landfall/landfall.sock")]
     #[arg(value_name = "PATH", help_heading = "Global options")]
     pub(super) socket: PathBuf,
-    /// The output format: tables for people, or JSON for scripts. Example: -o json
+    /// Output format. Example: -o json
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
     #[arg(value_name = "FORMAT", help_heading = "Global options")]
     pub(super) output: Format,
-    /// Shows every column, row and finding on a terminal, too. A pipe always gets all of them. Default: off.
+    /// Show all columns, rows and findings on a terminal. Piped output is always complete. Default: off.
     #[arg(long, global = true, help_heading = "Global options")]
     pub(super) wide: bool,
 
@@ -46,130 +46,130 @@ pub(super) struct Cli {
 /// The configuration file of one host.
 #[derive(Debug, Args)]
 pub(super) struct NodeFile {
-    /// The host's configuration file, in TOML. Example: --config /etc/landfall/r1.toml
+    /// Path to the host's configuration file (TOML). Example: --config /etc/landfall/r1.toml
     #[arg(long, value_name = "FILE", default_value = noun::config_new::DEFAULT_FILE)]
     pub(super) config: PathBuf,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Shows in a few lines how this site, its peers and its VMs are, and what to do now.
+    /// Show a summary of this site, its peers and its VMs, and what to do next.
     Status,
-    /// All VMs at once: protect them, drill, fail over and come home.
+    /// Protect, test, fail over or fail back all VMs of a site.
     Site {
         #[command(subcommand)]
         verb: noun::site::Verb,
     },
-    /// Virtual machines and their replication.
+    /// Manage VMs and their replication.
     Vm {
         #[command(subcommand)]
         verb: noun::vm::Verb,
     },
-    /// Recovery points: the states of a VM from which its replica can start.
+    /// Manage recovery points. A recovery point is a saved state from which a VM's replica can start.
     Point {
         #[command(subcommand)]
         verb: noun::point::Verb,
     },
-    /// Failover: test a replica, start it in place of its VM, and bring the VM home.
+    /// Test, fail over or fail back a single VM.
     Failover {
         #[command(subcommand)]
         verb: noun::failover::Verb,
     },
-    /// The IP addresses that a VM gets after a failover.
+    /// Configure the IP addresses that VMs use after a failover.
     Network {
         #[command(subcommand)]
         verb: noun::network::Verb,
     },
-    /// Runs two sites on this machine and shows replication and failover step by step. Exits with 0 only if every
-    /// step succeeded.
+    /// Demonstrate replication and failover with two sites on this machine. Exits with 0 only if every step succeeds.
     Demo(Demo),
-    /// Runs the daemon of a host. It starts the host's VM service if none runs.
+    /// Run the Landfall daemon. Also starts the host's VM service if it is not running.
     Agent {
         #[command(flatten)]
         file: NodeFile,
-        /// Never starts the VM service, because systemd does. Default: off.
+        /// Do not start the VM service (use when systemd manages it). Default: off.
         #[arg(long)]
         no_vm_service: bool,
     },
-    /// Runs only the host's VM service: the process that starts VMs and reads their disks.
+    /// Run only the VM service, which starts VMs and reads their disks.
     VmService(NodeFile),
-    /// The configuration file of a host.
+    /// Create or check a host's configuration file.
     Config {
         #[command(subcommand)]
         verb: noun::config::Verb,
     },
-    /// This site: create, join, inspect, repair or leave it.
+    /// Create, join, inspect, recover or leave a site.
     Cluster {
         #[command(subcommand)]
         verb: noun::cluster::Verb,
     },
-    /// Tokens that admit new hosts.
+    /// Manage join tokens for new hosts.
     Token {
         #[command(subcommand)]
         verb: noun::token::Verb,
     },
-    /// The hosts of this site.
+    /// Manage the hosts of this site.
     Node {
         #[command(subcommand)]
         verb: noun::node::Verb,
     },
-    /// The host that leads this site. It owns the client access point (CAP), at which other sites ask.
+    /// Show or change the site's leader. The leader is the host that serves the client access point (CAP), the name
+    /// that other sites connect to.
     Broker {
         #[command(subcommand)]
         verb: noun::broker::Verb,
     },
-    /// This site's replication settings.
+    /// Show or change site-wide replication settings.
     Settings {
         #[command(subcommand)]
         verb: noun::settings::Verb,
     },
-    /// Which other sites may replicate into this one.
+    /// Control which sites may replicate to this site.
     Authorization {
         #[command(subcommand)]
         verb: noun::authorization::Verb,
     },
-    /// The sites that this one is paired with.
+    /// Manage pairing with other sites.
     Peer {
         #[command(subcommand)]
         verb: noun::peer::Verb,
     },
-    /// The files of replicas, and the space that they take.
+    /// Show the disk usage of replicas, or delete unused ones.
     Storage {
         #[command(subcommand)]
         verb: noun::storage::Verb,
     },
-    /// Events of this agent.
+    /// Show this agent's event log.
     Event {
         #[command(subcommand)]
         verb: noun::event::Verb,
     },
-    /// Checks this host, its site and the paired sites, and says how to fix each fault. Exits with 0 if there is
-    /// none, else with 1.
+    /// Diagnose problems and suggest fixes. Checks this host, its site and all paired sites. Exits with 0 if no
+    /// problems are found, otherwise with 1.
     Doctor(noun::doctor::Doctor),
-    /// Serves a web page for this site on localhost, until Ctrl-C.
+    /// Serve the web interface on localhost. Press Ctrl-C to stop.
     Web {
-        /// The TCP port; 0 takes a free one. Example: --port 8080
+        /// TCP port to listen on; 0 picks a free port. Example: --port 8080
         #[arg(long, value_name = "PORT", default_value = "7446")]
         port: u16,
     },
-    /// Prints the metrics, in Prometheus's text format.
+    /// Print metrics in Prometheus text format.
     Metrics,
-    /// A check for Nagios, Icinga and Checkmk. Exits with 0 for OK, 1 for warning, 2 for critical and 3 for unknown.
+    /// Run a health check for Nagios, Icinga or Checkmk. Exits with 0 (OK), 1 (warning), 2 (critical) or 3 (unknown).
     Check(noun::check::Check),
-    /// Sends alerts by mail and to a hook program, until it is stopped. The package runs it as a service.
+    /// Send alerts by email and to a hook program. Runs until stopped; the package runs it as a service.
     Notify(noun::notify::Notify),
-    /// Prints the names of VMs, hosts or peers that can follow these words.
+    /// Print the VM, host or peer names that complete a command line.
     #[command(hide = true)]
     Names {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         words: Vec<String>,
     },
-    /// Writes the manual pages into a folder.
+    /// Write the man pages to a directory.
     #[command(hide = true)]
     Manual { folder: PathBuf },
-    /// Prints the completion script of a shell. Example: landfall completions bash > /etc/bash_completion.d/landfall
+    /// Print a shell completion script. Example: landfall completions bash > /etc/bash_completion.d/landfall
     Completions {
-        /// The shell.
+        /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
     #[command(hide = true)]

@@ -30,7 +30,7 @@ pub struct Console {
 pub(super) enum Format {
     /// Aligned columns.
     Table,
-    /// The agent's answer on one line.
+    /// The agent's response as one line of JSON.
     Json,
 }
 

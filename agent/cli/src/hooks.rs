@@ -33,19 +33,19 @@ pub trait Hooks {
 /// The options of `landfall demo`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Demo {
-    /// A disk image to replicate, raw or qcow2. The demo works on a copy. Default: an image made for the demo. Example:
-    /// --disk debian.qcow2
+    /// Disk image to replicate (raw or qcow2). The demo works on a copy. Default: a generated image. Example: --disk
+    /// debian.qcow2
     #[arg(long, value_name = "IMAGE")]
     pub disk: Option<PathBuf>,
-    /// Takes less time: smaller disks, shorter intervals. Default: off.
+    /// Run faster, with smaller disks and shorter intervals. Default: off.
     #[arg(long)]
     pub fast: bool,
-    /// Shows a real Linux guest under libvirt and QEMU instead, on hosts in namespaces. Needs root, but no KVM. Default:
-    /// off.
+    /// Use real Linux guests under libvirt and QEMU, on hosts simulated with namespaces. Requires root, but not KVM.
+    /// Default: off.
     #[arg(long, conflicts_with_all = ["disk", "fast"])]
     pub libvirt: bool,
-    /// Keeps two sites running instead, and prints the addresses of their pages. Enter kills the first site, and starts
-    /// it again. With --libvirt, the pages also have proofs of boot and screenshots. Default: off.
+    /// Keep two sites running and print the URLs of their web interfaces. Press Enter to kill or restart the first
+    /// site. With --libvirt, the web interfaces also show boot checks and screenshots. Default: off.
     #[arg(long)]
     pub web: bool,
 }

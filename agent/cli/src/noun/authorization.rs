@@ -22,50 +22,50 @@ use landfall_api::shapes::settings::Settings;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Lists the primaries (other sites or servers) that may replicate into this site.
+    /// List the primaries (other sites or standalone servers) that may replicate to this site.
     List,
-    /// Allows a primary to replicate into this site, or replaces its entry. Existing replicas stay where they are. At a
-    /// test or a failover, a host of kind directory runs the primary's commands; a host of kind libvirt never does.
+    /// Allow a primary site to replicate to this site, or replace its entry. Existing replicas are not moved. During a
+    /// test or failover, hosts of kind `directory` run commands supplied by the primary; libvirt hosts never do.
     Add {
-        /// The name of a paired site, or any CAP, or the FQDN of a standalone server. Text with a dot is a CAP or
-        /// FQDN, and its first label can be *. Example: Home, or *.example.com
+        /// Name of a paired site, CAP of any site, or FQDN of a standalone server. A value that contains a dot is
+        /// treated as a CAP or FQDN, and its first label may be *. Example: Home, or *.example.com
         primary: PeerName<PrimaryPattern>,
-        /// The storage location for its replicas, as named in the hosts' configuration files. Default: default.
+        /// Storage location for the primary's replicas, as named in the hosts' configuration files. Default: default.
         /// Example: --storage ssd
         #[arg(long, value_name = "NAME")]
         storage: Option<StorageName>,
-        /// The trust group of the primary. A replica accepts data only from primaries of its own group. Default:
-        /// DEFAULT. Example: --trust-group tenant-a
+        /// Trust group of the primary. A replica accepts data only from primaries in the same group. Default: DEFAULT.
+        /// Example: --trust-group tenant-a
         #[arg(long, value_name = "NAME")]
         trust_group: Option<TrustGroup>,
-        /// Uses the paths, programs and devices in the primary's libvirt definitions. That makes the primary
-        /// root on this site's hosts, so use it only between two sites of one owner. The primary keeps its storage
-        /// and trust group unless you name others. Also works under allowed_from_any_server. Default: off.
+        /// Allow the paths, programs and devices in the primary's libvirt definitions. This gives the primary root
+        /// access to this site's hosts, so use it only if you own both sites. The storage location and trust group are
+        /// unchanged unless specified. Also works with allowed_from_any_server. Default: off.
         #[arg(long)]
         trusted: bool,
-        /// Withdraws --trusted. The primary keeps its storage and trust group unless you name others. Default: off.
+        /// Revoke --trusted. The storage location and trust group are unchanged unless specified. Default: off.
         #[arg(long, conflicts_with = "trusted")]
         untrusted: bool,
-        /// The most that the primary's replicas may take on one host, or unlimited. Beyond it only this primary's
-        /// replication waits. The rest of the entry stays unless you name it. Default: as before, at first unlimited.
-        /// Example: --quota 500G
+        /// Maximum disk space for the primary's replicas on each host, or `unlimited`. At the limit, replication pauses
+        /// for this primary only. The entry's other options are unchanged unless specified. Default: unchanged
+        /// (initially unlimited). Example: --quota 500G
         #[arg(long, value_name = "SIZE")]
         quota: Option<Quota>,
-        /// The bridges and libvirt networks of this site that the primary's VMs may join, or any, or none. Other
-        /// adapters stay unconnected. The rest of the entry stays unless you name it. Default: as before, at first
-        /// any. Example: --networks br10,br11
+        /// Bridges and libvirt networks at this site that the primary's VMs may connect to, or `any` or `none`.
+        /// Adapters on other networks are left disconnected. The entry's other options are unchanged unless specified.
+        /// Default: unchanged (initially any). Example: --networks br10,br11
         #[arg(long, value_name = "NAMES")]
         networks: Option<Networks>,
     },
-    /// Removes an entry. Replication stops for the VMs that it allowed, and the command lists them. On a terminal it asks
-    /// first if there are any.
+    /// Remove an authorization and list the VMs that stop replicating as a result. On a terminal, prompts for
+    /// confirmation if any VMs are affected.
     Remove {
-        /// The name of a paired site, or the primary as `authorization list` shows it.
+        /// Name of a paired site, or a primary from `authorization list`.
         primary: PeerName<PrimaryPattern>,
-        /// Only lists the VMs whose replication would stop. Default: off.
+        /// List the VMs that would stop replicating, without changing anything. Default: off.
         #[arg(long)]
         dry_run: bool,
-        /// Does not ask. Default: off.
+        /// Do not prompt for confirmation. Default: off.
         #[arg(long, conflicts_with = "dry_run")]
         yes: bool,
     },

@@ -14,11 +14,12 @@ use landfall_api::shapes::cap_address::CapAddressStatus;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Shows the owner of the CAP, since when, its term, and the CAP's IP address if it has one.
+    /// Show the leader (the owner of the CAP), when it took over, its election term, and the CAP's IP address, if any.
     Status,
-    /// Moves the CAP to another host and shows how long no host acted as the owner. A witness cannot own the CAP.
+    /// Make another host the leader (the owner of the CAP), and report how long the site had no leader. A witness
+    /// cannot be the leader.
     Move {
-        /// The new owner. Example: landfall broker move r2
+        /// Host that becomes the leader. Example: landfall broker move r2
         #[arg(value_name = "HOST")]
         node: NodeName,
     },

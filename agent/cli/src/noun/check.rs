@@ -20,8 +20,7 @@ const DEADLINE: Duration = Duration::from_secs(9);
 
 #[derive(Debug, Args)]
 pub(crate) struct Check {
-    /// A finding of `doctor` that does not count, by its code. Repeat the option for more. Default: all count. Example:
-    /// --accept no_loss_survivable
+    /// Ignore the `doctor` finding with this code. Can be repeated. Default: none. Example: --accept no_loss_survivable
     #[arg(long, value_name = "CODE", value_delimiter = ',')]
     accept: Vec<String>,
 }

@@ -25,81 +25,81 @@ use landfall_api::shapes::cluster::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Creates a site with this agent as its only member.
+    /// Create a new site with this host as its only member.
     Init {
-        /// The site's name, by which its peers can refer to it: letters, digits, dots, hyphens, underscores. Example:
-        /// --name Away
+        /// Name that other sites use for this site. May contain letters, digits, dots, hyphens and underscores.
+        /// Example: --name Away
         #[arg(long, value_name = "NAME")]
         name: ClusterName,
-        /// The fully qualified name of the site's client access point (CAP), to which other sites replicate. Default:
-        /// the `fqdn` in this host's file, as for a standalone server. Example: --cap away.example.com
+        /// Fully qualified name of the client access point (CAP), which other sites replicate to. Default: `fqdn` from
+        /// this host's configuration file, as for a standalone server. Example: --cap away.example.com
         #[arg(long, value_name = "FQDN")]
         cap: Option<Fqdn>,
-        /// An IP address of the client access point, with its prefix length. It moves with the owner. Give at most one
-        /// IPv4 and one IPv6 address. Example: --cap-address 10.0.0.50/24,fd00::50/64
+        /// Floating IP address of the CAP, with prefix length. The address follows the site's leader. At most one IPv4
+        /// and one IPv6 address. Example: --cap-address 10.0.0.50/24,fd00::50/64
         #[arg(long, value_name = "ADDRESS/BITS", value_delimiter = ',', num_args = 1, requires = "cap_interface")]
         cap_address: Vec<HostAddress>,
-        /// The network interface that gets this address on the owner. A host's file can name another one
-        /// (cap_interface). Example: --cap-interface eth0
+        /// Network interface for the floating address. A host can override this with cap_interface in its configuration
+        /// file. Example: --cap-interface eth0
         #[arg(long, value_name = "INTERFACE", num_args = 1, requires = "cap_address")]
         cap_interface: Option<InterfaceName>,
     },
-    /// Joins this agent to a site. It is safe to repeat the command if its answer was lost.
+    /// Join this host to an existing site. Safe to repeat if the command got no response.
     Join {
-        /// The token that `landfall token create` printed at that site. `-` reads it from standard input, so that
-        /// `ps` does not show it.
+        /// Token from `landfall token create` at that site. Use `-` to read it from standard input, which hides it from
+        /// `ps`.
         token: String,
     },
-    /// Tells this host where another member is now. Needed only if all hosts got new addresses at the same time: a host
-    /// whose address has changed otherwise finds the others automatically.
+    /// Reconnect this host to its site using another member's new address. Only needed if all hosts changed address at
+    /// the same time; otherwise they reconnect automatically.
     Connect {
-        /// The control address that the other member announces now. Example: landfall cluster connect 10.1.0.12:7443
+        /// Control address that the other member now advertises. Example: landfall cluster connect 10.1.0.12:7443
         address: SocketAddr,
     },
-    /// Shows the site as this agent sees it.
+    /// Show the site's status as seen from this host.
     Status,
-    /// Shows in which order to upgrade the hosts. Exits with 0 if this host may restart now, with 1 if it should wait,
-    /// and with 3 if a restart would cost the majority or the only copy of a replica.
+    /// Show the order in which to upgrade the hosts. Exits with 0 if this host can restart now, 1 if it should wait,
+    /// and 3 if a restart would break quorum or take the only copy of a replica offline.
     Upgrade {
-        /// Only checks: the package does the upgrade. Example: landfall cluster upgrade --check
+        /// Check only; use the package manager to upgrade. Example: landfall cluster upgrade --check
         #[arg(long, required = true)]
         check: bool,
     },
-    /// Restarts the site with this host as its only member. This is the last resort, for a majority that is lost
-    /// for good. The other members must join anew, and changes that only they have are lost. Refused while the site
-    /// has a quorum or another member answers.
+    /// Rebuild the site with this host as its only member. Use as a last resort when a majority of the hosts is
+    /// permanently lost. The other members must rejoin, and changes known only to them are lost. Refused if the site
+    /// has quorum or another member is reachable.
     Recover {
-        /// Confirms that every other member is off for good, and that you accept the losses that --dry-run lists.
-        /// Default: off.
+        /// Confirm that all other members are permanently off, and accept the losses listed by --dry-run. Default: off.
         #[arg(long)]
         yes: bool,
-        /// Only shows what would be lost, and what prevents the recovery. Default: off.
+        /// Show what would be lost and what blocks the recovery, without changing anything. Default: off.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Replaces the site's CA without an interruption. The hosts that issue certificates get the new key, and every
-    /// host gets a new certificate. Peers trust the new CA because the old one signed it. Then the old CA is retired.
+    /// Replace the site's certificate authority (CA) without downtime. Hosts that issue certificates receive the new
+    /// key, and every host receives a new certificate. Peers trust the new CA because the old CA signs it. The old CA
+    /// is then retired.
     RotateCa {
-        /// Only shows what would be done, and what prevents it. Default: off.
+        /// Show the plan and anything that blocks it, without making changes. Default: off.
         #[arg(long)]
         dry_run: bool,
-        /// Ends the current rotation immediately, without the hosts and peers that have not switched to the new CA.
-        /// After 7 days it ends in this way automatically. Default: off.
+        /// Finish the current rotation now, without the hosts and peers that have not switched to the new CA. This
+        /// happens automatically after 7 days. Default: off.
         #[arg(long)]
         finish: bool,
         #[command(flatten)]
         waiting: Waiting<MINUTE>,
     },
-    /// Removes this host from its site: moves its replicas and the CAP to other hosts, removes the member, and sets
-    /// its state aside. The agent then waits for `cluster init` or `cluster join`. Refused if the site would lose
-    /// its quorum, the only copy of a replica or its last host that can own the CAP, or while this host sends VMs.
+    /// Remove this host from its site. Its replicas and the leader role move to other hosts, and its state is archived.
+    /// The agent then waits for `cluster init` or `cluster join`. Refused while this host is replicating its VMs, or if
+    /// the site would lose quorum, the only copy of a replica, or the last host that can be leader.
     Leave {
-        /// Leaves even if the site loses its quorum or the only copy of a replica, or while this host sends VMs, and
-        /// does not wait until replicas are moved. The last host that can own the CAP cannot leave. Default: off.
+        /// Leave without waiting for replicas to move, even if this host is replicating its VMs or the site loses
+        /// quorum or the only copy of a replica. The last host that can be leader still cannot leave. Default: off.
         /// Example: --force
         #[arg(long)]
         force: bool,
-        /// How long to wait until its replicas are moved (s, m, h, d). Default: 1h. Example: --timeout 10m
+        /// Maximum time to wait for the replicas to move (s, m, h, d). Default: 1h. Example: --timeout 10m
         #[arg(long, value_name = "DURATION", value_parser = timeout)]
         timeout: Option<WaitSeconds>,
     },

@@ -13,12 +13,12 @@ use crate::session::Ended;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Writes the file of this host, with this machine's name and address, and makes the folder for replicas.
+    /// Generate a configuration file from this machine's name and address, and create the replica directory.
     New(config_new::New),
-    /// Checks a host's configuration file, or a VM's vm.toml, and prints every fault with its line. Exits with 2 if there
-    /// is one.
+    /// Validate a configuration file or a VM's vm.toml, and print each error with its line number. Exits with 2 if
+    /// there are errors.
     Check {
-        /// The file, or the VM's folder. Example: landfall config check /etc/landfall/r1.toml
+        /// File or VM directory to check. Example: landfall config check /etc/landfall/r1.toml
         #[arg(default_value = DEFAULT_FILE)]
         file: PathBuf,
     },

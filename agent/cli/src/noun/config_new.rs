@@ -25,24 +25,25 @@ const LIBVIRT: &str = "/var/lib/libvirt/qemu";
 
 #[derive(Debug, Args)]
 pub(crate) struct New {
-    /// The file to write; an existing one is never overwritten. Example: landfall config new /etc/landfall/r1.toml
+    /// File to create. An existing file is never overwritten. Example: landfall config new /etc/landfall/r1.toml
     #[arg(default_value = DEFAULT_FILE)]
     file: PathBuf,
-    /// The host's name in its site. Default: the machine's name. Example: --node r1
+    /// Name of this host within its site. Default: the hostname. Example: --node r1
     #[arg(long, value_name = "NAME")]
     node: Option<NodeName>,
-    /// The address under which both sites reach this host. Default: that of the interface with the default route.
-    /// Example: --address 10.0.0.11
+    /// IP address at which both sites can reach this host. Default: the address of the interface with the default
+    /// route. Example: --address 10.0.0.11
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
-    /// The name or address, and the port, at which other sites reach this host behind a router. Data uses the next port.
-    /// Example: --outside hub.example.net:7453
+    /// External name or address and port, if other sites reach this host through NAT. Replication data uses the next
+    /// higher port. Example: --outside hub.example.net:7453
     #[arg(long, value_name = "HOST:PORT")]
     outside: Option<HostPort>,
-    /// What runs the VMs; a witness has none. Default: libvirt if that is installed, else directory. Example: --kind witness
+    /// How this host runs VMs; a witness runs none. Default: libvirt if installed, otherwise directory. Example: --kind
+    /// witness
     #[arg(long, value_name = "KIND", value_parser = ["libvirt", "directory", "witness"])]
     kind: Option<String>,
-    /// The folder for the replicas of other sites. Example: --storage /srv/replicas
+    /// Directory for replicas received from other sites. Example: --storage /srv/replicas
     #[arg(long, value_name = "FOLDER", default_value = "/var/lib/landfall/replicas")]
     storage: PathBuf,
 }

@@ -15,7 +15,7 @@ const DEFAULT_SECONDS: u64 = 10;
 
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
-    /// How long the checks may take (s, m, h). Default: 10s. Example: --timeout 30s
+    /// Time limit for the checks (s, m, h). Default: 10s. Example: --timeout 30s
     #[arg(long, value_name = "DURATION", value_parser = timeout)]
     timeout: Option<WaitSeconds>,
 }

@@ -10,13 +10,13 @@ use landfall_api::shapes::event::{Event, RECENT_DEFAULT, RECENT_MAX};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Prints recent events of this agent, then new ones as they occur. With -o json, each event is one line of JSON.
+    /// Print this agent's recent events, then follow new ones. With -o json, prints one line of JSON per event.
     Tail {
-        /// How many past events to print first, 0 to 1000. Default: 20. Example: --recent 100
+        /// Number of past events to print first (0 to 1000). Default: 20. Example: --recent 100
         #[arg(long, value_name = "COUNT", default_value_t = RECENT_DEFAULT, hide_default_value = true)]
         #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(RECENT_MAX)))]
         recent: u32,
-        /// Ends after the past events. Default: waits for new ones. Example: --no-follow
+        /// Exit after printing past events. Default: follow new events. Example: --no-follow
         #[arg(long)]
         no_follow: bool,
     },

@@ -14,9 +14,9 @@ use crate::table::{Table, ToText};
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// The VM's name, its UUID, or the first 8 digits of that.
+    /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
-    /// Stops them, and removes their unfinished files. Default: off.
+    /// Stop the exports and seeds, and delete their incomplete files. Default: off.
     #[arg(long)]
     stop: bool,
 }

@@ -24,154 +24,157 @@ use crate::table::printable;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Starts a copy of the replica from a recovery point, with its network adapters disconnected. Replication
-    /// continues. Run it at the replica's site.
+    /// Start a test copy of a VM from a recovery point, with its network adapters disconnected. Replication continues.
+    /// Run at the replica site.
     Test {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
         #[command(flatten)]
         point: Chosen,
-        /// Starts a copy of a branch instead, as `failover status` shows it. Default: none. Example: --branch
-        /// 0123456789abcdef0123456789abcdef
+        /// Start a copy of this branch (a saved version of the disks) instead of a recovery point. See `failover
+        /// status` for IDs. Default: none. Example: --branch 0123456789abcdef0123456789abcdef
         #[arg(long, value_name = "ID", conflicts_with_all = ["point", "before", "stop"])]
         branch: Option<String>,
-        /// Ends the test and removes what the copy wrote. --wait then waits at most 1m. Default: off.
+        /// Stop the test and discard the test copy's changes. With this option, --wait waits at most 1m. Default: off.
         #[arg(long, conflicts_with_all = ["point", "before"])]
         stop: bool,
-        /// Starts immediately, even from a point that was never verified. Otherwise such a point is verified first.
-        /// Default: off.
+        /// Start immediately instead of first verifying a recovery point that has never been verified. Default: off.
         #[arg(long, conflicts_with = "stop")]
         skip_verify: bool,
-        /// Only shows what would be done, and what prevents it. Default: off.
+        /// Show the plan and anything that blocks it, without making changes. Default: off.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         waiting: Waiting<START>,
     },
-    /// Moves a VM to the other site without loss: shuts it down, sends its last changes, and starts it there. Run it
-    /// at the site where the VM runs.
+    /// Move a VM to the other site without data loss. Shuts the VM down, sends its final changes and starts it at the
+    /// other site. Run at the site where the VM is running.
     Planned {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
         #[command(flatten)]
         sure: Confirmation,
-        /// Moves the VM although memory is short at the other site. Default: off.
+        /// Move the VM even if the other site does not have enough memory. Default: off.
         #[arg(long)]
         overcommit: bool,
-        /// Only shows what would be done, and what prevents it. Default: off.
+        /// Show the plan and anything that blocks it, without making changes. Default: off.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         waiting: Waiting<HOUR>,
     },
-    /// Starts the replica from a recovery point after the primary was lost. Run it at the replica's site.
+    /// Start a VM's replica from a recovery point after the primary has failed. Run at the replica site.
     Unplanned {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
         #[command(flatten)]
         point: Chosen,
-        /// Starts a copy of a branch instead, as `failover status` shows it. Default: none. Example: --branch
-        /// 0123456789abcdef0123456789abcdef
+        /// Start a copy of this branch (a saved version of the disks) instead of a recovery point. See `failover
+        /// status` for IDs. Default: none. Example: --branch 0123456789abcdef0123456789abcdef
         #[arg(long, value_name = "ID", conflicts_with_all = ["point", "before", "verify_first"])]
         branch: Option<String>,
-        /// Starts a VM that is failed over to this dead host on another one, from its newest point. Default: none.
-        /// Example: --lost-host r2
+        /// Recover a failed-over VM from this failed host by starting it on another host, from its latest recovery
+        /// point. Default: none. Example: --lost-host r2
         #[arg(long, value_name = "HOST", conflicts_with_all = ["point", "before", "branch", "force", "verify_first"])]
         lost_host: Option<NodeName>,
         #[command(flatten)]
         sure: Confirmation,
-        /// Fails over even if the point is damaged, or if the primary still runs, so that the VM runs twice. With
-        /// --point, a VM that is at this site already stops and starts from that point. Default: off.
+        /// Fail over even if the recovery point is damaged, or the primary is still running (split brain: the VM then
+        /// runs at both sites). With --point, a VM that is already at this site is stopped and restarted from that
+        /// point. Default: off.
         #[arg(long)]
         force: bool,
-        /// Starts immediately. Otherwise an unverified point is read back for up to 3 s first. Either way the rest is
-        /// read while the VM runs. Default: off.
+        /// Start immediately instead of first checking an unverified recovery point for up to 3 s. In both cases,
+        /// verification finishes while the VM runs. Default: off.
         #[arg(long)]
         skip_verify: bool,
-        /// Reads the whole point back before the VM starts, which can take hours. Default: off.
+        /// Verify the entire recovery point before starting the VM. This can take hours. Default: off.
         #[arg(long, conflicts_with = "skip_verify")]
         verify_first: bool,
-        /// Only shows what would be done, and what prevents it. Default: off.
+        /// Show the plan and anything that blocks it, without making changes. Default: off.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         waiting: Waiting<START>,
     },
-    /// Makes a failover final and removes the other recovery points of the replica. Run it at the replica's site.
+    /// Make a failover final and delete the replica's other recovery points, except labelled points and those retained
+    /// by keep_days. Run at the replica site.
     Complete {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// Only shows what would be done, and what prevents it. Default: off.
+        /// Show the plan and anything that blocks it, without making changes. Default: off.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Cancels a failover. At the replica's site, it stops the VM, whose writes stay as a branch for a week.
-    /// Then replication continues.
+    /// Cancel a failover and resume replication. At the replica site, this stops the VM and saves its changes as a
+    /// branch for one week.
     Cancel {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
         #[command(flatten)]
         sure: Confirmation,
-        /// Cancels without the host that runs the VM. Use it only if that host does not answer, is lost for good and
-        /// stays off, or has lost its storage. Another copy of the replica then takes over. Only at
-        /// the replica's site. Default: off.
+        /// Cancel without involving the host that runs the VM; another copy of the replica takes over. Use only if that
+        /// host is unreachable, permanently lost and will stay off, or if it has lost its storage. Replica site only.
+        /// Default: off.
         #[arg(long)]
         force: bool,
-        /// Only shows what would be done, and what prevents it. Default: off.
+        /// Show the plan and anything that blocks it, without making changes. Default: off.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         waiting: Waiting<MINUTE>,
     },
-    /// Reverses the direction of replication. The other site makes a replica of the disks that the VM had there, and
-    /// only the differences are sent. Run it at the site where the VM runs now, after a planned or a completed
-    /// failover. On a terminal, --wait also shows the progress until the differences have arrived.
+    /// Reverse the direction of replication. The VM's old disks at the other site become the replica, so only
+    /// differences are sent. Run at the site where the VM is now running, after a planned or completed failover. On a
+    /// terminal, --wait also shows progress until the differences are transferred.
     Reverse {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// Only shows what would be done, and what prevents it. Default: off.
+        /// Show the plan and anything that blocks it, without making changes. Default: off.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         waiting: Waiting<START>,
     },
-    /// Chooses which version (branch) of a VM to keep if both sites have one after an unplanned failover. What the other
-    /// branch wrote is set aside. After `cluster recover`, it also decides which site may run a VM. Run it at either
-    /// site.
+    /// Resolve a split brain, in which both sites have their own version (branch) of a VM after an unplanned failover.
+    /// You choose one version, and the changes in the other are set aside. After `cluster recover`, this also decides
+    /// which site may run a VM. Run at either site.
     Resolve {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// The branch to keep, or the site that may run the VM: `here` is this agent's site, `there` the other
-        /// one. Example: --keep there
+        /// Site that keeps its version and may run the VM: `here` for this site, `there` for the other site. Example:
+        /// --keep there
         #[arg(long, value_name = "here|there", value_parser = side)]
         keep: Side,
         #[command(flatten)]
         sure: Confirmation,
-        /// Only shows what would be done, and what prevents it. Default: off.
+        /// Show the plan and anything that blocks it, without making changes. Default: off.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         waiting: Waiting<RESOLVE>,
     },
-    /// Removes a branch: disks that a cancel, a failback, a restore, `resolve` or the loss of a host has set aside. There
-    /// may be no other copy of this data. `failover status` lists the branches. Run it at the site that has the branch.
+    /// Delete a branch, a version of a VM's disks that was saved after a cancelled failover, a failback, a restore,
+    /// `resolve` or a host failure. This may be the only copy of that data. List branches with `failover status`. Run
+    /// at the site that stores the branch.
     Discard {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// The branch, as `failover status` shows it. Example: --branch 1f6a0c3e5b7d48298d0f4a6c2e18b395
+        /// Branch ID from `failover status`. Example: --branch 1f6a0c3e5b7d48298d0f4a6c2e18b395
         #[arg(long, value_name = "BRANCH")]
         branch: String,
         #[command(flatten)]
         sure: Confirmation,
-        /// Only shows what would be done, and what prevents it. Default: off.
+        /// Show the plan and anything that blocks it, without making changes. Default: off.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Gives the consent that a failback has asked for. It applies until the VM is home. Run it at the VM's home.
+    /// Approve an action that a failback is waiting for. The approval lasts until the VM has failed back. Run at the
+    /// VM's home site.
     Allow(super::failover_allow::Allow),
-    /// Shows how far a failover is, and what comes next.
+    /// Show the progress of a failover and the next step.
     Status {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
     },
 }

@@ -14,12 +14,13 @@ use crate::table::{ToText, printable};
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("consent").required(true).multiple(true))]
 pub(crate) struct Allow {
-    /// The VM's name, its UUID, or the first 8 digits of that.
+    /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
-    /// An encrypted disk may come home without encryption. Default: off.
+    /// Allow an encrypted disk to fail back without encryption. Default: off.
     #[arg(long, group = "consent")]
     unencrypted: bool,
-    /// The VM's images may be overwritten, although a VM on an unreachable host may use them. Default: off.
+    /// Allow the VM's images to be overwritten, even though a VM on an unreachable host may be using them. Default:
+    /// off.
     #[arg(long, group = "consent")]
     overwrite: bool,
     #[command(flatten)]

@@ -21,49 +21,49 @@ use landfall_api::shapes::vm::VmSelector;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Shows which addresses each adapter of a VM would get if this site started the VM now, and why.
+    /// Show the addresses that each of a VM's adapters would get in a failover to this site, and where they come from.
     Show {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
     },
-    /// Sets the addresses that an adapter gets when this site starts the VM in a failover. A legacy (emulated) adapter
-    /// gets none. New IPv4 settings replace all old ones, and so do IPv6 settings.
+    /// Set the addresses that an adapter gets in a failover to this site. Does not apply to legacy (emulated) adapters.
+    /// New settings replace all existing settings of the same family (IPv4 or IPv6).
     Set {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// The adapter, by hardware address or by its name in `network show`. Example: --adapter net0
+        /// Adapter's MAC address, or its name from `network show`. Example: --adapter net0
         #[arg(long, value_name = "ADAPTER")]
         adapter: String,
-        /// An IPv4 address with its prefix length. Repeat the option for more addresses. Example: --ipv4 10.9.0.5/24
+        /// IPv4 address with prefix length. Can be repeated. Example: --ipv4 10.9.0.5/24
         #[arg(long, value_name = "ADDRESS/BITS", value_parser = ipv4, required_unless_present = "ipv6")]
         ipv4: Vec<HostAddress>,
-        /// An IPv6 address with its prefix length. Repeat the option for more addresses. Example: --ipv6 fd00:9::5/64
+        /// IPv6 address with prefix length. Can be repeated. Example: --ipv6 fd00:9::5/64
         #[arg(long, value_name = "ADDRESS/BITS", value_parser = ipv6)]
         ipv6: Vec<HostAddress>,
-        /// A default gateway, in the subnet of one of the addresses. At most five for IPv4 and five for IPv6. Example:
+        /// Default gateway; must be in the subnet of one of the addresses. Up to five each for IPv4 and IPv6. Example:
         /// --gateway 10.9.0.1
         #[arg(long, value_name = "ADDRESS", value_parser = ip)]
         gateway: Vec<IpAddr>,
-        /// A name server. At most three for IPv4 and three for IPv6. Example: --dns 10.9.0.53
+        /// DNS server. Up to three each for IPv4 and IPv6. Example: --dns 10.9.0.53
         #[arg(long, value_name = "ADDRESS", value_parser = ip)]
         dns: Vec<IpAddr>,
     },
-    /// Removes the failover addresses of an adapter. It then gets its addresses from a mapping rule or from the
+    /// Clear an adapter's failover addresses. The adapter then gets its addresses from a mapping rule or from the
     /// primary.
     Clear {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// The adapter, by hardware address or by its name in `network show`. Example: --adapter net0
+        /// Adapter's MAC address, or its name from `network show`. Example: --adapter net0
         #[arg(long, value_name = "ADAPTER")]
         adapter: String,
-        /// Removes only the IPv4 addresses. Default: removes both families.
+        /// Clear only the IPv4 addresses. Default: both families.
         #[arg(long)]
         ipv4: bool,
-        /// Removes only the IPv6 addresses. Default: removes both families.
+        /// Clear only the IPv6 addresses. Default: both families.
         #[arg(long)]
         ipv6: bool,
     },
-    /// Rules that map a peer's subnets to subnets of this site.
+    /// Manage rules that map a peer's subnets to this site's subnets.
     Map {
         #[command(subcommand)]
         verb: MapVerb,
@@ -72,30 +72,30 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MapVerb {
-    /// Lists the rules of all peers.
+    /// List the mapping rules for all peers.
     List,
-    /// Adds a rule: an address in the peer's subnet FROM becomes the address in TO with the same host bits.
+    /// Add a rule that maps addresses in the peer's subnet FROM to the subnet TO, keeping the host bits.
     Add {
-        /// The peer's subnet. Example: 10.1.0.0/16
+        /// Subnet at the peer site. Example: 10.1.0.0/16
         from: Subnet,
-        /// The subnet of this site, with the same prefix length. Example: 10.9.0.0/16
+        /// Subnet at this site, with the same prefix length. Example: 10.9.0.0/16
         to: Subnet,
-        /// A gateway for the guests in whose subnet it is. Repeat the option for more subnets. Default: each guest's own,
-        /// with the same host bits. Example: --gateway 10.9.0.1
+        /// Gateway for guests in the same subnet as this address. Repeat for other subnets. Default: each guest's own
+        /// gateway, mapped with the same host bits. Example: --gateway 10.9.0.1
         #[arg(long, value_name = "ADDRESS", value_parser = ip)]
         gateway: Vec<IpAddr>,
-        /// A name server for the guests; at most three. Default: each guest's own. Example: --dns 10.9.0.53
+        /// DNS server for the guests (up to three). Default: each guest's own servers. Example: --dns 10.9.0.53
         #[arg(long, value_name = "ADDRESS", value_parser = ip)]
         dns: Vec<IpAddr>,
-        /// The peer's name or CAP. Default: the only peer. Example: --peer Home
+        /// Name or CAP of the paired site. Default: the only peer. Example: --peer Home
         #[arg(long, value_name = "CAP")]
         peer: Option<PeerName>,
     },
-    /// Removes a rule.
+    /// Remove a mapping rule.
     Remove {
-        /// The peer's subnet, as `network map list` shows it.
+        /// Subnet at the peer site, from `network map list`.
         from: Subnet,
-        /// The peer's name or CAP. Default: the only one that has the rule. Example: --peer Home
+        /// Name or CAP of the paired site. Default: the only peer with this rule. Example: --peer Home
         #[arg(long, value_name = "CAP")]
         peer: Option<PeerName>,
     },

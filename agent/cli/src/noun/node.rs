@@ -17,40 +17,40 @@ use crate::table::{Facts, Table, ToText, or_dash, printable, word};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Lists the hosts with their state, replicas and free space.
+    /// List hosts with their state, replicas and free disk space.
     List,
-    /// Shows one host in detail.
+    /// Show details of a host.
     Show {
-        /// The host's name. Example: landfall node show r1
+        /// Host name. Example: landfall node show r1
         #[arg(value_name = "HOST")]
         node: NodeName,
     },
-    /// Moves the CAP and the replicas of a host to other hosts, one replica after the other. The host gets no new
-    /// replicas. Without --restart, VMs that run there stay. With --wait it returns once no replica depends on the host, and says
-    /// whether the host may be switched off.
+    /// Prepare a host for maintenance. Moves the leader role and the host's replicas, one at a time, to other hosts,
+    /// and places no new replicas on it. Running VMs move only with --restart. With --wait, returns when no replica
+    /// depends on the host, and reports whether it is safe to power off.
     Drain {
-        /// The host's name. Example: landfall node drain r2 --wait
+        /// Host name. Example: landfall node drain r2 --wait
         #[arg(value_name = "HOST")]
         node: NodeName,
-        /// Shuts the failed-over VMs of the host down, and starts them on other hosts without loss. Default: off.
+        /// Shut down the host's failed-over VMs and start them on other hosts, without data loss. Default: off.
         #[arg(long)]
         restart: bool,
-        /// With --restart: starts them although memory is short. Default: off.
+        /// With --restart, start the VMs even if there is not enough memory. Default: off.
         #[arg(long, requires = "restart")]
         overcommit: bool,
         #[command(flatten)]
         waiting: Waiting<HOUR>,
     },
-    /// Ends a drain, or the quarantine of a host that failed repeatedly: the host can get new replicas again. Replicas
-    /// that were moved away stay where they are.
+    /// Let a host accept new replicas again after a drain, or after it was quarantined for repeated failures. Replicas
+    /// are not moved back.
     Restore {
-        /// The host's name. Example: landfall node restore r2
+        /// Host name. Example: landfall node restore r2
         #[arg(value_name = "HOST")]
         node: NodeName,
     },
-    /// Removes a member for good. Its key is refused immediately, and its replicas move to other hosts.
+    /// Permanently remove a host from the site. Its key is revoked immediately, and its replicas move to other hosts.
     Remove {
-        /// The host's name. Example: landfall node remove r2 --wait
+        /// Host name. Example: landfall node remove r2 --wait
         #[arg(value_name = "HOST")]
         node: NodeName,
         #[command(flatten)]

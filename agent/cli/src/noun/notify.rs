@@ -30,11 +30,11 @@ const SUBJECT_MAX: usize = 200;
 
 #[derive(Debug, Args)]
 pub(crate) struct Notify {
-    /// Delivers one test notice and ends. Default: off.
+    /// Send one test alert and exit. Default: off.
     #[arg(long)]
     test: bool,
-    /// The program that gets each notice, if it exists: the subject as its argument, the text on its input, and both as
-    /// JSON in LANDFALL_NOTICE. Example: --hook /usr/local/bin/page-me
+    /// Program to run for each alert, if the file exists. It receives the subject as an argument, the text on standard
+    /// input, and both as JSON in LANDFALL_NOTICE. Example: --hook /usr/local/bin/page-me
     #[arg(long, value_name = "PROGRAM", default_value = "/etc/landfall/notify")]
     hook: PathBuf,
 }

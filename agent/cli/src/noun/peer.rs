@@ -22,44 +22,45 @@ use landfall_api::shapes::vm::VmStatus;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Creates a pairing code and prints it. The code is a secret and pairs one site.
+    /// Create and print a pairing code. The code is valid for one site; keep it secret.
     Invite {
-        /// How long the code is valid (s, m, h, d; at most 7d). Default: 1h. Example: --ttl 15m
+        /// Lifetime of the code (s, m, h, d; at most 7d). Default: 1h. Example: --ttl 15m
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         ttl: Option<Duration>,
-        /// The site that uses the code may replicate into the storage location `default`, and replication is enabled
-        /// here. Default: off.
+        /// Also enable replication to this site, and allow the invited site to replicate to the storage location
+        /// `default`. Default: off.
         #[arg(long)]
         authorize: bool,
     },
-    /// Pairs this site with the site that created the code. Each then knows the other's CA, CAP and addresses.
+    /// Pair this site with the site that created the code. The sites exchange their CAs, CAPs and addresses.
     Accept {
-        /// The code that `landfall peer invite` printed at the other site. `-` reads it from standard input, so that
-        /// `ps` does not show it.
+        /// Code from `landfall peer invite` at the other site. Use `-` to read it from standard input, which hides it
+        /// from `ps`.
         code: String,
-        /// The other site may replicate into the storage location `default`, and replication is enabled here. VMs need
-        /// that to come home. Default: off.
+        /// Also enable replication to this site, and allow the other site to replicate to the storage location
+        /// `default`. Failback requires this permission. Default: off.
         #[arg(long)]
         authorize: bool,
         #[command(flatten)]
         waiting: Waiting<MINUTE>,
     },
-    /// Tells this site where a host of a paired site is now. Needed only if neither site can reach the
-    /// other at the addresses that it knows: otherwise they notify each other automatically.
+    /// Reconnect to a paired site at a new address. Only needed if neither site can reach the other at its known
+    /// addresses; otherwise addresses are updated automatically.
     Connect {
-        /// The peer's name or CAP.
+        /// Name or CAP of the paired site.
         cap: PeerName,
-        /// The name or IP address, and the control port, at which a host of the peer answers now. If UDP does not pass,
-        /// TCP is tried at that port and at 443. Example: landfall peer connect Home 10.1.0.11:7443
+        /// Current name or IP address and control port of one of the peer's hosts. If UDP is blocked, TCP is tried on
+        /// that port and on 443. Example: landfall peer connect Home 10.1.0.11:7443
         address: HostPort,
     },
-    /// Lists the sites that this one is paired with.
+    /// List paired sites.
     List,
-    /// Removes a peer. Its hosts are refused immediately, and replication with it stops. On a terminal it asks first.
+    /// Unpair a site. Its hosts are rejected immediately, and replication with it stops. Prompts for confirmation on a
+    /// terminal.
     Remove {
-        /// The peer's name or CAP. Example: landfall peer remove Home
+        /// Name or CAP of the paired site. Example: landfall peer remove Home
         cap: PeerName,
-        /// Does not ask. Default: off.
+        /// Do not prompt for confirmation. Default: off.
         #[arg(long)]
         yes: bool,
     },

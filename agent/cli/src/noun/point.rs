@@ -25,67 +25,70 @@ use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Lists the recovery points of a VM, oldest first, and how far back its trail reaches.
+    /// List a VM's recovery points, oldest first, and the period that its rewind journal covers.
     List(Listing),
-    /// Takes a recovery point now, application-consistent if the guest has an agent. It stays for a week beside all
-    /// others. Run it at the site that runs the VM.
+    /// Create a recovery point now. The point is application-consistent if the VM has a guest agent. By default it is
+    /// kept for one week, in addition to normal retention. Run at the site where the VM is running.
     Create(Creation),
-    /// Writes each disk of a recovery point to a raw image, such as DIR/vda.raw, and verifies it against the point's
-    /// root hash. DIR is a folder of the host that receives the replica, which the answer names.
+    /// Export each disk of a recovery point as a raw image, such as DIR/vda.raw, and verify it against the point's root
+    /// hash. DIR is on the replica host, which is named in the output.
     Export {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
         #[command(flatten)]
         point: Chosen,
-        /// A branch instead of a point, as `failover status` shows it. No hash covers what a VM wrote there. Default:
-        /// none. Example: --branch 0123456789abcdef0123456789abcdef
+        /// Export this branch from `failover status` instead of a recovery point. Data that the VM wrote to the branch
+        /// has no hashes and cannot be verified. Default: none. Example: --branch 0123456789abcdef0123456789abcdef
         #[arg(long, value_name = "ID", conflicts_with_all = ["point", "before"])]
         branch: Option<String>,
-        /// How long to wait at most (s, m, h, d). Default: no limit. Example: --timeout 2h
+        /// Maximum time to wait (s, m, h, d). Default: no limit. Example: --timeout 2h
         #[arg(long, value_name = "DURATION", value_parser = timeout)]
         timeout: Option<WaitSeconds>,
-        /// The folder. It is created if it is missing. An existing image is never overwritten.
+        /// Destination directory, created if missing. Existing images are never overwritten.
         dir: PathBuf,
     },
-    /// Reads a recovery point on every host that has it, and verifies every byte against its hashes. Without --wait it
-    /// only starts the work. Run it again to see the progress.
+    /// Verify every byte of a recovery point against its hashes, on every host that stores it. Without --wait,
+    /// verification runs in the background; repeat the command to see its progress.
     Verify {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// The point, by its number in `point list`. Default: the newest. Example: --point 41
+        /// Recovery point number from `point list`. Default: the latest. Example: --point 41
         #[arg(long, value_name = "POINT")]
         point: Option<u64>,
         // Enough for a terabyte at 100 MB/s.
         #[command(flatten)]
         waiting: Waiting<{ 3 * HOUR }>,
     },
-    /// Lists a file or folder of the guest in a recovery point, or copies it out. It needs `guestfish` on the host that
-    /// receives the replica, whose kernel never mounts the guest's file system.
+    /// List or extract guest files from a recovery point. Requires `guestfish` on the replica host. The host's kernel
+    /// never mounts the guest's file system.
     Files {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// The path in the guest, such as /etc/fstab.
+        /// File or directory in the guest, such as /etc/fstab.
         path: String,
-        /// A folder of that host to copy it into. A folder of the guest becomes a tar archive. Default: it is only listed.
+        /// Destination directory on the replica host. A guest directory is extracted as a tar archive. Default: list
+        /// only.
         dir: Option<PathBuf>,
         #[command(flatten)]
         point: Chosen,
-        /// The file system that PATH begins at. Default: the guest's root. Example: --file-system /dev/sdb1
+        /// Guest file system that contains PATH. Default: the guest's root file system. Example: --file-system
+        /// /dev/sdb1
         #[arg(long, value_name = "DEVICE")]
         file_system: Option<String>,
     },
-    /// Removes recovery points from every host of this site, to free room. Kept points go too. The newest one stays.
+    /// Delete recovery points from all hosts of this site to free disk space, even points retained by keep_days. The
+    /// latest point is never deleted.
     Remove(Removal),
-    /// Shows which bytes of each disk differ between two recovery points, in blocks of 4 KiB.
+    /// Show the byte ranges of each disk that differ between two recovery points, in 4 KiB blocks.
     Diff {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// The first point, by its number in `point list`.
+        /// Number of the first recovery point, from `point list`.
         from: u64,
-        /// The second point.
+        /// Number of the second recovery point.
         to: u64,
-        /// How many ranges to list at most, over all disks. Further ranges are only counted. Default: 100. Example:
-        /// --limit 1000
+        /// Maximum number of ranges to list across all disks. The rest are only counted. Default: 100. Example: --limit
+        /// 1000
         #[arg(long, value_name = "COUNT", default_value_t = RANGES_LISTED, hide_default_value = true)]
         limit: u32,
     },

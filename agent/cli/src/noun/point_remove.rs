@@ -18,18 +18,19 @@ use crate::table::{Facts, ToText, joined};
 
 #[derive(Debug, Args)]
 pub(crate) struct Removal {
-    /// The VM's name, its UUID, or the first 8 digits of that.
+    /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
-    /// A point, by its number in `point list`. It can be given several times. Default: none. Example: --point 41
+    /// Recovery point number from `point list`. Can be repeated. Default: none. Example: --point 41
     #[arg(long, value_name = "POINT", value_delimiter = ',', required_unless_present = "older_than")]
     point: Vec<u64>,
-    /// All points that arrived here so long ago or earlier. Default: none. Example: --older-than 7d
+    /// Delete all recovery points that this site received at least this long ago. Default: none. Example: --older-than
+    /// 7d
     #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with = "point")]
     older_than: Option<Duration>,
-    /// Only shows which points are meant. Default: off.
+    /// List the matching recovery points without deleting them. Default: off.
     #[arg(long)]
     dry_run: bool,
-    /// Does not ask. Default: off.
+    /// Do not prompt for confirmation. Default: off.
     #[arg(long)]
     yes: bool,
 }

@@ -33,10 +33,10 @@ pub(super) fn at(vm: &VmSelector, rest: &[&str]) -> String {
 /// Which point a command takes.
 #[derive(Debug, Args)]
 pub(crate) struct Chosen {
-    /// The point, by its number in `point list`. Default: the newest. Example: --point 41
+    /// Recovery point number from `point list`. Default: the latest. Example: --point 41
     #[arg(long, value_name = "POINT")]
     point: Option<u64>,
-    /// The newest point that had arrived by this time. Default: now. Example: --before 14:03:20
+    /// Use the latest point received at or before this time. Default: now. Example: --before 14:03:20
     #[arg(long, value_name = "TIME", value_parser = past, conflicts_with = "point")]
     before: Option<Utc>,
 }
@@ -59,13 +59,13 @@ impl Chosen {
 
 #[derive(Debug, Args)]
 pub(crate) struct Listing {
-    /// The VM's name, its UUID, or the first 8 digits of that.
+    /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
-    /// Lists its rewind points instead, from this time on, with the bytes that each has changed. Default: the recovery points.
+    /// List rewind points starting at this time, with the bytes changed by each. Default: list recovery points.
     /// Example: --from 14:00
     #[arg(long, value_name = "TIME", value_parser = past)]
     from: Option<Utc>,
-    /// The same up to this time. Default: now. Example: --to 14:10
+    /// List rewind points up to this time. Default: now. Example: --to 14:10
     #[arg(long, value_name = "TIME", value_parser = past)]
     to: Option<Utc>,
 }
@@ -204,12 +204,12 @@ impl ToText for TrailStatus {
 
 #[derive(Debug, Args)]
 pub(crate) struct Creation {
-    /// The VM's name, its UUID, or the first 8 digits of that.
+    /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
-    /// What `point list` calls it. Default: "on request". Example: --label "before the update"
+    /// Label to show in `point list`. Default: "on request". Example: --label "before the update"
     #[arg(long, value_name = "TEXT", default_value = "on request", hide_default_value = true)]
     label: String,
-    /// For how long it stays, up to 90d. Default: 7d. Example: --keep 30d
+    /// How long to keep the recovery point (at most 90d). Default: 7d. Example: --keep 30d
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     keep: Option<Duration>,
 }

@@ -16,23 +16,23 @@ use landfall_api::shapes::vm::VmSelector;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Writes the VM's disks, frozen at one instant, to a folder on the host that has the VM. Carry that folder to the
-    /// replica's site.
+    /// Export a point-in-time copy of the VM's disks to a directory on the VM's host, for transport to the replica
+    /// site.
     Export(SeedArguments),
-    /// Makes the replica from an exported folder, which must be on the host that receives the replica. Then only what
-    /// has changed since the export is sent.
+    /// Create the replica from an exported directory, which must be on the replica host. Afterwards, only changes made
+    /// since the export are sent.
     Import(SeedArguments),
 }
 
 /// The arguments of both verbs.
 #[derive(Debug, Args)]
 pub(crate) struct SeedArguments {
-    /// The VM's name, its UUID, or the first 8 digits of that.
+    /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
-    /// How long to wait at most (s, m, h, d). Default: no limit. Example: --timeout 2h
+    /// Maximum time to wait (s, m, h, d). Default: no limit. Example: --timeout 2h
     #[arg(long, value_name = "DURATION", value_parser = timeout)]
     timeout: Option<WaitSeconds>,
-    /// The folder. An export creates it if it is missing, and never overwrites an existing file.
+    /// Seed directory. An export creates it if missing, and never overwrites existing files.
     dir: PathBuf,
 }
 

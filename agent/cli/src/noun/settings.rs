@@ -18,24 +18,26 @@ use landfall_api::shapes::settings::{Settings, SettingsRevision, SettingsSet};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Shows every setting with its value, and the revision.
+    /// Show all settings and the current revision.
     Show,
-    /// Changes settings for the whole site. If one value is refused, none is changed.
+    /// Change site-wide settings. If any value is rejected, nothing is changed.
     Set {
-        /// Refuses the change if the settings have changed since this revision. Default: no check. Example: --expect 12
+        /// Fail if the settings have changed since this revision. Default: no check. Example: --expect 12
         #[arg(long, value_name = "REV")]
         expect: Option<u64>,
         #[command(flatten)]
         waiting: Waiting<MINUTE>,
-        /// New values; KEY= returns a setting to its default. Example: replication_enabled=true node_down_after=10s
+        /// Settings to change; KEY= resets a setting to its default. Example: replication_enabled=true
+        /// node_down_after=10s
         #[arg(required = true, value_name = "KEY=VALUE", value_parser = assignment)]
         settings: Vec<(String, Option<String>)>,
     },
-    /// Lists the retained revisions, oldest first, with the time and the author of each change.
+    /// List retained revisions, oldest first, with the time and author of each change.
     History,
-    /// Prints each change as it occurs, as one line of JSON: `change`, `settings` (all of them) or `resync`.
+    /// Follow changes to the settings. Prints one line of JSON for each: `change`, `settings` (the full set) or
+    /// `resync`.
     Watch {
-        /// Starts after this revision. Default: starts with all current settings. Example: --from 12
+        /// Start after this revision. Default: start with all current settings. Example: --from 12
         #[arg(long, value_name = "REV")]
         from: Option<u64>,
     },

@@ -20,21 +20,24 @@ use crate::session::{Ended, Session};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Replicates every VM of this site, and every new one ten minutes after it appears. `vm disable` exempts a VM.
+    /// Replicate all VMs of this site. New VMs are added ten minutes after they appear. Use `vm disable` to exclude a
+    /// VM.
     Protect(Protect),
-    /// Starts the VMs of a lost site here, in boot order. At that site itself, it moves them to the other one without loss
-    /// and replicates them back. Ctrl-C stops only the display: the same command watches again, and retries what failed.
+    /// Fail over all VMs of a site, in boot order. Run at the replica site to start the VMs of a failed site. Run at
+    /// the VMs' own site to move them to the other site without data loss and reverse replication. Ctrl-C stops only
+    /// the progress display; repeat the command to reattach and retry anything that failed.
     Failover {
-        /// The site that the VMs leave, by its name or its CAP.
+        /// Name or CAP of the site to fail over from.
         #[arg(required_unless_present = "lost_host")]
         site: Option<String>,
-        /// Starts the failed-over VMs of this dead host on the other hosts, from their newest points. Default: none.
-        /// Example: --lost-host r2
+        /// Recover the failed-over VMs of this failed host by starting them on other hosts, from their latest recovery
+        /// points. Default: none. Example: --lost-host r2
         #[arg(long, value_name = "HOST", conflicts_with_all = ["before", "force", "peer", "skip_verify"])]
         lost_host: Option<NodeName>,
         #[command(flatten)]
         points: Points,
-        /// Starts VMs although they may run at their own site, so that they run twice. Includes --overcommit. Default: off.
+        /// Start VMs even if they may still be running at their own site (split brain). Implies --overcommit. Default:
+        /// off.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -42,25 +45,27 @@ pub(crate) enum Verb {
         #[command(flatten)]
         sure: Confirmation,
     },
-    /// Brings the failed-over VMs home to their own images and definitions. They restart once.
-    /// Run it at either site.
+    /// Return failed-over VMs to their home site, using their original images and definitions. Each VM restarts once.
+    /// Run at either site.
     Failback {
-        /// The only VMs to bring home, by name or UUID. Default: all.
+        /// Names or UUIDs of the VMs to fail back. Default: all.
         #[arg(value_name = "VM")]
         vms: Vec<VmSelector>,
-        /// When the VMs restart, at most seven days from now. Default: as soon as all are ready. Example: --start 22:00
+        /// Time at which to restart the VMs, up to seven days ahead. Default: as soon as all are ready. Example:
+        /// --start 22:00
         #[arg(long, value_name = "TIME", value_parser = moment::coming)]
         start: Option<Utc>,
-        /// The paired site that becomes their home, if theirs is gone. Default: their home. Example: --to New-Home
+        /// Paired site to use as the VMs' new home, if the original site is gone. Default: the original site. Example:
+        /// --to New-Home
         #[arg(long, value_name = "CAP")]
         to: Option<PeerName>,
-        /// A VM of this site that goes along, and gets the same home. Repeat the option for more. Default: none. Example:
-        /// --with wiki
+        /// Also move this VM, which belongs to this site, to the same home site. Can be repeated. Default: none.
+        /// Example: --with wiki
         #[arg(long, value_name = "VM")]
         with: Vec<VmSelector>,
         #[command(flatten)]
         flags: site_run::FailbackFlags,
-        /// The same as --overcommit. Default: off.
+        /// Same as --overcommit. Default: off.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -68,50 +73,52 @@ pub(crate) enum Verb {
         #[command(flatten)]
         sure: Confirmation,
     },
-    /// Makes this site the home of the VMs that have come from another one, which is gone for good. Their failovers become
-    /// final.
+    /// Make this site the home of VMs that failed over from a permanently lost site. Their failovers become final.
     Adopt(site_adopt::Adopt),
-    /// Starts copies of all replicas in boot order, on a network that reaches nothing else, and proves that they boot.
-    /// Replication goes on.
+    /// Test disaster recovery. Starts copies of all replicas in boot order on an isolated network, and checks that they
+    /// boot. Replication continues.
     Drill {
         #[command(flatten)]
         points: Points,
-        /// Leaves the copies running until `site cancel`, for a day at most. Default: off.
+        /// Leave the test copies running until `site cancel`, for up to one day. Default: off.
         #[arg(long)]
         keep: bool,
         #[command(flatten)]
         common: Common,
-        /// Changes nothing: a drill asks for no confirmation. Default: off.
+        /// Has no effect, because a drill never prompts for confirmation. Default: off.
         #[arg(long)]
         yes: bool,
     },
-    /// Offers a TCP port of a VM's copy in a drill on this host's loopback, to your user alone, until Ctrl-C. Run it on
-    /// any host of the site. Example: landfall site connect web 80
+    /// Forward a port on localhost to a TCP port of a VM's test copy in a drill, until you press Ctrl-C. Only your user
+    /// and root can connect. Run on any host of the site. Example: landfall site connect web 80
     Connect(site_connect::Connect),
-    /// Shows what is protected, whether this site could take over, and how far a run is.
+    /// Show which VMs are protected, whether this site is ready to take over, and the progress of a run (a failover,
+    /// failback, drill or restore).
     Status {
-        /// A run by its number, or `last`. Default: the whole site.
+        /// Run number, or `last`. Default: show the whole site.
         #[arg(value_name = "ID")]
         run: Option<RunSelector>,
     },
-    /// Takes a run back. A failover stops the VMs that it started, in reverse order; what they wrote stays as a branch for
-    /// a week. A failback stops if no VM is handed over yet.
+    /// Cancel a run (a failover, failback, drill or restore). Cancelling a failover stops the VMs that it started, in
+    /// reverse boot order, and saves their changes as branches for one week. A failback can be cancelled until the
+    /// first VM is handed over.
     Cancel {
-        /// The run's number. Default: the one under way, or else the last one that was no drill.
+        /// Run number. Default: the run in progress, otherwise the last run that was not a drill.
         #[arg(value_name = "ID", default_value = "last", hide_default_value = true)]
         run: RunSelector,
-        /// Only shows what would be taken back. Default: off.
+        /// Show what would be cancelled, without making changes. Default: off.
         #[arg(long)]
         dry_run: bool,
-        /// Waits until it is taken back. Default: on.
+        /// Wait for the cancellation to finish. Default: on.
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
         sure: Confirmation,
     },
-    /// Prints the report of a run, as one HTML file. Example: landfall site report > drill.html
+    /// Print the report of a run, such as a drill or failover, as a single HTML file. Example: landfall site report >
+    /// drill.html
     Report {
-        /// The run's number. Default: the last one that has its result.
+        /// Run number. Default: the last run with a result.
         #[arg(value_name = "ID", default_value = "last", hide_default_value = true)]
         run: RunSelector,
     },
@@ -119,31 +126,32 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Args)]
 pub(crate) struct Protect {
-    /// The paired site, by its name or its CAP. VMs that are failed over from another one, or whose own does not answer,
-    /// replicate to it as well, and keep their home. Default: the only one. Example: --to Away
+    /// Name or CAP of the paired site to replicate to. VMs that failed over from a different site, or whose own site is
+    /// unreachable, also replicate there, and keep their home site. Default: the only paired site. Example: --to Away
     #[arg(long, value_name = "CAP")]
     to: Option<PeerName>,
-    /// How often changes are sent: every 5, 15, 30, 300 or 900 seconds. Default: 300. Example: --frequency 30
+    /// Replication interval: 5, 15, 30, 300 or 900 seconds. Default: 300. Example: --frequency 30
     #[arg(long, value_name = "SECONDS", value_parser = vm::frequency)]
     frequency: Option<Frequency>,
-    /// How many hourly points to keep besides the newest, 0 to 24. Default: 12. Example: --recovery-points 4
+    /// Number of hourly recovery points to keep in addition to the latest (0 to 24). Default: 12. Example:
+    /// --recovery-points 4
     #[arg(long, value_name = "COUNT", value_parser = vm::points)]
     recovery_points: Option<RecoveryPoints>,
-    /// A VM that stays without a replica. Repeat the option for more. Default: none. Example: --except scratch
+    /// Do not replicate this VM. Can be repeated. Default: none. Example: --except scratch
     #[arg(long, value_name = "VM")]
     except: Vec<VmSelector>,
-    /// Ends the rule. What is replicated stays so. Default: off.
+    /// Stop protecting new VMs automatically. Existing replication continues. Default: off.
     #[arg(long, conflicts_with_all = ["to", "frequency", "recovery_points", "except", "dry_run"])]
     off: bool,
-    /// Only shows what would be done, and estimates the line and the room that it takes. No site need be paired for that.
-    /// Default: off.
+    /// Show the plan and estimate the bandwidth and disk space required, without making changes. Works without a paired
+    /// site. Default: off.
     #[arg(long)]
     dry_run: bool,
-    /// With --dry-run: the speed of the line to the other site in Mbit/s, for the time of the first copy. Default: the
-    /// setting bandwidth_limit. Example: --line 50
-    #[arg(long, value_name = "MBIT", requires = "dry_run", value_parser = site_estimate::line_kbit)]
+    /// Bandwidth to the other site in Mbit/s, used by --dry-run to estimate how long initial replication takes. Also
+    /// available as --bandwidth. Default: the bandwidth_limit setting. Example: --line 50
+    #[arg(long, visible_alias = "bandwidth", value_name = "MBIT", requires = "dry_run", value_parser = site_estimate::line_kbit)]
     line: Option<u32>,
-    /// Does not ask. A script is never asked. Default: off.
+    /// Do not prompt for confirmation. Scripts are never prompted. Default: off.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -152,32 +160,35 @@ pub(crate) struct Protect {
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct Points {
-    /// Starts each VM from its newest point before this time. Default: the newest point. Example: --before "2026-11-22 08:00"
+    /// Start each VM from its latest point before this time. Default: the latest point. Example: --before "2026-11-22
+    /// 08:00"
     #[arg(long, value_name = "TIME", value_parser = moment::past, allow_hyphen_values = true)]
     before: Option<Utc>,
-    /// Reads no point back before its VM starts, nor after a drill. Default: off.
+    /// Do not verify recovery points before starting the VMs or after a drill. Default: off.
     #[arg(long)]
     skip_verify: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Common {
-    /// A VM that takes no part. Repeat the option for more. Default: none. Example: --except web
+    /// Skip this VM. Can be repeated. Default: none. Example: --except web
     #[arg(long, value_name = "VM")]
     except: Vec<VmSelector>,
-    /// The other site, if this one has several peers. Default: the only one that it can be. Example: --peer Branch-7
+    /// Name or CAP of the other site, if several sites are paired. Default: the only site that applies. Example: --peer
+    /// Branch-7
     #[arg(long, value_name = "CAP")]
     peer: Option<PeerName>,
-    /// Only shows what would be done, and what prevents it. Default: off.
+    /// Show the plan and anything that blocks it, without making changes. Default: off.
     #[arg(long)]
     dry_run: bool,
-    /// Starts VMs although memory is short, and moves them although room is. Default: off.
+    /// Start VMs even if there is not enough memory, and move them even if there is not enough disk space. Default:
+    /// off.
     #[arg(long)]
     overcommit: bool,
-    /// Watches the run until it has its result. Default: on.
+    /// Show progress and wait for the result. Default: on.
     #[arg(long, conflicts_with = "no_wait")]
     wait: bool,
-    /// Returns once the run has begun. Default: off.
+    /// Return as soon as the operation starts. Default: off.
     #[arg(long)]
     no_wait: bool,
 }

@@ -13,12 +13,12 @@ const PATH: &str = "/v1/site/adopt";
 
 #[derive(Debug, Args)]
 pub(crate) struct Adopt {
-    /// Their home, by its name or its CAP. Default: the only one that VMs here have come from.
+    /// Name or CAP of the lost site. Default: the only site that VMs have failed over from.
     site: Option<String>,
-    /// A VM that keeps its home. Repeat the option for more. Default: none. Example: --except web
+    /// Do not adopt this VM. Can be repeated. Default: none. Example: --except web
     #[arg(long, value_name = "VM")]
     except: Vec<VmSelector>,
-    /// Only shows what would be done. Default: off.
+    /// Show the plan without making changes. Default: off.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

@@ -31,15 +31,16 @@ const ACCEPTED_MAX: usize = 16;
 
 #[derive(Debug, Args)]
 pub(crate) struct Connect {
-    /// The VM's name, its UUID, or the first 8 digits of that.
+    /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
-    /// The copy's TCP port.
+    /// TCP port on the test copy.
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     port: u16,
-    /// The port on 127.0.0.1. Default: a free one. Example: --listen 8080
+    /// Port to listen on at 127.0.0.1. Default: any free port. Example: --listen 8080
     #[arg(long, value_name = "PORT")]
     listen: Option<u16>,
-    /// A command that gets that port as LANDFALL_PORT. This one ends with it, and with its exit code. Default: none.
+    /// Command to run with the local port in LANDFALL_PORT. When the command exits, landfall exits with the same code.
+    /// Default: none.
     #[arg(last = true)]
     command: Vec<OsString>,
 }

@@ -30,10 +30,10 @@ const AGENT_PATIENCE: Duration = Duration::from_secs(60);
 /// How an operator confirms a run that stops VMs, or can lose data.
 #[derive(Debug, Args)]
 pub(crate) struct Confirmation {
-    /// Does not ask for the site's name as a confirmation. Default: off.
+    /// Do not prompt for the site's name to confirm. Default: off.
     #[arg(long)]
     pub(super) yes: bool,
-    /// Gives the site's name as the confirmation, instead of being asked for it. Example: --name home.example.com
+    /// Confirm with the site's name instead of being prompted. Example: --name home.example.com
     #[arg(long, value_name = "NAME", conflicts_with = "yes")]
     pub(super) name: Option<String>,
 }
@@ -56,11 +56,12 @@ fn typed_name(plan: &RunStatus, session: &mut Session<'_>) -> Result<Option<Stri
 /// The flags that only `site failback` has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Args)]
 pub(crate) struct FailbackFlags {
-    /// Writes differences in parts if home has no space for their log. The VM exists only where it runs until that is done.
-    /// Default: off.
+    /// Write changes to the original images in batches if the home site lacks the disk space to stage them all. Until
+    /// this finishes, the running VM is the only complete copy. Default: off.
     #[arg(long)]
     in_place: bool,
-    /// Overwrites the old copies at home without saving them. What they had not replicated is lost. Default: off.
+    /// Overwrite the VMs' old disks at the home site without saving them first. Changes that were never replicated are
+    /// lost. Default: off.
     #[arg(long)]
     discard_old_copy: bool,
 }

@@ -14,15 +14,14 @@ use landfall_api::shapes::vm::VmSelector;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Lists the replicas that have files on the hosts of this site, largest first, including those whose replication
-    /// has ended.
+    /// List the replicas stored on this site's hosts, largest first, including those that are no longer replicated.
     List,
-    /// Removes the files of a replica whose replication has ended from this host, with all its recovery points. A replica
-    /// that is in use is refused. On a terminal it asks first.
+    /// Delete a replica and all its recovery points from this host, after its replication was disabled. Refused if the
+    /// replica is in use. Prompts for confirmation on a terminal.
     Remove {
-        /// The UUID of the VM, or its name as `storage list` shows it.
+        /// VM name from `storage list`, or UUID.
         vm: VmSelector,
-        /// Does not ask. Default: off.
+        /// Do not prompt for confirmation. Default: off.
         #[arg(long)]
         yes: bool,
     },

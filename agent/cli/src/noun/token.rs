@@ -15,25 +15,25 @@ use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenRevok
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Creates a join token and prints it. The token is a secret, admits one host, and cannot be shown again.
+    /// Create and print a join token. The token is valid for one host and cannot be shown again; keep it secret.
     Create {
-        /// The token admits a witness, which votes but runs no VMs. Default: it admits a host that can run VMs. Example:
+        /// Create a token for a witness, a host that votes but runs no VMs. Default: a host that can run VMs. Example:
         /// --witness
         #[arg(long)]
         witness: bool,
-        /// How long the token is valid (s, m, h, d; at most 7d). Default: 1h. Example: --ttl 15m
+        /// Lifetime of the token (s, m, h, d; at most 7d). Default: 1h. Example: --ttl 15m
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         ttl: Option<Duration>,
-        /// The member that the new host replaces. The new host takes its name, and the old member is removed. Default:
-        /// none. Example: --replaces r2
+        /// Existing member to replace. The new host takes over its name, and the old member is removed. Default: none.
+        /// Example: --replaces r2
         #[arg(long, value_name = "HOST")]
         replaces: Option<NodeName>,
     },
-    /// Lists the tokens and pairing codes that have not expired.
+    /// List unexpired tokens and pairing codes.
     List,
-    /// Revokes a token or a pairing code.
+    /// Revoke a token or pairing code.
     Revoke {
-        /// The ID that `token list` shows: 16 hex digits.
+        /// ID from `token list` (16 hex digits).
         id: TokenId,
     },
 }

@@ -27,167 +27,169 @@ use crate::table::word;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Lists the VMs of this site, primaries and replicas.
+    /// List the primary VMs and replicas at this site.
     List,
-    /// Shows how one VM and its replication are. --wide shows every detail.
+    /// Show the status of a VM and its replication. Use --wide for full details.
     Show {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
     },
-    /// Gives a VM an older state: it is stopped, and starts with that. Its present state stays, as a point that undoes this
-    /// or as a branch. Run it at the site that runs the VM, also if it is failed over or has moved.
+    /// Restore a VM to an earlier point in time. The VM is stopped and restarted from that point. Its current state is
+    /// saved first, as a recovery point for undo or as a branch. Run at the site where the VM is running, even after a
+    /// failover or move.
     Restore(vm_restore::Restoring),
-    /// Gives up images that a restore or a failback has left half written. Only for what `doctor` says that nothing will
-    /// complete.
+    /// Abandon images that a restore or failback left partially written. Use only when `doctor` reports that the
+    /// operation can never finish.
     Unbar {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// Confirms it. Without this it only says what would follow. Default: off.
+        /// Confirm the action. Without this option, the command only shows the consequences. Default: off.
         #[arg(long)]
         yes: bool,
     },
-    /// Starts a VM on the host that has it. Only a failover starts a replica.
+    /// Start a VM on its host. To start a replica, use a failover instead.
     Start {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
     },
-    /// Asks the guest of a VM to shut down, and waits up to two minutes for that.
+    /// Shut down a VM gracefully, waiting up to two minutes.
     Stop {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         #[arg(required_unless_present = "all")]
         vm: Option<VmSelector>,
-        /// Stops all VMs of this host. Default: off.
+        /// Shut down all VMs on this host. Default: off.
         #[arg(long, conflicts_with = "vm")]
         all: bool,
     },
-    /// Shows the host that receives the replica of a VM.
+    /// Show which host receives a VM's replica.
     Locate {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
     },
-    /// Starts the replication of a VM of this site to another site.
+    /// Start replicating a VM from this site to another site.
     Enable {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// The paired site, by its name or its CAP; `peer list` shows both. Example: --to Away
+        /// Name or CAP of the paired site to replicate to (see `peer list`). Example: --to Away
         #[arg(long, value_name = "CAP", value_parser = target)]
         to: PeerName,
-        /// How often changes are sent: every 5, 15, 30, 300 or 900 seconds, or the same as 30s or 5m. Default: 300. Example:
-        /// --frequency 30
+        /// Replication interval: 5, 15, 30, 300 or 900 seconds. Units are accepted, as in 30s or 5m. Default: 300.
+        /// Example: --frequency 30
         #[arg(long, value_name = "SECONDS", default_value = "300", hide_default_value = true, value_parser = frequency)]
         #[arg(default_value_if("untracked", "true", "900"))]
         frequency: Frequency,
-        /// How many older recovery points to keep besides the newest, 0 to 24. Default: as many as an earlier replication of
-        /// the VM kept, or 0. Example: --recovery-points 4
+        /// Number of recovery points to keep in addition to the latest (0 to 24). Default: the previous value if the VM
+        /// was replicated before, otherwise 0. Example: --recovery-points 4
         #[arg(long, value_name = "COUNT", value_parser = points)]
         recovery_points: Option<RecoveryPoints>,
-        /// When the first copy starts, at most seven days from now: a time of day, a date and a time, or + and a duration. Default:
-        /// immediately. Example: --start +8h
+        /// When to start initial replication, up to seven days ahead. Accepts a time of day, a date and time, or
+        /// +DURATION. Default: immediately. Example: --start +8h
         #[arg(long, value_name = "TIME", value_parser = moment::coming)]
         start: Option<landfall_api::shapes::Utc>,
-        /// The bandwidth limit of this VM's replication in Mbit/s, or a weekly schedule of limits in the site's time zone. Default:
+        /// Bandwidth limit for this VM in Mbit/s, or a weekly schedule of limits in the site's time zone. Default:
         /// unlimited. Example: --limit "mon-fri 08:00-18:00=5, else=50"
         #[arg(long, value_name = "MBIT", value_parser = Bandwidth::parse)]
         limit: Option<Bandwidth>,
-        /// A disk that is not replicated, by its target. Repeat the option for more disks. The replica does not have
-        /// this disk: create it anew after a failover. Default: all disks are replicated. Example: --exclude vdb
+        /// Exclude the disk with this target name. Can be repeated. The replica will not have the disk, so you must
+        /// recreate it after a failover. Default: replicate all disks. Example: --exclude vdb
         #[arg(long, value_name = "DISK")]
         exclude: Vec<DiskTarget>,
-        /// For a VM that has moved here from another site: takes over its replica and recovery points. That site
-        /// may no longer send. If it still does, the replica's site must run `vm pause` first, or have named a trust group
-        /// for both. Default: off.
+        /// Take over the existing replica and recovery points of a VM that moved here from another site. The previous
+        /// site can then no longer replicate the VM. If it is still replicating, first run `vm pause` at the replica
+        /// site, unless that site has assigned both sites to the same named trust group. Default: off.
         #[arg(long)]
         take_over: bool,
-        /// Accepts raw disks of a libvirt VM above 8 GiB on a host with `qemu_monitor = false`. They are read whole every
-        /// 900 seconds, and the VM cannot migrate meanwhile. Default: off.
+        /// Allow raw disks above 8 GiB for a libvirt VM on a host with `qemu_monitor = false`. These disks are read in
+        /// full every 900 seconds, and the VM cannot migrate during the read. Default: off.
         #[arg(long)]
         untracked: bool,
-        /// Accepts disks that QEMU encrypts. Their replica, spool and scratch files are plain; at home they stay encrypted.
-        /// Default: off.
+        /// Allow disks encrypted by QEMU. Their replica, spool and scratch files are not encrypted; the original disks
+        /// remain encrypted. Default: off.
         #[arg(long)]
         decrypted: bool,
         #[command(flatten)]
         waiting: Waiting<HOUR>,
     },
-    /// Changes the replication options of a VM while replication continues. Run it at the primary's site. Options
-    /// that are not given stay unchanged.
+    /// Change a VM's replication options without interrupting replication. Options that you omit are unchanged. Run at
+    /// the primary site.
     Set {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// The bandwidth limit of this VM's replication in Mbit/s, or a weekly schedule of limits in the site's time zone. `unlimited`
-        /// removes the limit. Takes effect immediately. Default: unchanged. Example: --limit "08:00-18:00=5,
-        /// else=unlimited"
+        /// Bandwidth limit for this VM in Mbit/s, or a weekly schedule of limits in the site's time zone. Use
+        /// `unlimited` to remove the limit. Takes effect immediately. Default: unchanged. Example: --limit
+        /// "08:00-18:00=5, else=unlimited"
         #[arg(long, value_name = "MBIT", value_parser = Bandwidth::parse)]
         limit: Option<Bandwidth>,
-        /// How often changes are sent: every 5, 15, 30, 300 or 900 seconds, or the same as 30s or 5m. Default: unchanged.
-        /// Example: --frequency 30
+        /// Replication interval: 5, 15, 30, 300 or 900 seconds. Units are accepted, as in 30s or 5m. Default:
+        /// unchanged. Example: --frequency 30
         #[arg(long, value_name = "SECONDS", value_parser = frequency)]
         frequency: Option<Frequency>,
-        /// How many older recovery points to keep besides the newest, 0 to 24. Default: unchanged. Example:
+        /// Number of recovery points to keep in addition to the latest (0 to 24). Default: unchanged. Example:
         /// --recovery-points 4
         #[arg(long, value_name = "COUNT", value_parser = points)]
         recovery_points: Option<RecoveryPoints>,
-        /// When it starts with its site: 1 first, 9 last. A new VM has 5. Either site takes this. Default: unchanged. Example:
-        /// --order 1
+        /// Boot order within the site, from 1 (first) to 9 (last); initially 5. Can be set at either site. Default:
+        /// unchanged. Example: --order 1
         #[arg(long, value_name = "1..9", value_parser = clap::value_parser!(u8).range(1..=9))]
         order: Option<u8>,
-        /// The TCP port that shows that it is ready; 0 leaves that to its guest agent. Either site takes this. Default:
-        /// unchanged. Example: --port 5432
+        /// TCP port to probe to check that the VM is ready; 0 uses the guest agent instead. Can be set at either site.
+        /// Default: unchanged. Example: --port 5432
         #[arg(long, value_name = "PORT")]
         port: Option<u16>,
         #[command(flatten)]
         disks: vm_disks::DiskOptions,
     },
-    /// Ends the replication of a VM. At the primary's site, this ends it on both sides; at the replica's site,
-    /// only there, and a primary that still sends places the replica again.
-    /// No file is removed. If the replica's site does not answer, replication ends there automatically
-    /// once it answers. If the VM runs here after a completed failover and the other site does not answer, the VM
-    /// becomes this site's own and keeps running. Under `site protect` the VM is exempt until `vm enable`.
+    /// Stop replicating a VM. No files are deleted. At the primary site, this disables replication at both sites; an
+    /// unreachable replica site follows when it reconnects. At the replica site, it affects only that site, and a
+    /// primary that is still replicating sets up the replica again. If the VM runs here after a completed failover and
+    /// the other site is unreachable, this site adopts the VM, which keeps running. `site protect` skips the VM until
+    /// you run `vm enable`.
     Disable {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
         #[command(flatten)]
         waiting: Waiting<MINUTE>,
     },
-    /// Pauses the replication of a VM at this site until `vm resume`. The VM keeps running, and its changes are sent
-    /// afterwards. With --wait, the command ends once other programs can back the VM up.
+    /// Pause a VM's replication at this site until `vm resume`. The VM keeps running, and its changes are sent after
+    /// you resume. With --wait, returns when other software can back up the VM.
     Pause(vm_pause::Pausing),
-    /// Resumes the replication of a VM. If it is not paused but its first copy is scheduled for later, the copy
-    /// starts immediately.
+    /// Resume a VM's replication. If the VM is not paused but its initial replication is scheduled for later, start
+    /// that now.
     Resume {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
     },
-    /// Compares the disks of both sides immediately and sends what differs. Run it at the primary's site.
+    /// Compare a VM's disks with the replica now and send the differences. Run at the primary site.
     Resync {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
     },
-    /// Resets the statistics of the current monitoring window. Run it at the primary's site.
+    /// Reset the statistics for the current monitoring window. Run at the primary site.
     ResetStatistics {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
     },
-    /// Moves the replica of a VM to another host of this site while replication continues.
+    /// Move a VM's replica to another host of this site without interrupting replication.
     Move {
-        /// The VM's name, its UUID, or the first 8 digits of that.
+        /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
-        /// The new host. Example: --to r2
+        /// Destination host. Example: --to r2
         #[arg(long, value_name = "HOST")]
         to: NodeName,
-        /// Moves a failed-over VM: it shuts down, and starts on that host without loss. Default: off.
+        /// Move a failed-over VM by shutting it down and starting it on the destination host, without data loss.
+        /// Default: off.
         #[arg(long)]
         restart: bool,
-        /// With --restart: starts it although memory is short. Default: off.
+        /// With --restart, start the VM even if there is not enough memory. Default: off.
         #[arg(long, requires = "restart")]
         overcommit: bool,
         #[command(flatten)]
         waiting: Waiting<{ 15 * MINUTE }>,
     },
-    /// Carries the first copy on a portable disk instead of sending it over the network.
+    /// Use a portable disk instead of the network for initial replication.
     #[command(subcommand)]
     Seed(super::seed::Verb),
-    /// Shows the progress of the VM's exports and seeds at this site, or stops them.
+    /// Show the progress of a VM's exports and seeds at this site, or stop them.
     Exports(super::exports::Arguments),
 }
 

@@ -14,14 +14,14 @@ use crate::summary::{Summary, vm_argument};
 
 #[derive(Debug, Args)]
 pub(crate) struct Pausing {
-    /// The VM's name, its UUID, or the first 8 digits of that.
+    /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
-    /// Resumes automatically after this time, up to 7d, unless the VM is paused for longer already. Default: never.
+    /// Resume automatically after this time (at most 7d), unless a longer pause is already in effect. Default: never.
     /// Example: --for 2h
     #[arg(long = "for", value_name = "DURATION", value_parser = length)]
     length: Option<WaitSeconds>,
-    /// Removes Landfall's bitmaps from the VM's images, so that QEMU can revert to an internal snapshot. Its disks are
-    /// compared afterwards. Includes --wait. Default: off.
+    /// Remove Landfall's dirty bitmaps from the VM's images so that QEMU can revert to an internal snapshot. The disks
+    /// are resynced afterwards. Implies --wait. Default: off.
     #[arg(long)]
     drop_bitmaps: bool,
     #[command(flatten)]

@@ -21,36 +21,37 @@ use crate::table::{ToText, printable};
 
 #[derive(Debug, Args)]
 pub(crate) struct Restoring {
-    /// The VM's name, its UUID, or the first 8 digits of that.
+    /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
-    /// The newest point that had arrived by this time. Default: none. Example: --before 14:03:20
+    /// Restore the latest point received at or before this time. Default: none. Example: --before 14:03:20
     #[arg(long, value_name = "TIME", value_parser = past, required_unless_present = "point")]
     before: Option<Utc>,
-    /// A point instead, by its number in `point list`. Default: none. Example: --point 41
+    /// Restore this recovery point from `point list`. Default: none. Example: --point 41
     #[arg(long, value_name = "POINT", conflicts_with = "before")]
     point: Option<u64>,
-    /// Writes piece by piece what its host has no room to log whole. The VM is then off while that travels, and the restore
-    /// cannot be cancelled. Default: off.
+    /// Write to the images in batches if the VM's host lacks the disk space to stage all changes. The VM is then off
+    /// during the transfer, and the restore cannot be cancelled. Default: off.
     #[arg(long)]
     in_place: bool,
-    /// Does not upload the VM's present state first. What it has not replicated is lost. Default: off.
+    /// Do not replicate the VM's current state first. Changes that have not been replicated are lost. Default: off.
     #[arg(long)]
     no_undo: bool,
-    /// The folder on the VM's host for images that replace damaged ones. Default: beside them. Example: --image-dir /srv/vms
+    /// Directory on the VM's host for new images that replace damaged ones. Default: the directory of the damaged
+    /// images. Example: --image-dir /srv/vms
     #[arg(long, value_name = "DIR")]
     image_dir: Option<PathBuf>,
-    /// Deletes damaged images, to free space for the new ones. Default: off.
+    /// Delete damaged images to free disk space for the new ones. Default: off.
     #[arg(long)]
     discard_damaged: bool,
     #[command(flatten)]
     sure: Confirmation,
-    /// Only shows what would be done. Default: off.
+    /// Show the plan without making changes. Default: off.
     #[arg(long)]
     dry_run: bool,
-    /// Returns once the restore has begun. Default: off.
+    /// Return as soon as the restore starts. Default: off.
     #[arg(long)]
     no_wait: bool,
-    /// Returns once it has ended. Default: on.
+    /// Wait for the restore to finish. Default: on.
     #[arg(long, conflicts_with = "no_wait")]
     wait: bool,
 }
