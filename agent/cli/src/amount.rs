@@ -19,7 +19,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, Refusal> {
 /// A duration of at least a second, for `--timeout`.
 pub(super) fn timeout(text: &str) -> Result<WaitSeconds, Refusal> {
     WaitSeconds::try_from(duration(text)?.as_secs())
-        .map_err(|_| Refusal::invalid("timeout", text, "wait from 1s to 7d"))
+        .map_err(|_| Refusal::invalid("timeout", text, "use a duration from 1s to 7d"))
 }
 
 pub(super) const MINUTE: u64 = 60;
@@ -32,7 +32,7 @@ pub(super) struct Waiting<const DEFAULT: u64> {
     #[arg(long)]
     wait: bool,
     #[arg(long, value_name = "DURATION", value_parser = timeout)]
-    #[arg(help = format!("Like --wait, but at most this long (s, m, h, d). Default: {}", whole_units(DEFAULT)))]
+    #[arg(help = format!("Like --wait, with this time limit (s, m, h, d). Default: {}", whole_units(DEFAULT)))]
     timeout: Option<WaitSeconds>,
 }
 

@@ -3,12 +3,12 @@
 pub use landfall_api::codes::*;
 
 landfall_proto::declare_codes! {
-    ALREADY_CONNECTED = "already_connected", Stays, "The host is connected to its site already.";
-    CANCELLED = "cancelled", Stays, "Another command has cancelled the run.";
+    ALREADY_CONNECTED = "already_connected", Stays, "The host is already connected to its site.";
+    CANCELLED = "cancelled", Stays, "The run was cancelled by another command.";
     FEED_ENDED = "feed_ended", Stays, "The agent has closed the event stream.";
-    GIVEN_TWICE = "given_twice", Stays, "An option or a key is given more than once.";
+    GIVEN_TWICE = "given_twice", Stays, "An option or key was specified more than once.";
     NO_INPUT = "no_input", Stays, "Standard input cannot be read.";
     NO_OUTPUT = "no_output", Stays, "Standard output cannot be written.";
-    NOBODY_TO_NOTIFY = "nobody_to_notify", Stays, "Neither mail nor a hook is set.";
-    NOT_DELIVERED = "not_delivered", Stays, "A notice was not delivered.";
+    NOBODY_TO_NOTIFY = "nobody_to_notify", Stays, "No email address or hook program is configured for alerts.";
+    NOT_DELIVERED = "not_delivered", Stays, "An alert could not be delivered.";
 }

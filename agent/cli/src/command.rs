@@ -23,9 +23,11 @@ use crate::noun;
     disable_help_subcommand = true,
     subcommand_required = true
 )]
-#[command(after_help = "Exit codes: 0 done, 1 failed, 2 usage, 3 refused for safety, 4 not found, 5 no quorum or \
-    unreachable.\nData goes to standard output, messages go to standard error. A failure is one JSON object there, \
-    unless standard output is a terminal.")]
+#[command(
+    after_help = "Exit codes: 0 done, 1 failed, 2 usage, 3 refused for safety, 4 not found, 5 no quorum or unreachable.\nData \
+     goes to standard output, and messages to standard error. If standard output is not a terminal, an error is \
+     printed as one JSON object."
+)]
 pub(super) struct Cli {
     /// Path to the agent's socket. Example: --socket /run/landfall/r1.sock
     #[arg(long, global = true, env = "LANDFALL_SOCKET", default_value = "/run/landfall/landfall.sock")]

@@ -147,7 +147,7 @@ impl Console {
             return Ok(());
         }
         Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, "nothing was changed")
-            .remedy("answer yes, or give --yes"))
+            .remedy("to proceed, repeat the command and answer yes, or add --yes"))
     }
 
     /// Writes a failure.
@@ -171,13 +171,14 @@ impl Console {
         let mut line = String::new();
         let read = (&mut self.stdin).take(SECRET_MAX).read_line(&mut line);
         read.map_err(|error| {
-            Refusal::new(Class::Failed, codes::NO_INPUT, format!("standard input cannot be read: {error}"))
+            Refusal::new(Class::Failed, codes::NO_INPUT, format!("cannot read standard input: {error}"))
         })?;
         match line.trim() {
             "" => Err(Refusal::new(
                 Class::Usage,
                 codes::NO_INPUT,
-                "standard input is empty: the secret was expected there",
+                "standard input is empty; pipe the token or pairing code into the command, or pass it in place \
+                 of `-`",
             )),
             secret => Ok(secret.to_owned()),
         }

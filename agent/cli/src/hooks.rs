@@ -16,7 +16,7 @@ pub trait Hooks {
     fn agent(&self, config: &Path) -> Result<(), Vec<Refusal>>;
     /// `landfall agent --no-vm-service`.
     fn agent_alone(&self, _config: &Path) -> Result<(), Vec<Refusal>> {
-        Err(vec![Refusal::new(Class::Usage, codes::NOT_SUPPORTED, "this program does not offer --no-vm-service")])
+        Err(vec![Refusal::new(Class::Usage, codes::NOT_SUPPORTED, "this program does not support --no-vm-service")])
     }
     /// `landfall vm-service`: runs the VM service of the host until it is asked to stop.
     fn vm_service(&self, config: &Path) -> Result<(), Vec<Refusal>>;

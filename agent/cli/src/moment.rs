@@ -11,7 +11,7 @@ use crate::pasted_time;
 
 /// Reads a time that is to come.
 pub(super) fn coming(text: &str) -> Result<Utc, Refusal> {
-    let remedy = "give a time of day (22:00), a date and a time (2026-11-22 22:00), or a duration from now (+8h)";
+    let remedy = "use a time of day (22:00), a date and time (2026-11-22 22:00), or a duration from now (+8h)";
     let now = Zoned::now();
     read(&usual_form(text, &now, 1), &now, 1).ok_or_else(|| Refusal::invalid("start", text, remedy))
 }
@@ -22,8 +22,8 @@ pub(super) fn past(text: &str) -> Result<Utc, Refusal> {
 }
 
 fn past_from(text: &str, now: &Zoned) -> Result<Utc, Refusal> {
-    let remedy = "give a time of day (22:00), a date with or without a time (2026-11-22 22:00), or how long ago (3d); \
-                  give another zone than this host's as UTC or as an offset (+01:00)";
+    let remedy = "use a time of day (22:00), a date with an optional time (2026-11-22 22:00), or an age (3d); for a time \
+         zone other than this host's, add UTC or an offset (+01:00)";
     let usual = usual_form(text, now, -1);
     refuse_ambiguous(&usual, now)?;
     read(&usual, now, -1).ok_or_else(|| Refusal::invalid("before", text, remedy))
@@ -42,7 +42,11 @@ fn refuse_ambiguous(text: &str, now: &Zoned) -> Result<(), Refusal> {
     match (both.clone().earlier(), both.later()) {
         (Ok(earlier), Ok(later)) if earlier != later && later <= *now => {
             let [earlier, later] = [earlier, later].map(|time| time.strftime("%FT%T%:z").to_string());
-            Err(Refusal::invalid("before", text, &format!("the clocks were changed then: give {earlier} or {later}")))
+            Err(Refusal::invalid(
+                "before",
+                text,
+                &format!("a clock change makes this time ambiguous; use {earlier} or {later}"),
+            ))
         }
         _ => Ok(()),
     }

@@ -63,7 +63,7 @@ fn by_name(name: &str, field: &str, peers: &[PeerStatus]) -> Result<Option<Fqdn>
     let mut caps: Vec<Fqdn> = named.map(|peer| peer.cap.clone()).collect();
     if caps.len() > 1 {
         let message = format!("{} paired sites have the name {}", caps.len(), quoted(name));
-        let remedy = format!("give the CAP of one: {}", joined(&caps));
+        let remedy = format!("specify the site by its fully qualified name (CAP): {}", joined(&caps));
         return Err(Refusal::new(Class::Usage, codes::AMBIGUOUS_PEER, message).field(field).remedy(remedy));
     }
     Ok(caps.pop())
@@ -72,8 +72,8 @@ fn by_name(name: &str, field: &str, peers: &[PeerStatus]) -> Result<Option<Fqdn>
 fn unknown(name: &str, field: &str, peers: &[PeerStatus]) -> Refusal {
     let choices: Vec<String> = peers.iter().map(|peer| format!("{} ({})", peer.cluster, peer.cap)).collect();
     let remedy = match choices.is_empty() {
-        true => "this site has no peer yet: pair it with `landfall peer invite`".to_owned(),
-        false => format!("give the name or the CAP of a peer: {}", joined(&choices)),
+        true => "no site is paired yet; run `landfall peer invite` to pair one".to_owned(),
+        false => format!("use the name of one of these paired sites: {}", joined(&choices)),
     };
     let message = format!("{} is neither the name of a paired site nor a fully qualified name", quoted(name));
     // Scripts know this code for a value that is no CAP.

@@ -45,7 +45,7 @@ impl From<io::Error> for Ended {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self::OutputClosed;
         }
-        Refusal::new(Class::Failed, codes::NO_OUTPUT, format!("standard output cannot be written: {error}")).into()
+        Refusal::new(Class::Failed, codes::NO_OUTPUT, format!("cannot write to standard output: {error}")).into()
     }
 }
 
@@ -65,7 +65,7 @@ type ProgressLine = fn(&Answer) -> Option<String>;
 
 impl<'a> Session<'a> {
     pub(super) fn new(client: Client, format: Format, console: &'a mut Console) -> Self {
-        let progress_hint = "`landfall vm list` and `landfall event tail` show its progress";
+        let progress_hint = "Run `landfall vm list` or `landfall event tail` to see the progress";
         Self { client, format, console, watched: None, progress_hint }
     }
 
@@ -161,7 +161,7 @@ impl<'a> Session<'a> {
     ) -> Result<Answer, Ended> {
         let patience = wait.map_or(Patience::Endless, |wait| Patience::Waiting(wait.duration()));
         let client = self.client.clone();
-        self.progress_hint = "`landfall vm exports VM` shows its progress, and stops it with --stop";
+        self.progress_hint = "Run `landfall vm exports VM` to see the progress, and add --stop to cancel";
         Ok(self.wait_for(client.send(Method::POST, path, Some(body), patience), true, doing).await??)
     }
 
@@ -201,7 +201,8 @@ impl<'a> Session<'a> {
             self.console.progress("");
         }
         done.ok_or_else(|| {
-            self.console.hint(&format!("You have only stopped waiting: the agent continues. {}.", self.progress_hint));
+            self.console
+                .hint(&format!("Stopped waiting, but the agent continues in the background. {}.", self.progress_hint));
             Ended::Exit(INTERRUPTED)
         })
     }

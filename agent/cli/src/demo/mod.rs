@@ -80,8 +80,9 @@ async fn run_steps(asked: &Demo) -> Result<(), Refusal> {
 /// Completes when a signal asks the process to stop.
 fn stop_signal() -> Result<impl Future<Output = ()>, Refusal> {
     let listen = |kind| {
-        signal(kind)
-            .map_err(|error| Refusal::new(Class::Failed, "no_signals", format!("signals cannot be handled: {error}")))
+        signal(kind).map_err(|error| {
+            Refusal::new(Class::Failed, "no_signals", format!("cannot install signal handlers: {error}"))
+        })
     };
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let (mut hangup, mut quit) = (listen(SignalKind::hangup())?, listen(SignalKind::quit())?);

@@ -213,7 +213,9 @@ impl Node {
         command.stdin(Stdio::null()).kill_on_drop(true);
         let ended = tokio::time::timeout(COMMAND_MAX, command.output()).await;
         let output = ended
-            .map_err(|_| step_failed(format!("landfall {} has not ended after {} s", words[0], COMMAND_MAX.as_secs())))?
+            .map_err(|_| {
+                step_failed(format!("landfall {} did not finish within {} s", words[0], COMMAND_MAX.as_secs()))
+            })?
             .map_err(|error| io(&self.program, &error))?;
         if output.status.success() {
             return Ok(output.stdout);

@@ -55,9 +55,9 @@ impl Processes {
                 return Ok(());
             }
             if began.elapsed() > GONE_WITHIN {
-                let message = format!("{} processes of the demo still run after they were killed", members.len());
+                let message = format!("{} demo processes are still running after being killed", members.len());
                 return Err(Refusal::new(Class::Failed, "processes_left", message)
-                    .remedy(format!("end the processes with {MARK}={} in their environment", self.mark)));
+                    .remedy(format!("kill the processes that have {MARK}={} in their environment", self.mark)));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -89,7 +89,7 @@ pub fn kill(pid: i32) -> Result<(), Refusal> {
             return Err(Refusal::new(
                 Class::Failed,
                 "processes_left",
-                format!("process {pid} still runs after it was killed"),
+                format!("process {pid} is still running after being killed"),
             ));
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -63,5 +63,5 @@ pub fn step_failed(seen: String) -> Refusal {
 /// The failure to create or read a file of the demo.
 pub fn io(what: &std::path::Path, error: &std::io::Error) -> Refusal {
     Refusal::new(Class::Failed, "io", format!("{}: {error}", what.display()))
-        .remedy("free space there, or set TMPDIR to a writable folder")
+        .remedy("free up disk space, or set TMPDIR to a writable directory")
 }

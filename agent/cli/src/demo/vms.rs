@@ -138,7 +138,7 @@ fn describe(
 /// Copies the user's image; the original is only read.
 fn copied(own: &Path, folder: &Path) -> Result<(&'static str, String), Refusal> {
     let refused = |why: &str| {
-        let remedy = format!("give a raw or qcow2 image that this user can read ({why})");
+        let remedy = format!("specify a raw or qcow2 image that this user can read ({why})");
         Refusal::invalid("disk", &own.to_string_lossy(), &remedy)
     };
     let wrong = |error: std::io::Error| refused(&error.to_string());

@@ -39,7 +39,8 @@ pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> 
         presses.recv().await;
         lab.map_or_else(|| p1.cut_power(), |lab| lab.cut_home(scenario))?;
         output.explain(
-            "Cluster-P is dead. The page of Cluster-R shows that within half a minute. Enter starts it again.",
+            "Cluster-P is down. Cluster-R's web interface shows this within 30 seconds. Press Enter to restart \
+             Cluster-P.",
         );
         presses.recv().await;
         match lab {

@@ -90,12 +90,13 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let missing = if session.is_brief() { still_missing(&primary, session).await } else { Vec::new() };
             session.report(&answer, |status: AuthorizationStatus| {
                 let Authorization { primary, storage, .. } = &status.entry;
-                let quota =
-                    status.quota_bytes.map(|quota| format!("Its replicas may take {} on each host.", bytes(quota)));
+                let quota = status
+                    .quota_bytes
+                    .map(|quota| format!("This primary's replicas may use up to {} on each host.", bytes(quota)));
                 let joins = status
                     .networks
                     .as_ref()
-                    .map(|_| format!("Its VMs may join these networks: {}.", networks_of(&status)));
+                    .map(|_| format!("This primary's VMs may connect to these networks: {}.", networks_of(&status)));
                 Summary::of(format!("{primary} may replicate to this site (storage: {storage})."))
                     .and(quota)
                     .and(joins)
@@ -115,7 +116,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let answer = session.ask(Method::DELETE, &path, None::<&()>, None, "removing").await?;
             session.report(&answer, |AuthorizationRemoved { primary, stopped }| {
                 let stopped = vm_names(stopped.iter().map(|vm| &vm.name));
-                Summary::of(format!("The entry for {primary} is removed."))
+                Summary::of(format!("Removed the authorization for {primary}."))
                     .and(stopped.map(|vms| format!("Replication has stopped for {vms}.")))
             })
         }
@@ -128,9 +129,9 @@ async fn still_missing(primary: &PrimaryPattern, session: &Session<'_>) -> Vec<&
         tokio::join!(session.fetch::<Vec<PeerStatus>>("/v1/peers"), session.fetch::<Settings>("/v1/settings"));
     let unpaired = peers.is_ok_and(|peers| !peers.iter().any(|peer| primary.matches(&peer.cap)));
     let disabled = settings.is_ok_and(|all| all.settings.get("replication_enabled") == Some(&false.into()));
-    let pair = unpaired.then_some("no paired site has this CAP yet: `landfall peer invite`");
-    let enable =
-        disabled.then_some("this site accepts no replicas yet: `landfall settings set replication_enabled=true`");
+    let pair = unpaired.then_some("this primary is not paired yet; run `landfall peer invite` to pair it");
+    let enable = disabled
+        .then_some("this site does not accept replicas yet; run `landfall settings set replication_enabled=true`");
     pair.into_iter().chain(enable).collect()
 }
 
@@ -143,7 +144,7 @@ async fn confirm(primary: &PrimaryPattern, path: &str, session: &mut Session<'_>
         Err(refusal) => return Err(refusal.into()),
     };
     let Some(vms) = stopped else { return Ok(()) };
-    Ok(session.console().confirm(&format!("Replication stops for {vms}. Remove {primary}?"))?)
+    Ok(session.console().confirm(&format!("Replication will stop for {vms}. Remove {primary}?"))?)
 }
 
 /// What removing an entry would stop.
@@ -158,24 +159,24 @@ impl ToText for WouldStop {
             table.row([vm.name.clone(), vm.uuid.to_string()]);
         }
         match self.0.stopped.as_slice() {
-            [] => format!("No replication would stop without {}.\n", self.0.primary),
+            [] => format!("Removing {} would not stop any replication.\n", self.0.primary),
             _ => table.text(style),
         }
     }
 }
 
-const COMMANDS: &str = "If a host of the kind directory holds the replica, a failover runs this primary's commands there. A libvirt \
-     host never runs them.";
+const COMMANDS: &str = "If a host of kind directory holds the replica, a failover runs commands supplied by this primary on that \
+     host. libvirt hosts never run such commands.";
 
 fn trust(trusted: bool) -> &'static str {
     match trusted {
         true => {
-            "This primary is trusted: the paths, programs and devices in its VMs' definitions are used, which makes \
-            it root here."
+            "This primary is trusted. The paths, programs and devices in its VM definitions are used, which \
+             effectively makes it root here."
         }
         false => {
-            "Paths, programs and devices in its VMs' definitions are left out. --trusted allows them, which makes \
-            that site root here."
+            "Paths, programs and devices in this primary's VM definitions are ignored. Add --trusted to allow \
+             them, which effectively makes that site root here."
         }
     }
 }

@@ -36,7 +36,9 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let request = BrokerMove { to: node };
             let answer = session.ask(Method::POST, "/v1/broker/move", Some(&request), patience, "handing over").await?;
             session.report(&answer, |BrokerMoved { cap, owner, gap_ms, .. }| {
-                Summary::of(format!("{owner} owns {cap} now. The broker paused for at most {gap_ms} ms."))
+                Summary::of(format!(
+                    "{owner} is now the leader of {cap}. The site had no leader for at most {gap_ms} ms."
+                ))
             })
         }
     }

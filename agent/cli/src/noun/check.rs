@@ -26,7 +26,13 @@ pub(crate) struct Check {
 }
 
 pub(crate) async fn run(asked: &Check, session: &mut Session<'_>) -> Result<(), Ended> {
-    let silent = |_| Err(Refusal::new(Class::Unreachable, codes::UNREACHABLE, "the agent does not answer"));
+    let silent = |_| {
+        Err(Refusal::new(
+            Class::Unreachable,
+            codes::UNREACHABLE,
+            "the agent does not answer; check it with `systemctl status landfall`",
+        ))
+    };
     let overview = match tokio::time::timeout(DEADLINE, Overview::fetch(session)).await.unwrap_or_else(silent) {
         Ok(overview) => overview,
         Err(refusal) => return unknown(session.console(), &refusal),

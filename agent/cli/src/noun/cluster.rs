@@ -117,9 +117,12 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let init = ClusterInit { name, cap, cap_address, cap_interface };
             let answer = session.ask(Method::POST, "/v1/cluster", Some(&init), None, "creating the site").await?;
             session.report(&answer, |ClusterStatus { cluster, cap, node, warnings, .. }| {
-                Summary::of(format!("Site {cluster} ({cap}) is created, with {node} as its only host."))
+                Summary::of(format!("Created site {cluster} ({cap}) with {node} as its only host."))
                     .each("Warning: ", warnings)
-                    .next("`landfall token create` admits another host; `landfall peer invite` pairs another site.")
+                    .next(
+                        "run `landfall token create` to add another host, or `landfall peer invite` to pair with \
+                         another site.",
+                    )
             })
         }
         Verb::Join { token } => {
@@ -154,9 +157,12 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let patience = timeout.or_else(|| WaitSeconds::try_from(LEAVE_SECONDS).ok());
             let answer = session.ask(Method::POST, "/v1/cluster/leave", Some(&request), patience, "leaving").await?;
             session.report(&answer, |ClusterLeft { node, cluster, set_aside, warnings }| {
-                Summary::of(format!("{node} has left {cluster}. Its old state is in {}", set_aside.display()))
-                    .each("Warning: ", warnings)
-                    .next("to use this host again, `landfall cluster init` or `landfall cluster join`")
+                Summary::of(format!(
+                    "{node} has left {cluster}. The host's old state was saved in {}",
+                    set_aside.display()
+                ))
+                .each("Warning: ", warnings)
+                .next("to use this host again, run `landfall cluster init` or `landfall cluster join`")
             })
         }
     }
@@ -168,7 +174,7 @@ fn membership(verb: &str, ClusterStatus { node, cluster, members, warnings, .. }
 }
 
 fn recovered(ClusterRecovered { node, cluster, removed, lost, next, .. }: ClusterRecovered) -> Summary {
-    Summary::of(format!("{cluster} works again, with {node} as its only host. Removed: {}.", joined(&removed)))
+    Summary::of(format!("Recovered site {cluster} with {node} as its only host. Removed: {}.", joined(&removed)))
         .each("Lost: ", lost)
         .each("Next: ", next)
 }
@@ -178,14 +184,14 @@ fn rotated(ClusterRotation { cluster, ca, missed, given_up, .. }: ClusterRotatio
         || "The old CA is retired.".to_owned(),
         |rotation| {
             format!(
-                "The old CA is retired once all hosts and peers have switched, at the latest on {}. `landfall \
-                 cluster status` shows which have not.",
+                "The old CA will be retired when all hosts and peers have switched, or on {} at the latest. Run \
+                 `landfall cluster status` to see which are pending.",
                 rotation.ends_by
             )
         },
     );
     Summary::of(format!("{cluster} has a new CA. {old}"))
-        .and(missed.iter().map(|node| format!("{node} gets the new key when it returns.")))
+        .and(missed.iter().map(|node| format!("{node} will receive the new key when it reconnects.")))
         .each("Warning: ", given_up)
 }
 
@@ -209,10 +215,10 @@ async fn connect(address: SocketAddr, session: &mut Session<'_>) -> Result<Answe
 fn already_connected(known: &ClusterStatus) -> Refusal {
     let own = known.members.iter().find(|member| member.node == known.node);
     let own = own.map_or_else(|| "ADDRESS".to_owned(), |member| member.address.to_string());
-    let message = format!("{} is connected to its site already", known.node);
+    let message = format!("{} is already connected to its site", known.node);
     Refusal::new(Class::Refused, codes::ALREADY_CONNECTED, message)
         .field("address")
-        .remedy(format!("run the command on the host that is not connected: `landfall cluster connect {own}`"))
+        .remedy(format!("run `landfall cluster connect {own}` on the disconnected host instead"))
 }
 
 impl ToText for ClusterLeft {

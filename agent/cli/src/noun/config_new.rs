@@ -51,8 +51,10 @@ pub(crate) struct New {
 pub(super) fn run(asked: &New, output: Format, console: &mut Console) -> Result<(), Ended> {
     let New { file, storage, outside, .. } = asked;
     if file.exists() {
-        let refusal = Refusal::new(Class::Refused, codes::FILE_EXISTS, format!("{} exists already", file.display()));
-        return Err(refusal.remedy(format!("edit it, then run `landfall config check {}`", file.display())).into());
+        let refusal = Refusal::new(Class::Refused, codes::FILE_EXISTS, format!("{} already exists", file.display()));
+        return Err(refusal
+            .remedy(format!("edit the existing file, then run `landfall config check {}`", file.display()))
+            .into());
     }
     let node = asked.node.clone().map_or_else(host_name, Ok)?;
     let address = SocketAddr::new(asked.address.map_or_else(own_address, Ok)?, 7443);
@@ -115,7 +117,7 @@ fn make_storage(folder: &Path) -> io::Result<()> {
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> Refusal {
-    Refusal::new(Class::Failed, codes::IO, format!("{} cannot be created: {error}", path.display()))
+    Refusal::new(Class::Failed, codes::IO, format!("cannot create {}: {error}", path.display()))
         .remedy("run the command as root")
 }
 
@@ -126,7 +128,7 @@ fn host_name() -> Result<NodeName, Refusal> {
         Refusal::invalid(
             "node",
             &name,
-            "this machine's name cannot be used as the host's name in Landfall: give one, such as --node r1",
+            "this machine's hostname cannot be used in Landfall; specify a name, such as --node r1",
         )
     })
 }
@@ -157,10 +159,13 @@ fn choose(ipv4: &[Address], routes: &str, ipv6: &[Address], ipv6_routes: &str) -
     let family = if ipv4.is_empty() { ipv6 } else { ipv4 };
     let found = by_ipv4.chain(by_ipv6).next().or(family.first().filter(|_| family.len() == 1));
     found.map(|(_, address)| *address).ok_or_else(|| {
-        let message = format!("this machine has {} addresses and no default route", ipv4.len() + ipv6.len());
+        let message = format!(
+            "cannot choose an IP address, because this machine has {} addresses and no default route",
+            ipv4.len() + ipv6.len()
+        );
         Refusal::new(Class::Usage, codes::NO_ADDRESS, message)
             .field("address")
-            .remedy("choose one of `ip -brief address`, and give it with --address")
+            .remedy("pick an address from `ip -brief address` and pass it with --address")
     })
 }
 

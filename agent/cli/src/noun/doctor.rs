@@ -57,7 +57,8 @@ fn findings(report: &DoctorReport, style: &Style) -> String {
                 + &style.paragraph("  remedy  ", &printable(&finding.remedy))
         });
         let more = report.findings.len() - report.shown().len();
-        let more = (more > 0).then(|| format!("{more} more findings follow from these: --wide shows them.\n"));
+        let more = (more > 0)
+            .then(|| format!("{more} more findings are caused by the problems above. Add --wide to show them.\n"));
         return each.chain(more).collect::<Vec<_>>().join("\n");
     }
     let mut table = Table::new(["LEVEL", "ABOUT", "FINDING", "REMEDY"]);

@@ -31,7 +31,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     }
     if follow {
         return Err(Refusal::new(Class::Unreachable, codes::FEED_ENDED, "the agent closed the event stream")
-            .remedy("check that the agent runs, then repeat `landfall event tail`")
+            .remedy("check that the agent is running, then run `landfall event tail` again")
             .into());
     }
     Ok(())

@@ -30,9 +30,9 @@ pub(super) async fn run(Arguments { vm, stop }: Arguments, session: &mut Session
     let answer = session.ask(method, &path(&vm), None::<&()>, None, "asking the hosts").await?;
     session.report(&answer, |all: VmExports| {
         let title = match all.exports.len() {
-            0 => format!("No export or seed of {vm} was found under way."),
+            0 => format!("Found no export or seed of {vm} in progress."),
             _ if stop => "Stopped:".to_owned(),
-            _ => "Under way:".to_owned(),
+            _ => "In progress:".to_owned(),
         };
         let line = |one: &ExportStatus| format!("{}, in {} on {}", progress(one), one.dir.display(), one.node);
         Summary::of(title).each("  ", all.exports.iter().map(line)).each("", silent(&all))
@@ -52,7 +52,9 @@ fn progress(export: &ExportStatus) -> String {
 }
 
 fn silent(all: &VmExports) -> impl Iterator<Item = String> {
-    all.silent.iter().map(|node| format!("{node} does not answer, or has a version before 0.5.0."))
+    all.silent.iter().map(|node| {
+        format!("Exports on {node} are unknown, because the host does not answer or runs a version older than 0.5.0.")
+    })
 }
 
 impl ToText for VmExports {

@@ -195,7 +195,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     let (vm, request, doing) = match verb {
         Verb::Test { vm, stop: true, waiting, dry_run, .. } => {
             let wait_seconds = waiting.or(MINUTE);
-            (vm, FailoverRequest { wait_seconds, dry_run, ..FailoverAction::StopTest.into() }, "ending the test")
+            (vm, FailoverRequest { wait_seconds, dry_run, ..FailoverAction::StopTest.into() }, "stopping the test")
         }
         Verb::Test { vm, point, branch, skip_verify, dry_run, waiting, .. } => {
             let (point, wait_seconds) = (point.number(&vm, session).await?, waiting.limit());
@@ -246,7 +246,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let (wait_seconds, Confirmation { yes, name }) = (waiting.limit(), sure);
             let keep = Some(keep);
             let request = FailoverRequest { keep, yes, name, dry_run, wait_seconds, ..FailoverAction::Resolve.into() };
-            (vm, request, "waiting for the other branch to end")
+            (vm, request, "waiting for the other version of the VM to stop")
         }
         Verb::Discard { vm, branch, sure, dry_run } => {
             let (branch, Confirmation { yes, name }) = (Some(branch), sure);
@@ -371,7 +371,7 @@ async fn confirmed(request: FailoverRequest, path: &str, session: &mut Session<'
     }
     let console = session.console();
     console.message(&failover_text::consequences(&plan).text(&console.style));
-    match console.prompt(&format!("To go on, type the VM's name ({}):", printable(&plan.name))) {
+    match console.prompt(&format!("To continue, type the VM's name ({}):", printable(&plan.name))) {
         typed if typed.is_empty() => Ok(request),
         typed => Ok(FailoverRequest { name: Some(typed), ..request }),
     }
@@ -389,7 +389,9 @@ async fn stale_disks(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), E
     if stale_images.is_empty() {
         return Ok(());
     }
-    let mut text = "\nThe VM has run elsewhere since it used these disks. Nothing uses them now:\n".to_owned();
+    let mut text =
+        "\nThese disk images are out of date and no longer in use, because the VM has since run elsewhere:\n"
+            .to_owned();
     for image in &stale_images {
         text += &format!("{}\n", printable(&image.to_string()));
     }

@@ -38,7 +38,7 @@ pub(super) async fn run(asked: Allow, session: &mut Session<'_>) -> Result<(), E
             Some(session.console().prompt("To continue, type the VM's name:")).filter(|typed| !typed.is_empty());
     }
     let path = route(&["vms", &asked.vm.to_string(), "failover", "allow"]);
-    let answer = session.ask(Method::POST, &path, Some(&request), None, "recording the consent").await?;
+    let answer = session.ask(Method::POST, &path, Some(&request), None, "saving the approval").await?;
     session.report(&answer, |FailbackAllowed { summary, .. }| Summary::of(summary))
 }
 

@@ -23,17 +23,17 @@ pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_pro
     let is_over = Step::of(&status.step) == Some(Step::None);
     let happened = match done {
         FailoverAction::Test if status.test && status.kind != Some(FailoverWord::Test) => {
-            format!("A test copy of {name} has begun beside the VM, without a network.")
+            format!("Started a test copy of {name} alongside the VM, without a network.")
         }
         FailoverAction::StopTest if !status.test => format!("The test of {name} has ended."),
-        FailoverAction::Cancel if is_over => format!("The failover of {name} is cancelled."),
+        FailoverAction::Cancel if is_over => format!("Cancelled the failover of {name}."),
         FailoverAction::Resolve if request.keep == Some(Side::Here) => format!("This site keeps {name}."),
         FailoverAction::Resolve => format!("The other site keeps {name}."),
         FailoverAction::Reverse if is_protected => {
             format!("{name} is protected again: the other site has its replica.")
         }
-        FailoverAction::Reverse if is_over => format!("The replication of {name} is reversed."),
-        FailoverAction::Discard => format!("The branch of {name} is removed."),
+        FailoverAction::Reverse if is_over => format!("Reversed the replication of {name}."),
+        FailoverAction::Discard => format!("Deleted the branch of {name}."),
         _ => position(status),
     };
     let lost = lost(status).filter(|_| done == FailoverAction::Unplanned);
@@ -58,43 +58,51 @@ fn position(status: &FailoverStatus) -> String {
     let vm = if status.kind == Some(FailoverWord::Test) { format!("A test copy of {name}") } else { name.clone() };
     let Some(step) = Step::of(&status.step) else { return format!("The failover of {name} is {}.", status.step) };
     match step {
-        Step::None => format!("No failover of {name} is under way."),
+        Step::None => format!("No failover of {name} is in progress."),
         Step::Preparing | Step::Starting => format!("{vm} is starting on {node}."),
-        Step::Running if status.kind == Some(FailoverWord::Test) => format!("{vm} runs on {node}, without a network."),
-        Step::Running => format!("{vm} runs at this site, on {node}."),
-        Step::Stopped => format!("{vm} is on {node}, but does not run."),
+        Step::Running if status.kind == Some(FailoverWord::Test) => {
+            format!("{vm} is running on {node}, without a network.")
+        }
+        Step::Running => format!("{vm} is running at this site, on {node}."),
+        Step::Stopped => format!("{vm} is on {node}, but is not running."),
         Step::Stopping if status.phase == Some(Phase::Leaving) => format!("{name} is moving to the other site."),
         Step::Stopping => format!("{vm} is being stopped on {node}."),
         Step::Sending | Step::Held | Step::Released => format!("{name} is off here, and is moving to the other site."),
         Step::Recalling => format!("The move of {name} to the other site is being cancelled."),
-        Step::Departed => format!("{name} has moved to the other site. Nothing was lost."),
+        Step::Departed => format!("{name} has moved to the other site. No data was lost."),
         Step::Completed => format!("The failover of {name} to {node} is final."),
         Step::Reversing => format!("The replication of {name} is being reversed."),
         Step::Abandoning => format!("The other site keeps {name}. This site's version is being set aside."),
-        Step::Returning => format!("The old disks of {name} are becoming its replica."),
-        Step::Branched => format!("{name} was failed over to the other site, so both sites have a version of it."),
+        Step::Returning => format!("The old disks of {name} are being converted into its replica."),
+        Step::Branched => format!(
+            "{name} was failed over to the other site, so each site now has its own version of the VM (split brain)."
+        ),
         Step::Yielded => format!("The other site keeps {name}. The old copy here stays off."),
-        Step::Unknown => format!("Since `cluster recover`, it is unknown which site may run {name}."),
+        Step::Unknown => format!("After `cluster recover`, Landfall does not know which site may run {name}."),
     }
 }
 
 /// What an unplanned failover has lost.
 fn lost(status: &FailoverStatus) -> Option<String> {
     let age = status.loss_seconds.filter(|_| status.kind == Some(FailoverWord::Unplanned))?;
-    Some(format!("what it wrote after point {} ({})", status.point?, loss::text(age, status.loss_if_died, seconds)))
+    Some(format!(
+        "changes made after recovery point {} ({})",
+        status.point?,
+        loss::text(age, status.loss_if_died, seconds)
+    ))
 }
 
 /// `failover status` on a terminal.
 fn brief(status: &FailoverStatus, style: &Style) -> String {
-    let begun = status.kind.zip(status.started_at).map(|(kind, at)| format!("{}, begun {at}", word(&kind)));
+    let begun = status.kind.zip(status.started_at).map(|(kind, at)| format!("{}, started {at}", word(&kind)));
     let point = status.point.filter(|_| status.run_vm.is_some()).map(|point| match status.point_verified_at {
         Some(_) => format!("{point}, verified"),
         None => match status.verified_percent {
-            Some(percent) => format!("{point}, checked on arrival; {percent} % is read back so far"),
+            Some(percent) => format!("{point}, checked on arrival; {percent} % read back from disk so far"),
             None => format!("{point}, not verified on disk"),
         },
     });
-    let discard = |branch| format!("`landfall failover discard {} --branch {branch}` removes it", status.uuid);
+    let discard = |branch| format!("to delete it, run `landfall failover discard {} --branch {branch}`", status.uuid);
     let facts = Facts::default()
         .each("failover", begun)
         .each("from point", point)
@@ -111,9 +119,9 @@ fn brief(status: &FailoverStatus, style: &Style) -> String {
 pub(super) fn branches(branches: &[BranchStatus]) -> String {
     let one = |BranchStatus { branch, node, point, files, expires_at, .. }: &BranchStatus| {
         let over = point.map(|point| format!(", based on point {point}")).unwrap_or_default();
-        let until = expires_at.map_or("it is discarded".to_owned(), |at| at.to_string());
+        let until = expires_at.map_or("you discard it".to_owned(), |at| at.to_string());
         let files: String = files.iter().map(|file| printable(&file.to_string_lossy()) + "\n").collect();
-        format!("\nBranch {branch} stays on {node} until {until}{over}:\n{files}")
+        format!("\nBranch {branch} is kept on {node} until {until}{over}:\n{files}")
     };
     branches.iter().map(one).collect()
 }
@@ -121,7 +129,7 @@ pub(super) fn branches(branches: &[BranchStatus]) -> String {
 /// What a person must know before confirming a plan.
 pub(super) fn consequences(plan: &FailoverPlan) -> Facts {
     let loss = plan.taken_at.zip(plan.loss_seconds).map(|(at, age)| {
-        format!("all that {} has written after {at}: {}", plan.name, loss::text(age, plan.loss_if_died, seconds))
+        format!("everything {} has written after {at}: {}", plan.name, loss::text(age, plan.loss_if_died, seconds))
     });
     Facts::default().each("lost", loss).each("step", &plan.steps).each("warning", &plan.warnings)
 }

@@ -40,14 +40,17 @@ pub(super) async fn show_proof(vm: &VmSelector, wait: WaitSeconds, session: &mut
         return Ok(());
     };
     let found = match proof {
-        Some(proof) => format!("It has booted ({proof})."),
+        Some(proof) => format!("The test copy has booted ({proof})."),
         None if has_agent => {
             format!(
-                "Its boot is unproven: its guest agent has not answered for {}.",
+                "Cannot confirm that the test copy booted, because its guest agent did not respond within {}. \
+                 Check its console.",
                 seconds(begun.elapsed().as_secs())
             )
         }
-        None => "Its boot is unproven: it has no guest agent. `landfall site drill` also tries its ports.".to_owned(),
+        None => "Cannot confirm that the test copy booted, because it has no guest agent. Check its console, or run \
+             `landfall site drill` to probe its ports."
+            .to_owned(),
     };
     let text = Summary::of(found).each("Console: ", [console]).text(&session.console().style);
     Ok(session.console().data(text.as_bytes())?)

@@ -106,7 +106,7 @@ fn host(family: Family, text: &str) -> Result<HostAddress, Refusal> {
     if address.family() == family {
         return Ok(address);
     }
-    Err(Refusal::invalid(&family.to_string(), text, &format!("give it with --{}", address.family())))
+    Err(Refusal::invalid(&family.to_string(), text, &format!("pass this address with --{}", address.family())))
 }
 
 fn ipv4(text: &str) -> Result<HostAddress, Refusal> {
@@ -157,7 +157,7 @@ fn addresses(NetworkStatus { name, adapters, warnings, .. }: NetworkStatus) -> S
         let all = families.collect::<Vec<_>>().join("; ");
         format!("{}: {}", adapter.adapter, if all.is_empty() { &adapter.ipv4.reason } else { &all })
     });
-    Summary::of(format!("After a failover to this site, {name} has these addresses:"))
+    Summary::of(format!("After a failover to this site, {name} will have these addresses:"))
         .each("  ", lines)
         .each("Warning: ", warnings)
 }

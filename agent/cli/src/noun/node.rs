@@ -83,7 +83,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::Restore { node } => {
             let path = route(&["nodes", node.as_str(), "restore"]);
             let answer = session.ask(Method::POST, &path, None::<&()>, None, "restoring").await?;
-            session.report(&answer, |_: NodeDrained| Summary::of(format!("{node} can get new replicas again.")))
+            session.report(&answer, |_: NodeDrained| Summary::of(format!("{node} accepts new replicas again.")))
         }
     }
 }
@@ -92,13 +92,17 @@ fn drained(drained: &NodeDrained) -> Summary {
     let NodeDrained { node, remaining, .. } = drained;
     let stay = remaining
         .iter()
-        .filter_map(|left| Some(format!("The replica of {} stays: {}", left.name, left.stays.as_ref()?)));
-    let summary =
-        Summary::of(format!("{node} gets no new replicas, and has {} left.", counted(remaining.len(), "replica")))
-            .and(stay);
+        .filter_map(|left| Some(format!("The replica of {} was not moved: {}", left.name, left.stays.as_ref()?)));
+    let summary = Summary::of(format!(
+        "{node} no longer accepts new replicas, and has {} left.",
+        counted(remaining.len(), "replica")
+    ))
+    .and(stay);
     match switch_off(drained) {
-        Some(advice) => summary.and([advice]).next(format!("when it is back, `landfall node restore {node}`")),
-        None => summary.next(format!("before you switch it off, `landfall node drain {node} --wait`")),
+        Some(advice) => {
+            summary.and([advice]).next(format!("when the host is back, run `landfall node restore {node}`"))
+        }
+        None => summary.next(format!("before you power off the host, run `landfall node drain {node} --wait`")),
     }
 }
 
@@ -142,12 +146,12 @@ fn switch_off(drained: &NodeDrained) -> Option<String> {
     let running = drained.running.as_deref().filter(|running| !running.is_empty());
     let running = running.filter(|_| drained.state == NodeState::Drained && !drained.owner && spare)?;
     let names: Vec<String> = running.iter().map(|vm| printable(&vm.name)).collect();
-    Some(format!("Before you switch {node} off, move or stop the VMs that run there: {}.", names.join(", ")))
+    Some(format!("Before you power off {node}, move or stop the VMs running on it: {}.", names.join(", ")))
 }
 
 impl ToText for NodeRemoved {
     fn text(&self, _: &Style) -> String {
-        format!("{} (id {}) is removed from the site\n", self.node, self.id)
+        format!("{} (id {}) was removed from the site\n", self.node, self.id)
     }
 }
 

@@ -84,8 +84,10 @@ pub(crate) async fn run(asked: &Notify, session: &mut Session<'_>) -> Result<(),
 }
 
 fn no_recipient(hook: &Path) -> Refusal {
-    Refusal::new(Class::Failed, codes::NOBODY_TO_NOTIFY, "nobody would be notified")
-        .remedy(format!("run `landfall settings set notify_mail=ADDRESS`, or put a program at {}", hook.display()))
+    Refusal::new(Class::Failed, codes::NOBODY_TO_NOTIFY, "no recipient is configured for alerts").remedy(format!(
+        "run `landfall settings set notify_mail=ADDRESS`, or install a hook program at {}",
+        hook.display()
+    ))
 }
 
 fn with_local_times(notice: Notice) -> Notice {
@@ -104,9 +106,10 @@ async fn deliver(notice: &Notice, mail: Option<&str>, hook: Option<&Path>) -> Ve
     if let Some(hook) = hook {
         let mut command = Command::new(hook);
         command.arg(&notice.subject).env("LANDFALL_NOTICE", serde_json::to_string(notice).unwrap_or_default());
-        let remedy = "make it executable and let it exit with 0; `landfall notify --test` tries it";
+        let remedy =
+            "make sure that the hook program is executable and exits with 0, then run `landfall notify --test`";
         outcomes.push((
-            format!("given to {}", hook.display()),
+            format!("passed to {}", hook.display()),
             feed(&mut command, &notice.text).await.map_err(|fault| fault.remedy(remedy)),
         ));
     }
@@ -128,7 +131,7 @@ async fn feed(command: &mut Command, input: &str) -> Result<(), Refusal> {
         Ok(Ok(status)) if status.success() => return Ok(()),
         Ok(Ok(status)) => format!("ended with {status}"),
         Ok(Err(error)) => format!("cannot be run: {error}"),
-        Err(_) => format!("did not end within {} s", DEADLINE.as_secs()),
+        Err(_) => format!("did not finish within {} s", DEADLINE.as_secs()),
     };
     Err(Refusal::new(Class::Failed, codes::NOT_DELIVERED, format!("an alert was not delivered: {program} {why}")))
 }

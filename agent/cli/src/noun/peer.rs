@@ -88,14 +88,14 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             }
             session.report(&answer, |_: PeerStatus| {
                 Summary::of(format!("This site is paired with {cluster} ({cap}), which may replicate here."))
-                    .next(format!("`landfall site protect --to {cap}` protects every VM"))
+                    .next(format!("run `landfall site protect --to {cap}` to protect all VMs"))
             })
         }
         Verb::Connect { cap, address } => {
             let cap = cap.paired_cap("cap", session).await?;
             let peers: Vec<PeerStatus> = session.fetch("/v1/peers").await?;
             let peer = peers.into_iter().find(|peer| peer.cap == cap).ok_or_else(|| {
-                Refusal::not_found("peer", cap.as_str()).remedy("`landfall peer list` shows the paired sites")
+                Refusal::not_found("peer", cap.as_str()).remedy("run `landfall peer list` to see the paired sites")
             })?;
             // The peer knows this node by its key, as a member of a cluster that it is paired with.
             let invitation = Invitation::by_key_at(cap, peer.ca_key.0, address);
@@ -131,13 +131,14 @@ async fn invite(ttl: Option<Duration>, authorize: bool, session: &mut Session<'_
     session.print::<PeerInvited>(&answer)?;
     let PeerInvited { expires_at, code, .. } = answer.shape()?;
     session.console().hint(&format!(
-        "The code is valid for one site until {expires_at}. Run there: `landfall peer accept CODE{flag}`"
+        "The code is valid for one site until {expires_at}. At the other site, run `landfall peer accept CODE{flag}`"
     ));
     let code = invitation::from_text(Purpose::Pair, &code);
     if code.is_ok_and(|code| !code.outside.0.is_empty()) {
-        session
-            .console()
-            .hint("The code names outside addresses, so every host of the other site needs version 0.2.0.");
+        session.console().hint(
+            "The code contains external (NAT) addresses, so every host at the other site needs version 0.2.0 \
+                 or later.",
+        );
     }
     Ok(())
 }
@@ -147,8 +148,8 @@ fn paired(PeerStatus { cluster, cap, .. }: PeerStatus) -> Summary {
     let is_plain = !cluster.as_str().contains('.') && !cluster.as_str().starts_with('-');
     let peer = if is_plain { cluster.as_str() } else { cap.as_str() };
     Summary::of(format!("This site is paired with {cluster} ({cap}).")).next(format!(
-        "a site must authorize its peer before it keeps replicas; here, run `landfall authorization add {peer}`. \
-         Then `landfall site protect` protects every VM"
+        "a site must authorize its peer before it accepts replicas; at this site, run `landfall authorization \
+         add {peer}`. Then run `landfall site protect` to protect all VMs"
     ))
 }
 
@@ -156,7 +157,9 @@ fn paired(PeerStatus { cluster, cap, .. }: PeerStatus) -> Summary {
 async fn confirm(cap: &Fqdn, session: &mut Session<'_>) -> Result<(), Ended> {
     let vms: Vec<VmStatus> = session.fetch("/v1/vms").await?;
     let names = vm_names(vms.iter().filter(|vm| vm.connection_point.as_ref() == Some(cap)).map(|vm| &vm.name));
-    let stops = names.map_or("No VM is replicated with it.".to_owned(), |vms| format!("Replication stops for {vms}."));
+    let stops = names.map_or("No VM is replicated to or from this peer.".to_owned(), |vms| {
+        format!("Replication will stop for {vms}.")
+    });
     Ok(session.console().confirm(&format!("{stops} Remove the peer {cap}?"))?)
 }
 

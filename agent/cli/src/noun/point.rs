@@ -103,7 +103,7 @@ async fn export_branch(vm: &VmSelector, request: BranchExport, session: &mut Ses
     }
     let BranchExported { branch, node, files } = answer.shape()?;
     let files: String = files.iter().map(|file| format!("  {}\n", printable(&file.to_string_lossy()))).collect();
-    Ok(session.console().data(format!("Branch {branch} of {vm} is exported on {node}:\n{files}").as_bytes())?)
+    Ok(session.console().data(format!("Exported branch {branch} of {vm} on {node}:\n{files}").as_bytes())?)
 }
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
@@ -122,7 +122,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             session.report(&answer, |PointExported { point, node, files, .. }| {
                 let at = node.map_or_else(String::new, |node| format!(" on {node}"));
                 let files = files.iter().map(|file| format!("{} ({})", file.path.display(), bytes(file.bytes)));
-                Summary::of(format!("Point {point} of {vm} is exported and verified{at}:")).each("  ", files)
+                Summary::of(format!("Exported and verified recovery point {point} of {vm}{at}:")).each("  ", files)
             })
         }
         Verb::Verify { vm, point, waiting } => {

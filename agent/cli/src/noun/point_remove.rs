@@ -48,7 +48,7 @@ pub(super) async fn run(removal: Removal, session: &mut Session<'_>) -> Result<(
     let mut answer = session.ask_to_end(Method::POST, &path, Some(&request), None, "removing").await?;
     let meant: PointsRemoved = answer.shape()?;
     if !dry_run && !yes && !meant.points.is_empty() {
-        let what = format!("These points of {vm} would be removed for good: {}", named(&meant));
+        let what = format!("These recovery points of {vm} would be permanently removed: {}", named(&meant));
         if !session.console().can_ask() {
             return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, what).remedy("confirm with --yes").into());
         }
@@ -59,12 +59,16 @@ pub(super) async fn run(removal: Removal, session: &mut Session<'_>) -> Result<(
     }
     session.report(&answer, |removed: PointsRemoved| {
         if removed.points.is_empty() {
-            return Summary::of(format!("{vm} has no removable point of that age."));
+            return Summary::of(format!("{vm} has no recovery points of that age that can be removed."));
         }
         let freed = removed.freed_bytes.iter().map(|(node, freed)| format!("{node}: {} freed", bytes(*freed)));
-        let silent = removed.silent.iter().map(|node| format!("{node} does not answer: repeat this once it is back"));
-        let verb = if dry_run { "would be" } else { "are" };
-        Summary::of(format!("These points of {vm} {verb} removed: {}", named(&removed))).each("  ", freed.chain(silent))
+        let silent = removed
+            .silent
+            .iter()
+            .map(|node| format!("{node} is unreachable; repeat this command when the host is back"));
+        let verb = if dry_run { "would be" } else { "were" };
+        Summary::of(format!("These recovery points of {vm} {verb} removed: {}", named(&removed)))
+            .each("  ", freed.chain(silent))
     })
 }
 

@@ -24,7 +24,7 @@ pub(super) async fn lost_host(mut request: LostHost, waits: bool, session: &mut 
         let typed = console.prompt(&format!("Type {} to continue:", request.host));
         request.name = Some(typed).filter(|typed| !typed.is_empty());
     }
-    let answer = session.ask_to_end(Method::POST, PATH, Some(&request), None, "beginning").await?;
+    let answer = session.ask_to_end(Method::POST, PATH, Some(&request), None, "starting").await?;
     if request.dry_run || !waits {
         return session.print::<RunStatus>(&answer);
     }
@@ -37,7 +37,7 @@ pub(super) async fn lost_host(mut request: LostHost, waits: bool, session: &mut 
 const RESTARTS: &str = "/v1/site/restarts";
 
 fn sentences(vms: &[RestartedVm], request: &Restart) -> Vec<String> {
-    let does = if request.wait_seconds.is_some() { "is now on" } else { "shuts down, and then starts on" };
+    let does = if request.wait_seconds.is_some() { "is now on" } else { "will shut down and restart on" };
     vms.iter().map(|vm| format!("{} {does} {}.", printable(&vm.name), vm.node)).collect()
 }
 

@@ -51,7 +51,7 @@ impl Chosen {
         let made: PointStatus =
             session.ask_to_end(Method::POST, &path, Some(&choice), None, "rewinding").await?.shape()?;
         let console = session.console();
-        let said = Summary::of(format!("That is point {}, taken at {}.", made.point, made.taken_at));
+        let said = Summary::of(format!("Using recovery point {}, taken at {}.", made.point, made.taken_at));
         console.hint(said.text(&console.style).trim_end());
         Ok(Some(made.point))
     }
@@ -121,10 +121,10 @@ fn reasons(held: &[PointHolds], style: &Style) -> String {
 
 fn reason(hold: &HoldStatus) -> String {
     let words = match hold.reason {
-        HoldReason::Newest => "being the newest",
+        HoldReason::Newest => "being the latest point",
         HoldReason::RecoveryPoint => "--recovery-points",
-        HoldReason::Read => "what reads it",
-        HoldReason::Chosen => "a failover that begins",
+        HoldReason::Read => "a read in progress",
+        HoldReason::Chosen => "a failover that is starting",
         HoldReason::Test => "a test",
         HoldReason::Failover => "a failover",
         HoldReason::Run => "a run",
@@ -134,10 +134,10 @@ fn reason(hold: &HoldStatus) -> String {
         HoldReason::Undo => "undoing a restore",
         HoldReason::Replaced => "a replaced primary",
         HoldReason::Branch => "a branch",
-        HoldReason::Trail => "the trail",
-        HoldReason::Former => "an ended replica",
-        HoldReason::BeforeFailover => "a failover that is not completed",
-        HoldReason::Start => "being the start of a failover",
+        HoldReason::Trail => "the rewind journal",
+        HoldReason::Former => "a disabled replica",
+        HoldReason::BeforeFailover => "an unfinished failover",
+        HoldReason::Start => "a failover that started from it",
         HoldReason::Cancelled => "a cancelled failover",
         _ => "another reason",
     };
@@ -162,8 +162,8 @@ pub(super) async fn show(vm: &VmSelector, session: &mut Session<'_>) -> Result<(
 /// Its span, its latest `gaps`, and the labels.
 fn facts(trail: &TrailStatus, gaps: usize, style: &Style) -> String {
     let span = match (trail.first_at.zip(trail.last_at), trail.rewind_seconds) {
-        (_, None) => "off; `landfall settings set rewind=24h` at the replica's site turns it on".to_owned(),
-        (None, _) => "begins with the next change set".to_owned(),
+        (_, None) => "off; to enable it, run `landfall settings set rewind=24h` at the replica site".to_owned(),
+        (None, _) => "starts with the next replication cycle".to_owned(),
         (Some((first, last)), Some(rewind)) => format!(
             "{first} to {last} ({} of {}): {} in {}",
             seconds(last.0.0.saturating_sub(first.0.0) / 1000),
@@ -194,7 +194,7 @@ impl ToText for TrailStatus {
             table.drop_last_column();
         }
         let closer = if is_grouped {
-            "Each row stands for several points: ask for a shorter period to see each one.\n"
+            "Each row covers several rewind points. Narrow the period with --from and --to to see each one.\n"
         } else {
             ""
         };
@@ -219,13 +219,13 @@ pub(super) async fn create(Creation { vm, label, keep }: Creation, session: &mut
     let answer = session.ask_to_end(Method::POST, &at(&vm, &["points"]), Some(&request), None, "sending").await?;
     session.report(&answer, |PointStatus { point, consistency, .. }| {
         let kind = match consistency {
-            Consistency::Application => "It is application-consistent.",
+            Consistency::Application => "The point is application-consistent.",
             Consistency::Off => "The VM was off.",
-            Consistency::Crash => "It is crash-consistent: no guest agent has frozen the file systems.",
+            Consistency::Crash => "The point is crash-consistent, because no guest agent froze the file systems.",
         };
         let kept = keep.map_or("a week".to_owned(), |keep| seconds(keep.as_secs()));
-        Summary::of(format!("Point {point} of {vm} is at the other site, and stays for {kept}. {kind}"))
-            .and([format!("`landfall vm restore {vm} --point {point}` goes back to it.")])
+        Summary::of(format!("Point {point} of {vm} is stored at the other site and will be kept for {kept}. {kind}"))
+            .and([format!("To restore this point, run `landfall vm restore {vm} --point {point}`.")])
     })
 }
 

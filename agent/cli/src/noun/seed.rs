@@ -49,12 +49,14 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         let (name, vm) = (&given.vm, vm_argument(&given.vm, uuid));
         match action {
             SeedAction::Export => Summary::of(format!(
-                "The disks of {name}, as of {taken_at}, are on {node} in {}",
+                "Exported the disks of {name}, as of {taken_at}, on {node} to {}",
                 request.dir.display()
             ))
-            .next(format!("carry that folder to the replica's site, and run there `landfall vm seed import {vm} DIR`")),
+            .next(format!("take that directory to the replica site and run `landfall vm seed import {vm} DIR` there")),
             SeedAction::Import => Summary::of(format!("{node} has imported the disks of {name}, as of {taken_at}."))
-                .next(format!("at the VM's site, `landfall vm resume {vm}` sends what has changed since the export")),
+                .next(format!(
+                    "at the primary site, run `landfall vm resume {vm}` to send the changes made since the export"
+                )),
         }
     })
 }

@@ -49,7 +49,7 @@ const IN_TIME_ZONE: [&str; 2] = ["auto_resync", "bandwidth_limit"];
 fn assignment(text: &str) -> Result<(String, Option<String>), Refusal> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), (!value.is_empty()).then(|| value.to_owned()))),
-        _ => Err(Refusal::invalid("settings", text, "write KEY=VALUE, or KEY= for the default")),
+        _ => Err(Refusal::invalid("settings", text, "use KEY=VALUE, or KEY= to reset a setting to its default")),
     }
 }
 
@@ -60,7 +60,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let mut changes = BTreeMap::new();
             for (key, value) in settings {
                 if changes.insert(key.clone(), value).is_some() {
-                    let message = format!("{key} is given twice");
+                    let message = format!("{key} is given twice; specify each setting only once");
                     return Err(Refusal::new(Class::Usage, codes::GIVEN_TWICE, message).field(&key).into());
                 }
             }
@@ -71,8 +71,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let answer = session.ask(Method::PATCH, "/v1/settings", Some(&request), wait, doing).await?;
             session.report(&answer, |now: Settings| {
                 let changed = request.settings.keys().map(|key| format!("{key} = {}", value(&now, key)));
-                Summary::of(format!("The settings of this site are saved (revision {}):", now.revision))
-                    .each("  ", changed)
+                Summary::of(format!("Saved the site's settings (revision {}):", now.revision)).each("  ", changed)
             })
         }
         Verb::History => session.read::<Vec<SettingsRevision>>("/v1/settings/history").await,

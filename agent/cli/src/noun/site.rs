@@ -149,7 +149,8 @@ pub(crate) struct Protect {
     dry_run: bool,
     /// Bandwidth to the other site in Mbit/s, used by --dry-run to estimate how long initial replication takes. Also
     /// available as --bandwidth. Default: the bandwidth_limit setting. Example: --line 50
-    #[arg(long, visible_alias = "bandwidth", value_name = "MBIT", requires = "dry_run", value_parser = site_estimate::line_kbit)]
+    #[arg(long, visible_alias = "bandwidth", value_name = "MBIT", requires = "dry_run")]
+    #[arg(value_parser = site_estimate::line_kbit)]
     line: Option<u32>,
     /// Do not prompt for confirmation. Scripts are never prompted. Default: off.
     #[arg(long)]
@@ -245,7 +246,7 @@ async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended>
     const PATH: &str = "/v1/site/protection";
     let Protect { to, frequency, recovery_points, except, off, dry_run, line, yes, waiting } = asked;
     if off {
-        let answer = session.ask(Method::DELETE, PATH, None::<&()>, None, "ending the rule").await?;
+        let answer = session.ask(Method::DELETE, PATH, None::<&()>, None, "turning off automatic protection").await?;
         return session.print::<SiteStatus>(&answer);
     }
     let to = paired(to, "to", session).await?;

@@ -47,9 +47,14 @@ pub(super) async fn run(Adopt { site, except, dry_run, sure }: Adopt, session: &
 fn summary(SiteAdopted { from, vms }: &SiteAdopted, is_planned: bool) -> Summary {
     let all = vm_names(vms.iter().map(|vm| &vm.name)).unwrap_or_default();
     let unprotected = vm_names(vms.iter().filter(|vm| vm.replicates_to.is_none()).map(|vm| &vm.name));
-    let next = unprotected.as_ref().filter(|_| !is_planned).map(|_| "`landfall site protect --to SITE` protects them");
+    let next = unprotected
+        .as_ref()
+        .filter(|_| !is_planned)
+        .map(|_| "run `landfall site protect --to SITE` to replicate these VMs");
     Summary::of(format!("This site {} the home of {all}.", if is_planned { "would become" } else { "is now" }))
-        .and([format!("If {from} returns while it is still paired, its old copies are kept from starting.")])
+        .and([format!(
+            "If {from} comes back while still paired, its old copies of these VMs will be blocked from starting."
+        )])
         .each("Without a replica: ", unprotected)
         .each("Next: ", next)
 }

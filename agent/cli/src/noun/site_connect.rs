@@ -76,7 +76,7 @@ pub(super) async fn run(
             codes::CANNOT_LISTEN,
             format!("port {} of 127.0.0.1: {error}", listen.unwrap_or_default()),
         )
-        .remedy("leave --listen out, for a free port")
+        .remedy("omit --listen to use a free port")
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, listen.unwrap_or_default())).await.map_err(unusable)?;
     let address = listener.local_addr().map_err(unusable)?;
@@ -84,7 +84,7 @@ pub(super) async fn run(
         session.show(&Offered { address })?;
         session
             .console()
-            .hint(&format!("That address leads to port {port} of the copy of {vm}, until you press Ctrl-C."));
+            .hint(&format!("Forwarding this address to port {port} of the test copy of {vm}. Press Ctrl-C to stop."));
     }
     let mut command = std::pin::pin!(run_command(&command, address.port()));
     let mut connections = JoinSet::new();
@@ -110,10 +110,10 @@ async fn run_command(command: &[OsString], port: u16) -> Result<(), Ended> {
     let mut child = tokio::process::Command::new(program);
     let status = child.args(arguments).env("LANDFALL_PORT", port.to_string()).kill_on_drop(true).status().await;
     let status = status.map_err(|error| {
-        let message = format!("{} cannot be run: {error}", quoted(&program.to_string_lossy()));
+        let message = format!("cannot run {}: {error}", quoted(&program.to_string_lossy()));
         Refusal::new(Class::Usage, codes::INVALID_VALUE, message)
             .field("command")
-            .remedy("install it, or give its path")
+            .remedy("install it, or specify its full path")
     })?;
     Err(Ended::Exit(status.code().and_then(|code| code.try_into().ok()).unwrap_or(1)))
 }
@@ -134,7 +134,7 @@ impl Copy {
             Some(user) if is_caller(user) => _ = stream.set_nodelay(true),
             Some(user) => {
                 let message =
-                    format!("a connection of the user {user} was closed: only you and root may use this port");
+                    format!("rejected a connection from user {user}, because only you and root may use this port");
                 return Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, message));
             }
             None => return Ok(()),

@@ -34,8 +34,9 @@ pub(super) fn line_kbit(text: &str) -> Result<u32, Refusal> {
     // A comma before three digits may separate thousands.
     let is_ambiguous = number.trim().rsplit_once(',').is_some_and(|(_, digits)| digits.len() == 3);
     let read = Bandwidth::read(&number.trim().replace(',', ".")).ok().filter(|_| is_number && !is_ambiguous);
-    read.and_then(|line| line.at(UnixMillis(0)).kbit())
-        .ok_or_else(|| Refusal::invalid("line", text, "give its Mbit/s from 0.1 to 100000, such as 50 or 2.5"))
+    read.and_then(|line| line.at(UnixMillis(0)).kbit()).ok_or_else(|| {
+        Refusal::invalid("line", text, "specify the bandwidth in Mbit/s from 0.1 to 100000, such as 50 or 2.5")
+    })
 }
 
 pub(super) async fn run(request: SiteProtect, line_kbit: Option<u32>, session: &mut Session<'_>) -> Result<(), Ended> {
@@ -62,8 +63,11 @@ pub(super) async fn run(request: SiteProtect, line_kbit: Option<u32>, session: &
 
 impl ToText for DryRun {
     fn text(&self, style: &Style) -> String {
-        let unpaired =
-            || Summary::of("No site is paired yet: `landfall peer invite --authorize` at the other site begins that.");
+        let unpaired = || {
+            Summary::of(
+                "No site is paired yet. To start pairing, run `landfall peer invite --authorize` at the other site.",
+            )
+        };
         let plan = self.plan.as_ref().map_or_else(unpaired, |plan| site_text::protected(plan, true));
         let estimate = self.estimate.iter().filter(|estimate| !estimate.vms.is_empty() || !estimate.notes.is_empty());
         plan.text(style) + &estimate.map(|estimate| estimate.text(style)).collect::<String>()
@@ -75,7 +79,7 @@ impl ToText for SiteEstimate {
         let notes = Summary::of("").each("Note: ", &self.notes).text(style);
         // Sums of zero would say that everything fits.
         if self.vms.is_empty() {
-            return format!("\nThere is no estimate, because no VM is counted.\n{notes}");
+            return format!("\nThere is no estimate, because no VM could be included.\n{notes}");
         }
         let mut vms = Table::new(["VM", "DATA", "WRITES A DAY", "OBSERVED"]);
         for vm in &self.vms {
@@ -88,8 +92,8 @@ impl ToText for SiteEstimate {
         let speed = |kbit: u64| rate(kbit, 8).unwrap_or_default();
         let first_copy = match (self.line_kbit, self.first_copy_seconds) {
             (Some(line), Some(time)) => format!("about {} at {}", seconds(time), speed(line)),
-            (Some(line), None) => format!("never ends at {}", speed(line)),
-            (None, _) => "--line MBIT shows how long that takes".to_owned(),
+            (Some(line), None) => format!("would never finish at {}", speed(line)),
+            (None, _) => "add --bandwidth MBIT to estimate the duration".to_owned(),
         };
         let sums = Facts::default()
             .fact("data", bytes(self.data_bytes))

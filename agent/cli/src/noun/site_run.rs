@@ -67,7 +67,7 @@ pub(crate) struct FailbackFlags {
 }
 
 async fn ask(start: &RunStart, flags: FailbackFlags, session: &mut Session<'_>) -> Result<Answer, Ended> {
-    let doing = if start.request.dry_run { "checking" } else { "beginning" };
+    let doing = if start.request.dry_run { "checking" } else { "starting" };
     if flags == FailbackFlags::default() {
         return session.ask_to_end(Method::POST, "/v1/site/runs", Some(start), None, doing).await;
     }
@@ -129,7 +129,12 @@ pub(super) async fn first_points(limit: WaitSeconds, session: &mut Session<'_>) 
         let unsent = vms.iter().filter(is_sent).find(|vm| vm.last_point_at.is_none());
         let Some(vm) = unsent.or(vms.iter().find(|vm| vm.phase == Some(Phase::Reversing))) else { return Ok(()) };
         if begun.elapsed() >= limit.duration() {
-            return Err(timed_out("the rule is set", &format!("{} has no recovery point yet", vm.name), limit).into());
+            return Err(timed_out(
+                "site protection is enabled",
+                &format!("{} has no recovery point yet", vm.name),
+                limit,
+            )
+            .into());
         }
         if let Some(activity) = vm_brief::activity(vm) {
             session.console().progress(&format!("{}: {activity}", vm.name));
@@ -144,7 +149,11 @@ pub(super) async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result
     let of_vms = ended.run.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::fault_of);
     let faults = match (ended.run.state, &ended.run.fault) {
         (RunState::Cancelled, _) => {
-            vec![Refusal::new(Class::Failed, codes::CANCELLED, "another command has cancelled the run")]
+            vec![Refusal::new(
+                Class::Failed,
+                codes::CANCELLED,
+                "this operation was cancelled by another command; run `landfall site status` for details",
+            )]
         }
         (_, Some(fault)) => {
             // Any other fault of a run is the cause of those of its VMs.
@@ -171,7 +180,7 @@ fn finish(ended: &RunDetail, faults: Vec<Refusal>, session: &mut Session<'_>) ->
 async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, Ended> {
     let (path, mut said, mut heard) = (path(RunSelector(run.id), ""), BTreeMap::new(), Instant::now());
     if run.state == RunState::Running {
-        session.console().hint("Ctrl-C stops only this display. `landfall site cancel` takes the run back.");
+        session.console().hint("Ctrl-C stops only this display. To cancel the operation, run `landfall site cancel`.");
     }
     let width = run.vms.iter().map(|vm| vm.name.chars().count()).max().unwrap_or_default().min(24);
     let mut detail = RunDetail::from(run);
@@ -197,7 +206,9 @@ async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, 
             // An agent that has just started does not know the run yet.
             Err(_) if heard.elapsed() < AGENT_PATIENCE => {}
             Err(refusal) => {
-                return Err(refusal.remedy("the run continues: `landfall site status` shows it, on any host").into());
+                return Err(refusal
+                    .remedy("the operation continues; run `landfall site status` on any host to see its progress")
+                    .into());
             }
         }
     }

@@ -51,13 +51,15 @@ pub(super) fn protected(done: &SiteProtected, is_planned: bool) -> Summary {
         format!("{} ({names}; {size}) and every new one", counted(done.enabled.len(), "VM"))
     });
     Summary::of(format!("{vms} {} replicate {}.", if is_planned { "would" } else { "will" }, rule(&done.protection)))
-        .and((done.replicated > 0).then(|| format!("Replicated already: {}.", counted(done.replicated as usize, "VM"))))
+        .and((done.replicated > 0).then(|| format!("Already replicated: {}.", counted(done.replicated as usize, "VM"))))
         .each("Without a replica: ", done.unprotected.iter().map(why_unprotected))
         .each("Warning: ", &done.warnings)
         .each(
             "Next: ",
-            (!is_planned)
-                .then_some("`landfall vm list` shows the first copies; then `landfall site drill` at the other site"),
+            (!is_planned).then_some(
+                "follow initial replication with `landfall vm list`, then run `landfall site drill` at the \
+                     other site",
+            ),
         )
 }
 
@@ -113,7 +115,7 @@ impl ToText for RunStatus {
             let apart = (is_planned && !is_planned_for(vm)).then(|| vm.words.clone());
             // A note names a branch that stays at the other site.
             let unnamed = vm.branch.as_ref().filter(|id| !vm.notes.iter().any(|note| note.contains(*id)));
-            let branch = unnamed.map(|id| format!("what its old copy wrote stays as branch {id}"));
+            let branch = unnamed.map(|id| format!("changes made by the VM's old copy are saved as branch {id}"));
             let held = vm.obstacle.as_ref().map(with_remedy);
             notes.extend(
                 apart.iter().chain(&vm.notes).chain(&branch).chain(&held).map(|note| format!("{}: {note}", vm.name)),
@@ -122,9 +124,16 @@ impl ToText for RunStatus {
         notes.extend(self.unprotected.iter().map(|name| format!("{name}: has no replica")));
         let worst =
             self.vms.iter().filter(|vm| is_planned && vm.loss_if_died.is_some()).filter_map(|vm| vm.loss_seconds).max();
-        notes.extend(worst.map(|age| format!("If only the line is down, you lose up to {}.", seconds(age))));
+        notes.extend(worst.map(|age| {
+            format!(
+                "If only the link is down and the VMs are still running, you lose up to {} of changes.",
+                seconds(age)
+            )
+        }));
         notes.extend(memory(&self.memory).map(|memory| format!("Memory: {memory}.")));
-        notes.extend(self.start_at.filter(|_| self.ended_at.is_none()).map(|at| format!("The VMs restart at {at}.")));
+        notes.extend(
+            self.start_at.filter(|_| self.ended_at.is_none()).map(|at| format!("The VMs will restart at {at}.")),
+        );
         notes.extend(self.recovery_seconds.map(|took| format!("Recovery time: {}.", seconds(took))));
         let summary = Summary::of("")
             .and(notes)
@@ -136,7 +145,7 @@ impl ToText for RunStatus {
 }
 
 fn of_peer(peer: &SitePeer) -> Facts {
-    let silent = peer.silent_since.map(|since| format!(", silent since {since}")).unwrap_or_default();
+    let silent = peer.silent_since.map(|since| format!(", unreachable since {since}")).unwrap_or_default();
     let counts = [
         (peer.sent, "sent to it"),
         (peer.received, "received from it"),
@@ -172,7 +181,7 @@ impl ToText for SiteStatus {
         // At a site that only keeps replicas, "no rule" would read as if those were not protected.
         let has_own = !self.unprotected.is_empty() || self.peers.iter().any(|peer| peer.sent > 0);
         let without = match has_own {
-            true => "no rule; `landfall site protect` replicates every VM",
+            true => "no rule; run `landfall site protect` to replicate all VMs",
             false => "no rule; this site lists no VMs of its own",
         };
         let own = Facts::default()
@@ -203,7 +212,10 @@ impl ToText for SiteOverview {
 impl ToText for RunReport {
     fn text(&self, style: &Style) -> String {
         match style.is_brief() {
-            true => format!("The report is an HTML file: landfall site report {0} > report-{0}.html\n", self.id),
+            true => format!(
+                "The report is an HTML file. To save it, run: landfall site report {0} > report-{0}.html\n",
+                self.id
+            ),
             false => self.html.clone(),
         }
     }
@@ -212,8 +224,11 @@ impl ToText for RunReport {
 impl ToText for VmBoot {
     fn text(&self, style: &Style) -> String {
         let proof = self.port.map_or("its guest agent".to_owned(), |port| format!("port {port}"));
-        Summary::of(format!("{} starts in order {}, and is ready when {proof} answers.", self.name, self.order))
-            .text(style)
+        Summary::of(format!(
+            "{} has boot order {}, and is considered ready when {proof} responds.",
+            self.name, self.order
+        ))
+        .text(style)
     }
 }
 
@@ -224,7 +239,7 @@ impl ToText for GuestFiles {
             return self.lines.iter().map(|line| printable(line) + "\n").chain(more).collect();
         };
         Summary::of(format!(
-            "Copied out of point {} to {} on {} ({}).",
+            "Extracted from recovery point {} to {} on {} ({}).",
             self.point,
             file.display(),
             self.node,

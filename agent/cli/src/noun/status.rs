@@ -61,7 +61,7 @@ impl Overview {
         match exposed.max_by_key(|(age, vm)| (*age, &vm.name)) {
             None if self.host_loss().is_some() => "no VM is being replicated to another site".to_owned(),
             None => "no VM is being replicated".to_owned(),
-            Some((u64::MAX, vm)) => format!("no recovery point of {} is known here", vm.name),
+            Some((u64::MAX, vm)) => format!("this site knows of no recovery point for {}", vm.name),
             Some((age, vm)) if vm.loss_if_died.is_some() => {
                 format!("{} would lose {}", vm.name, loss::text(age, vm.loss_if_died, seconds))
             }
@@ -142,7 +142,8 @@ pub(crate) async fn web(port: u16, session: &mut Session<'_>) -> Result<(), Ende
     session.console().data(format!("{}\n", page.address).as_bytes())?;
     let tunnel = format!("ssh -L {0}:127.0.0.1:{0} {1}", page.port, cluster.node);
     session.console().hint(&format!(
-        "Anybody with this address can do all that you can. From another machine: `{tunnel}`. Ctrl-C ends it."
+        "Anyone with this URL has the same access to Landfall as you. To connect from another machine, run \
+         `{tunnel}`. Press Ctrl-C to stop."
     ));
     match page.serve().await {}
 }

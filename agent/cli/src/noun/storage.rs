@@ -32,16 +32,14 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::List => session.read::<StorageList>("/v1/storage").await,
         Verb::Remove { vm, yes } => {
             if !yes && session.console().can_ask() {
-                let question = format!("Every recovery point of {vm} on this host is removed for good. Remove them?");
+                let question =
+                    format!("All recovery points of {vm} on this host will be permanently removed. Remove them?");
                 session.console().confirm(&question)?;
             }
             let path = route(&["storage", &vm.to_string()]);
             let answer = session.ask_to_end(Method::DELETE, &path, None::<&()>, None, "removing").await?;
             session.report(&answer, |StorageRemoved { node, freed_bytes, .. }| {
-                Summary::of(format!(
-                    "The replica of {vm} is removed from {node}. That has freed {}.",
-                    bytes(freed_bytes)
-                ))
+                Summary::of(format!("Removed the replica of {vm} from {node} and freed {}.", bytes(freed_bytes)))
             })
         }
     }
@@ -82,6 +80,6 @@ impl ToText for StorageList {
 impl ToText for StorageRemoved {
     fn text(&self, _: &Style) -> String {
         let paths: Vec<String> = self.paths.iter().map(|path| path.display().to_string()).collect();
-        format!("{} is removed from {}: {} are free again\n", joined(&paths), self.node, bytes(self.freed_bytes))
+        format!("{} was removed from {}, freeing {}\n", joined(&paths), self.node, bytes(self.freed_bytes))
     }
 }

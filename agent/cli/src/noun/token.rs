@@ -46,7 +46,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             session.print::<TokenCreated>(&answer)?;
             let expires_at = answer.shape::<TokenCreated>()?.expires_at;
             session.console().hint(&format!(
-                "The token is valid for one host until {expires_at}. Run there: `landfall cluster join TOKEN`"
+                "The token is valid for one host until {expires_at}. On the new host, run `landfall cluster join \
+                 TOKEN`"
             ));
             Ok(())
         }

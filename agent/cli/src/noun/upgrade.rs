@@ -36,7 +36,7 @@ pub(super) async fn check(session: &mut Session<'_>) -> Result<(), Ended> {
     for cap in first.collect::<std::collections::BTreeSet<_>>() {
         remarks.push(Remark {
             level: Level::Ok,
-            message: format!("{cap} keeps replicas of this site: it is best to upgrade that site first"),
+            message: format!("{cap} stores this site's replicas; upgrade that site first if you can"),
         });
     }
     remarks.sort_by_key(|remark| std::cmp::Reverse(remark.level));
@@ -59,15 +59,20 @@ fn of_quorum(cluster: &ClusterStatus) -> Remark {
     let (me, voters) = (&cluster.node, || cluster.members.iter().filter(|member| member.role != MemberRole::Learner));
     let keeps_majority = 2 * voters().filter(|voter| is_up(voter) && voter.node != *me).count() > voters().count();
     let (level, message) = match (cluster.members.iter().find(|member| !is_up(member)), keeps_majority) {
-        (Some(away), false) => {
-            (Level::Critical, format!("{} does not answer: without {me} there is no majority", away.node))
+        (Some(away), false) => (
+            Level::Critical,
+            format!("{} is unreachable, so restarting {me} would break quorum; bring that host back first", away.node),
+        ),
+        (Some(away), true) => {
+            (Level::Warning, format!("{} is unreachable; wait until that host is back before you upgrade", away.node))
         }
-        (Some(away), true) => (Level::Warning, format!("{} does not answer: wait until it is back", away.node)),
-        (None, true) => (Level::Ok, format!("every member answers, and a majority stays without {me}")),
+        (None, true) => (Level::Ok, format!("all hosts are reachable, and the site keeps quorum while {me} restarts")),
         // Waiting would not help, so this is no warning.
         (None, false) => (
             Level::Ok,
-            format!("every member answers; with fewer than three voters, the broker pauses while {me} restarts"),
+            format!(
+                "all hosts are reachable; with fewer than three voters, the site has no leader while {me} restarts"
+            ),
         ),
     };
     Remark { level, message }
@@ -80,13 +85,18 @@ fn of_vm(cluster: &ClusterStatus, vm: &VmStatus) -> Option<Remark> {
     let lacks_copy = vm.health_details.iter().any(|reason| reason.code == codes::COPIES_MISSING);
     let (level, what) = match vm.state {
         _ if lacks_copy && vm.in_sync.iter().eq([&cluster.node]) => {
-            (Level::Critical, "its only copy is on this host: wait until the second copy is complete")
+            (Level::Critical, "the only copy of the replica is on this host; wait until the second copy is complete")
         }
-        _ if lacks_copy => (Level::Warning, "its second copy is not complete"),
-        InitialReplication | Seeding | Moving | Resynchronizing => {
-            (Level::Warning, "it is being copied or compared; after a restart its disks are read again")
+        _ if lacks_copy => {
+            (Level::Warning, "the replica's second copy is not complete; wait for it before you upgrade")
         }
-        PreparedForFailover | FailedOverWaitingCompletion => (Level::Warning, "its failover is not finished"),
+        InitialReplication | Seeding | Moving | Resynchronizing => (
+            Level::Warning,
+            "the VM is being copied or resynced; wait, or its disks must be read again after a restart",
+        ),
+        PreparedForFailover | FailedOverWaitingCompletion => {
+            (Level::Warning, "the VM's failover is not finished; complete or cancel it before you upgrade")
+        }
         _ => return None,
     };
     Some(Remark { level, message: format!("{}: {what}", vm.name) })

@@ -208,7 +208,7 @@ fn target(text: &str) -> Result<PeerName, Refusal> {
 pub(super) fn points(text: &str) -> Result<RecoveryPoints, Refusal> {
     // A number too large for its type is as wrong as 25.
     RecoveryPoints::try_from(
-        text.parse::<u64>().map_err(|_| Refusal::invalid("recovery_points", text, "keep from 0 to 24 older points"))?,
+        text.parse::<u64>().map_err(|_| Refusal::invalid("recovery_points", text, "use a number from 0 to 24"))?,
     )
 }
 
@@ -270,10 +270,10 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 .await
         }
         Verb::Pause(asked) => vm_pause::run(asked, session).await,
-        Verb::Resume { vm } => change(session, Method::POST, &at(&vm, &["resume"]), "replication is resumed").await,
+        Verb::Resume { vm } => change(session, Method::POST, &at(&vm, &["resume"]), "replication resumed").await,
         Verb::Resync { vm } => resync(&vm, session).await,
         Verb::ResetStatistics { vm } => {
-            change(session, Method::DELETE, &at(&vm, &["statistics"]), "the statistics are reset").await
+            change(session, Method::DELETE, &at(&vm, &["statistics"]), "statistics reset").await
         }
         Verb::Exports(given) => super::exports::run(given, session).await,
         Verb::Seed(verb) => super::seed::run(verb, session).await,
@@ -299,7 +299,7 @@ async fn enable(
 }
 
 async fn resync(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
-    let done = "both sides are compared now, and what differs is sent. `landfall vm list` shows when that is done";
+    let done = "resync started; only the differences will be sent. Run `landfall vm list` to see the progress";
     change(session, Method::POST, &at(vm, &["resync"]), done).await
 }
 
@@ -318,7 +318,8 @@ async fn set(
         }
     }
     if boot != BootSet::default() {
-        let answer = session.ask(Method::PATCH, &at(vm, &["boot"]), Some(&boot), None, "changing the plan").await?;
+        let answer =
+            session.ask(Method::PATCH, &at(vm, &["boot"]), Some(&boot), None, "changing the boot options").await?;
         if request == VmSet::default() {
             return session.print::<VmBoot>(&answer);
         }
@@ -333,14 +334,15 @@ fn enabled(typed: &VmSelector, request: &VmEnable, vm: &VmDetail) -> Summary {
     let summary = Summary::of(format!("{} replicates to {to}, {}.", status.name, vm_brief::options(vm)));
     let summary = summary.each("Note: ", &vm.notes);
     match (status.last_point_at, vm.starts_at) {
-        (Some(_), _) => summary.and(["Its first recovery point is complete."]).next(format!(
-            "try it at the other site: `landfall failover test {} --wait`",
+        (Some(_), _) => summary.and(["The first recovery point is complete."]).next(format!(
+            "to test the replica, run `landfall failover test {} --wait` at the other site",
             vm_argument(typed, status.uuid)
         )),
-        (None, Some(start)) => summary.and([format!("It is protected after its first copy, which starts {start}.")]),
-        (None, None) => {
-            summary.and(["It is protected after its first copy: `landfall vm list` shows how far that is."])
+        (None, Some(start)) => {
+            summary.and([format!("The VM will be protected after initial replication, which starts {start}.")])
         }
+        (None, None) => summary
+            .and(["The VM will be protected after initial replication. Run `landfall vm list` to see the progress."]),
     }
 }
 
@@ -352,8 +354,8 @@ async fn disable(vm: &VmSelector, wait: Option<WaitSeconds>, session: &mut Sessi
         .filter(|status| matches!(status.phase, Some(Phase::Receiving | Phase::Returning)));
     let one_sided = replica.and_then(|replica| {
         Some(format!(
-            "only this site's side has ended. If {} still sends the VM, it places the replica again; to end both sides, \
-             run there `landfall vm disable {}`",
+            "replication was disabled at this site only. If {} is still replicating the VM, it will set up the \
+             replica again; to prevent that, run `landfall vm disable {}` at that site",
             replica.connection_point?,
             vm_argument(vm, replica.uuid)
         ))
@@ -371,13 +373,17 @@ fn disabled(typed: &VmSelector, ended: VmDisabled, one_sided: Option<&str>) -> S
     let VmDisabled { uuid, name, replica_left, ends_by_itself } = ended;
     let vm = vm_argument(typed, uuid);
     let left = replica_left.map(|why| {
-        let then = if ends_by_itself { "It ends its side once it answers; to do that now" } else { "To end its side" };
-        format!("the other site still has the replica: {why}. {then}, run there `landfall vm disable {vm}`")
+        let then = if ends_by_itself {
+            "That site will disable replication when it reconnects; to do so now"
+        } else {
+            "To disable replication there too"
+        };
+        format!("the other site still has the replica: {why}. {then}, run `landfall vm disable {vm}` at that site")
     });
-    Summary::of(format!("Replication of {name} has ended. No file was removed."))
+    Summary::of(format!("Replication of {name} has ended. No files were deleted."))
         .each("Warning: ", left.as_deref().or(one_sided))
         .next(format!(
-            "to free the space, at the replica's site on each host that kept it: `landfall storage remove {vm}`"
+            "to free the disk space, run `landfall storage remove {vm}` on each host that stored the replica"
         ))
 }
 
@@ -386,12 +392,12 @@ async fn move_replica(vm: &VmSelector, request: VmMove, session: &mut Session<'_
     let doing = format!("moving the replica to {to}");
     let answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, &doing).await?;
     let begun = (answer.shape::<VmLocation>()?.node != *to)
-        .then(|| format!("The move to {to} has started. `landfall vm locate` shows when it is complete."));
+        .then(|| format!("The move to {to} has started. Run `landfall vm locate` to see whether it has finished."));
     if let Some(begun) = begun.as_ref().filter(|_| !session.is_brief()) {
         session.console().hint(begun);
     }
     session.report(&answer, |_: VmLocation| {
-        Summary::of(begun.unwrap_or_else(|| format!("The replica of {vm} is on {to} now.")))
+        Summary::of(begun.unwrap_or_else(|| format!("The replica of {vm} is now on {to}.")))
     })
 }
 
@@ -406,6 +412,6 @@ async fn power(session: &mut Session<'_>, path: &str, doing: &str) -> Result<(),
     let answer = session.ask(Method::POST, path, None::<&()>, wait, doing).await?;
     session.report(&answer, |vms: Vec<VmPower>| {
         let mut lines = vms.iter().map(|vm| format!("{} is {} on {}.", vm.name, word(&vm.vm_state), vm.node));
-        Summary::of(lines.next().unwrap_or_else(|| "No VM runs on this host.".to_owned())).and(lines)
+        Summary::of(lines.next().unwrap_or_else(|| "No VMs are running on this host.".to_owned())).and(lines)
     })
 }

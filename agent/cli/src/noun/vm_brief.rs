@@ -33,8 +33,8 @@ pub(super) fn state(vm: &VmStatus) -> String {
         (Some(Phase::Sending | Phase::Receiving | Phase::Other) | None, state) => match state {
             ReplicationState::ReadyForInitialReplication => "waiting to copy".to_owned(),
             ReplicationState::InitialReplication | ReplicationState::Seeding => "copying".to_owned(),
-            ReplicationState::Resynchronizing => "comparing".to_owned(),
-            ReplicationState::WaitingToResynchronize => "waiting to compare".to_owned(),
+            ReplicationState::Resynchronizing => "resyncing".to_owned(),
+            ReplicationState::WaitingToResynchronize => "waiting to resync".to_owned(),
             ReplicationState::Suspended => "paused".to_owned(),
             state => word(&state).replace('_', " "),
         },
@@ -112,7 +112,7 @@ pub(super) fn facts(vm: &VmDetail) -> Facts {
     let disks: Vec<String> = disks.map(|disk| format!("{} {}", disk.target, bytes(disk.bytes))).collect();
     problems(facts, vm)
         .each("progress", copy(status))
-        .each("first copy at", vm.starts_at.filter(|_| status.last_point_at.is_none()))
+        .each("replication starts", vm.starts_at.filter(|_| status.last_point_at.is_none()))
         .each("paused since", vm.paused_since)
         .each(
             "replication",
@@ -171,7 +171,7 @@ fn newest_point(vm: &VmStatus) -> Option<String> {
         Some(Consistency::Crash) | None => "",
     };
     let lost = vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, seconds));
-    let lost = lost.map_or_else(String::new, |lost| format!("; a failover loses {lost}"));
+    let lost = lost.map_or_else(String::new, |lost| format!("; a failover would lose {lost}"));
     Some(format!("{}{kind}{lost}", vm.last_point_at?))
 }
 

@@ -29,7 +29,8 @@ pub(crate) struct Pausing {
 }
 
 fn length(text: &str) -> Result<WaitSeconds, Refusal> {
-    WaitSeconds::try_from(duration(text)?.as_secs()).map_err(|_| Refusal::invalid("for", text, "pause from 1s to 7d"))
+    WaitSeconds::try_from(duration(text)?.as_secs())
+        .map_err(|_| Refusal::invalid("for", text, "use a duration from 1s to 7d"))
 }
 
 pub(super) async fn run(asked: Pausing, session: &mut Session<'_>) -> Result<(), Ended> {
@@ -45,8 +46,11 @@ pub(super) async fn run(asked: Pausing, session: &mut Session<'_>) -> Result<(),
     };
     session.report(&answer, |VmDetail { status, notes, .. }| {
         let resume = format!("`landfall vm resume {}`", vm_argument(&vm, status.uuid));
-        Summary::of(format!("Replication of {} is paused. Its replica grows older meanwhile.", status.name))
-            .each("Note: ", notes.iter().filter(|_| length.is_some()))
-            .next(if drop_bitmaps { format!("revert the VM, then {resume}") } else { resume })
+        Summary::of(format!(
+            "Replication of {} is paused. The replica will not be updated until replication resumes.",
+            status.name
+        ))
+        .each("Note: ", notes.iter().filter(|_| length.is_some()))
+        .next(if drop_bitmaps { format!("revert the VM to the snapshot, then run {resume}") } else { resume })
     })
 }

@@ -59,7 +59,7 @@ pub(crate) struct Restoring {
 impl Restoring {
     /// Uses the oldest route that has the options, so that it works with an older agent.
     async fn ask(&self, request: &VmRestore, session: &mut Session<'_>) -> Result<Answer, Ended> {
-        let doing = if request.dry_run { "checking" } else { "beginning" };
+        let doing = if request.dry_run { "checking" } else { "starting" };
         if !self.no_undo && !self.discard_damaged && self.image_dir.is_none() {
             let path = at(&self.vm, if self.in_place { &["restore", "in-place"] } else { &["restore"] });
             return session.ask_to_end(Method::POST, &path, Some(request), None, doing).await;
@@ -81,7 +81,7 @@ pub(super) async fn restore(asked: Restoring, session: &mut Session<'_>) -> Resu
         if let Some(row) = plan.vms.first().filter(|_| plan.state == RunState::Planned) {
             let console = session.console();
             console.message(&plan.text(&console.style));
-            let typed = console.prompt(&format!("To go on, type the VM's name ({}):", printable(&row.name)));
+            let typed = console.prompt(&format!("To continue, type the VM's name ({}):", printable(&row.name)));
             // The point that the person has seen.
             request = VmRestore {
                 point: row.point,

@@ -15,19 +15,19 @@ impl ToText for VmDisabled {
     fn text(&self, _: &Style) -> String {
         let uuid = self.uuid;
         let ended = format!(
-            "Replication of {} ({uuid}) has ended.\nThe hosts that kept the replica still have its files: `landfall \
-             storage list` shows them, and `landfall storage remove {uuid}` removes them there.\n",
+            "Replication of {} ({uuid}) has ended.\nThe replica's files were not deleted. Run `landfall storage \
+             list` to find them, and `landfall storage remove {uuid}` on each replica host to delete them.\n",
             printable(&self.name)
         );
         let Some(why) = &self.replica_left else { return ended };
         let then = match self.ends_by_itself {
-            true => "It ends replication automatically once it answers. To end it immediately, run there",
-            false => "To end replication there, too, run there",
+            true => "That site ends replication automatically when it reconnects. To do so now, run at that site",
+            false => "To end replication there too, run at that site",
         };
         // Printed as data, so that a script's log also shows that replication has not ended on the other side.
         ended
             + &format!(
-                "The replica's site still has the replica: {}. {then}: landfall vm disable {uuid}\n",
+                "The replica site still has the replica: {}. {then}: landfall vm disable {uuid}\n",
                 printable(why)
             )
     }
@@ -194,7 +194,7 @@ impl ToText for VmDetail {
             .each("disk", self.disks.iter().map(disk))
             .each("replica's files", &self.replica_folders)
             .each("note", &self.notes)
-            .each("stale disk", self.stale_images.iter().map(|image| format!("{image}: nothing uses it")))
+            .each("stale disk", self.stale_images.iter().map(|image| format!("{image}: no longer in use")))
             .each("files unknown at", &self.silent_nodes)
             .each(
                 "adapter",

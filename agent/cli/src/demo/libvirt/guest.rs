@@ -50,15 +50,11 @@ impl Guest {
         let system = std::env::var(SYSTEM).unwrap_or_else(|_| "/".to_owned());
         run(&["/bin/sh", "-c", include_str!("initrd.sh"), "initrd", &system, &guest.file("")]).await.map_err(
             |failed| {
-                Refusal::new(
-                    Class::Failed,
-                    "demo_needs",
-                    format!("the demo's guest cannot be made: {}", failed.message),
-                )
-                .remedy(format!(
-                    "`apt install busybox-static`; on a machine without a kernel of its own, unpack that package and a \
-                 kernel's with `dpkg -x FILE FOLDER`, and set {SYSTEM}=FOLDER"
-                ))
+                Refusal::new(Class::Failed, "demo_needs", format!("cannot build the demo's guest: {}", failed.message))
+                    .remedy(format!(
+                        "run `apt install busybox-static`; if this machine has no kernel installed, unpack that \
+                     package and a kernel package with `dpkg -x FILE FOLDER`, and set {SYSTEM}=FOLDER"
+                    ))
             },
         )?;
         run(&["qemu-img", "convert", "-f", "raw", "-O", "qcow2", &guest.file("vda.raw"), &guest.file("vda.qcow2")])

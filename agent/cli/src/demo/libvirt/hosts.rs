@@ -35,12 +35,12 @@ pub fn check_machine() -> Result<(), Refusal> {
     let (programs, packages): (Vec<_>, Vec<_>) = PROGRAMS.into_iter().filter(is_missing).unzip();
     if !programs.is_empty() {
         return Err(lacks(format!("this demo needs {}", programs.join(", ")))
-            .remedy(format!("on Debian and Ubuntu: `apt install {}`", packages.join(" "))));
+            .remedy(format!("on Debian or Ubuntu, run `apt install {}`", packages.join(" "))));
     }
     let unshared = Command::new("unshare").args(["--mount", "--uts", "--net", "true"]).output();
     if !unshared.is_ok_and(|done| done.status.success()) {
-        return Err(lacks("this demo makes namespaces for its hosts, which is not allowed here".to_owned())
-            .remedy("run it as root and outside a container: `sudo landfall demo --libvirt`"));
+        return Err(lacks("the demo is not allowed to create namespaces for its hosts on this machine".to_owned())
+            .remedy("run `sudo landfall demo --libvirt` outside a container"));
     }
     Ok(())
 }
@@ -49,7 +49,7 @@ pub fn check_machine() -> Result<(), Refusal> {
 pub async fn run(words: &[&str]) -> Result<String, Refusal> {
     let mut command = tokio::process::Command::new(words[0]);
     let done = command.args(&words[1..]).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let done = done.map_err(|error| step_failed(format!("{} cannot be run: {error}", words[0])))?;
+    let done = done.map_err(|error| step_failed(format!("cannot run {}: {error}", words[0])))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if done.status.success() {
         Ok(text(&done.stdout))

@@ -55,23 +55,27 @@ impl Lab {
     pub async fn set_up(&self, scenario: &Scenario) -> Result<(), Refusal> {
         let output = &scenario.output;
         output.explain(&format!(
-            "Landfall demo: three hosts with a libvirt of their own, in namespaces of this machine, and two emulated Linux \
-             guests that count on their disks. {WORKLOAD} opens port 80 once it reaches {DNS}. All files are in {} and are removed at the end.",
+            "Landfall demo: three hosts, each with its own libvirt in namespaces on this machine, and two \
+             emulated Linux guests that write a counter to their disks. {WORKLOAD} opens port 80 once it reaches \
+             {DNS}. All files are in {} and are removed at the end.",
             scenario.nodes.folder().display()
         ));
         output.step("Two sites are paired, and the guests start", self.sites(scenario)).await?;
-        output.step("They are replicated while they write", self.replicate(scenario)).await
+        output.step("The guests are replicated while they write", self.replicate(scenario)).await
     }
 
     /// Runs all steps.
     pub async fn run(&self, scenario: &Scenario) -> Result<(), Refusal> {
         let output = &scenario.output;
         self.set_up(scenario).await?;
-        output.step("One migrates live, and only its changes are read", self.migrate(scenario)).await?;
+        output.step("One guest live-migrates, and only its changes are read", self.migrate(scenario)).await?;
         output
-            .step("Their site dies, and they start at the other one, in boot order", self.fail_over(scenario))
+            .step(
+                "The primary site fails, and the guests start at the other site in boot order",
+                self.fail_over(scenario),
+            )
             .await?;
-        output.step("They come home, to their own images", self.home(scenario)).await
+        output.step("The guests fail back to their original images", self.home(scenario)).await
     }
 
     async fn sites(&self, scenario: &Scenario) -> Result<(), Refusal> {
@@ -101,7 +105,7 @@ impl Lab {
         // The hook refuses it once the host has barred the replica. Until then its missing disk does.
         let names_failover = |said: &str| said.contains("`landfall failover status`") || said.contains("failover-only");
         let is_kept_off = started.as_ref().is_err_and(|refusal| names_failover(&refusal.message));
-        check(is_kept_off, || format!("the start of the replica gave {started:?}"))?;
+        check(is_kept_off, || format!("libvirt should have refused to start the replica, but returned {started:?}"))?;
         scenario.output.result("refused: libvirt lists the replica, but only a failover starts it");
         Ok(())
     }
@@ -134,10 +138,12 @@ impl Lab {
         site::bring_home(scenario).await?;
         let before = self.count.get();
         let begun = self.follow(scenario, "p2", "r1").await?;
-        check(begun > before, || format!("the guest began at {begun}, although it had reached {before}"))?;
+        check(begun > before, || {
+            format!("the guest's counter restarted at {begun}, although it had reached {before}")
+        })?;
         let (disks, own) = (self.hosts.virsh("p2", &["domblklist", WORKLOAD]).await?, self.guest.file("vda.qcow2"));
-        check(disks.contains(&own), || format!("it runs from {disks}"))?;
-        scenario.output.result(&format!("it has counted on from {begun}, in {own}"));
+        check(disks.contains(&own), || format!("the guest is not using its original image: {disks}"))?;
+        scenario.output.result(&format!("the guest continued counting from {begun}, in {own}"));
         self.ping(scenario, "p2", HOME).await
     }
 
@@ -181,14 +187,15 @@ impl Lab {
         }
         let tracked = shown.reading.iter().flat_map(|reading| &reading.disks).find(|disk| disk.tracked);
         let read = tracked.map_or(DISK_BYTES, |disk| disk.read_bytes);
-        check(read < DISK_BYTES / 8, || format!("a cycle has read {}", bytes(read)))?;
+        check(read < DISK_BYTES / 8, || format!("a replication cycle read {}, more than expected", bytes(read)))?;
         let folder = scenario.nodes.folder().join(format!("after-{}", self.count.get()));
         scenario.run::<Value>(to, &["point", "export", WORKLOAD, &folder.to_string_lossy()]).await?;
         let (count, begun) = guest::counts(&folder.join("vda.raw"))?;
-        check(count > self.count.replace(count), || format!("the guest's count stands at {count}"))?;
-        scenario
-            .output
-            .result(&format!("the newest point has count {count}; {from} has read {} of the disk for it", bytes(read)));
+        check(count > self.count.replace(count), || format!("the guest's counter is stuck at {count}"))?;
+        scenario.output.result(&format!(
+            "the counter is {count} in the latest recovery point; {from} read {} of the disk to create it",
+            bytes(read)
+        ));
         Ok(begun)
     }
 }

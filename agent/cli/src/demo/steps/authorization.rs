@@ -18,7 +18,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("For now, each replica has one copy. A later step adds the second one.");
     let words = ["settings", "set", "replication_enabled=true", "copies=1", "--wait"];
     let _: Settings = scenario.run("r1", &words).await?;
-    scenario.output.explain("Its authorization table is still empty, so that Cluster-P is refused:");
+    scenario.output.explain("Cluster-R has not authorized any site yet, so it refuses Cluster-P:");
     let refusal = scenario.refused("p1", ENABLE).await?;
     scenario.output.result(&format!("refused: {refusal}"));
     check(refusal.class == Class::Refused, || {

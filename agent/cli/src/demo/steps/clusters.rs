@@ -21,7 +21,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let nodes = nodes.into_iter().collect::<Result<Vec<_>, Refusal>>()?;
     scenario
         .output
-        .explain("Six agents start, each with its own folders, ports and VM service: landfall agent --config FILE");
+        .explain("Six agents start, each with its own directories, ports and VM service: landfall agent --config FILE");
     nodes.iter().try_for_each(|node| node.start())?;
     join_all(nodes.iter().map(|node| node.answers())).await.into_iter().collect::<Result<(), Refusal>>()?;
     tokio::try_join!(

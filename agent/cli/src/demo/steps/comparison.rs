@@ -28,7 +28,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let asked = "r1";
     let read = every_point(scenario, asked).await?;
     let newest = read.iter().map(|(_, records)| *records).max().unwrap_or_default();
-    scenario.output.result(&format!("each shows one instant; the newest has records 1..{newest}"));
+    scenario.output.result(&format!("each point is consistent across disks; the newest has records 1..{newest}"));
     scenario
         .output
         .explain("SIGSTOP stops the VM's process, so that its disks do not change. The demo reads them directly.");

@@ -66,7 +66,9 @@ pub async fn lost(scenario: &Scenario) -> Result<(), Refusal> {
         .output
         .result(&format!("eth0 has {ADDRESS} there: vm.toml says so, and a seed image configures the guest"));
     let _: FailoverStatus = scenario.run("r1", &["failover", "complete", WORKLOAD]).await?;
-    scenario.output.explain(&format!("{HOST} starts again, and so does its VM. Now the VM has two branches."));
+    scenario
+        .output
+        .explain(&format!("{HOST} restarts, and so does its VM. The VM now runs at both sites (split brain)."));
     let node = scenario.nodes.at(HOST)?;
     node.start()?;
     node.answers().await?;

@@ -97,7 +97,7 @@ async fn filled(
     newest: u64,
     died: Instant,
 ) -> Result<Vec<PointStatus>, Refusal> {
-    until(&format!("{home} to become the holder"), HOME_WITHIN, async || {
+    until(&format!("{home} to become the replica host"), HOME_WITHIN, async || {
         let at = scenario.locate(home).await?;
         if at.node.as_str() == home { Ok(()) } else { Err(format!("still {}", at.node).into()) }
     })
@@ -113,8 +113,8 @@ async fn filled(
     let file = scenario.registration(home)?;
     check(file.exists(), || format!("{} is missing: the replica is not registered", file.display()))?;
     scenario.output.result(&format!(
-        "{committed} ms after the failure of {dead}, {home} is the new holder; after {} ms, the replica is registered \
-         there and complete",
+        "{committed} ms after {dead} failed, {home} is the new replica host; after {} ms, the replica is \
+         registered there and complete",
         died.elapsed().as_millis()
     ));
     Ok(points)
@@ -168,7 +168,8 @@ async fn returned(scenario: &Scenario, dead: &str, home: &str) -> Result<(), Ref
     let copy = scenario.replica_folder(dead)?;
     check(copy.exists(), || format!("{} is gone: an old copy must not be removed yet", copy.display()))?;
     scenario.output.result(&format!(
-        "{dead} also names {} as the holder, at epoch {}. {dead} has unregistered the replica; its old files stay",
+        "{dead} agrees that {} is the replica host, at epoch {}. {dead} unregistered the replica and kept the \
+         old files",
         at.node, at.epoch
     ));
     Ok(())

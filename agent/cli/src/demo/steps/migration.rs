@@ -19,9 +19,7 @@ const PART: u64 = 50;
 
 /// p1 to p2.
 pub async fn within(scenario: &Scenario) -> Result<(), Refusal> {
-    scenario
-        .output
-        .explain("The VM's folder moves from p1's VM path to p2's: p1 ends the VM's process, and p2 starts it.");
+    scenario.output.explain("The VM's directory moves from p1 to p2. p1 stops the VM's process, and p2 starts it.");
     migrate(scenario, "p1", "p2").await
 }
 

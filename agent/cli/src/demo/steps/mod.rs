@@ -36,7 +36,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     output.step("A table is dropped, and one command gets it back", rewind::run(scenario)).await?;
     output.step("The whole site fails, and one command starts all its VMs", site::lost(scenario)).await?;
     output.step("One of their new hosts fails, and its VMs start on the other", site::host_lost(scenario)).await?;
-    output.step("One more command brings them home, to their own images", site::home(scenario)).await?;
+    output.step("One more command fails the VMs back to their original images", site::home(scenario)).await?;
     scenario.nodes.remove()?;
     let fresh = Scenario::new(output.clone(), Nodes::create(&scenario.scale)?, scenario.scale.clone())?;
     let outcome = of_broker(&fresh).await;
@@ -57,7 +57,7 @@ async fn of_broker(scenario: &Scenario) -> Result<(), Refusal> {
         vm_service_down::run(scenario).await
     };
     output.step("The broker chooses hosts for replicas, but none whose VM service hangs", placed).await?;
-    output.step("Every recovery point has all disks at one instant", points::run(scenario)).await?;
+    output.step("Every recovery point is consistent across all disks", points::run(scenario)).await?;
     output.step("The replica moves to another host, and the primary follows", replica_move::run(scenario)).await?;
     output.step("The VM migrates, and nothing changes at the replica's site", migration::within(scenario)).await?;
     output
@@ -67,7 +67,7 @@ async fn of_broker(scenario: &Scenario) -> Result<(), Refusal> {
     output
         .step("The host that holds the replica fails again, now with a second copy", second_copy::run(scenario))
         .await?;
-    output.step("The host that owns the CAP fails", owner_lost::run(scenario)).await?;
+    output.step("The site's leader fails", owner_lost::run(scenario)).await?;
     output.step("One command changes a setting on every host", settings::run(scenario)).await?;
     output.step("The newest recovery point equals the VM's disks byte for byte", comparison::run(scenario)).await?;
     output.step("A test failover runs while replication continues", failover::test(scenario)).await?;

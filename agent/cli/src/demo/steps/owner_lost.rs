@@ -24,15 +24,15 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let status: BrokerStatus = scenario.run("r1", &["broker", "status"]).await?;
     let dead = scenario.owner("r1", OWNED_WITHIN, |_| true).await?;
     let other = if dead == "r1" { "r2" } else { "r1" };
-    scenario.output.result(&format!("{dead} owns {}", status.cap));
+    scenario.output.result(&format!("{dead} is the leader and serves {}", status.cap));
     scenario.output.explain(&format!("{dead} fails: SIGKILL ends its agent and its VM service."));
     let died = Instant::now();
     scenario.nodes.at(&dead)?.kill()?;
     let owner = scenario.owner(other, OWNED_WITHIN, |owner| owner != dead).await?;
     let took = died.elapsed().as_millis();
     let _: BrokerStatus = scenario.run(other, &["broker", "status"]).await?;
-    scenario.output.result(&format!("{took} ms later, {owner} owns it"));
-    check(owner == other, || format!("{owner} owns the CAP instead of {other}"))?;
+    scenario.output.result(&format!("{took} ms later, {owner} is the leader"));
+    check(owner == other, || format!("{owner} is the leader instead of {other}"))?;
     let placed: VmDetail = scenario.run("p3", &["vm", "enable", SECOND, "--to", R_CAP, "--timeout", "30s"]).await?;
     let at = holder(&placed)?;
     check(at == other, || format!("{SECOND} was placed on {at}, although only {other} is up"))?;

@@ -33,7 +33,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     .await?;
     let total: u64 = first.disks.iter().map(|disk| disk.bytes).sum();
     scenario.output.result(&format!(
-        "the first copy took place while the VM ran: {} of {} have content and were sent",
+        "initial replication finished while the VM was running: {} of {} contain data and were sent",
         bytes(first.status.sent_bytes),
         bytes(total)
     ));
@@ -104,7 +104,7 @@ async fn one_point(scenario: &Scenario, node: &str, point: &PointStatus, folder:
     });
     let records = records.await.map_err(|error| step_failed(format!("point {number} cannot be checked: {error}")))?;
     let records =
-        records.map_err(|refusal| step_failed(format!("point {number} does not show one instant: {refusal}")))?;
+        records.map_err(|refusal| step_failed(format!("point {number} is not consistent across disks: {refusal}")))?;
     Ok((exported.point, records))
 }
 

@@ -59,7 +59,7 @@ async fn change(scenario: &Scenario, folder: &Path, what: &str, left: usize) -> 
     scenario.output.result(&format!("the table has {left} orders"));
     let mut first = None;
     // The next change set may have been on its way.
-    until("two more ticks", LONG, async || {
+    until("two more rewind points", LONG, async || {
         let mut trail: TrailStatus = scenario.quietly("r1", &["point", "list", SHOP, "--from", "10m"]).await?;
         Ok(trail.rows.pop().filter(|row| row.point >= *first.get_or_insert(row.point) + 2).ok_or("fewer")?)
     })

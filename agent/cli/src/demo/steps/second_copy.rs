@@ -57,7 +57,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let committed = died.elapsed().as_millis();
     let after = goes_on(scenario, left, newest).await?;
     scenario.output.result(&format!(
-        "{committed} ms after the failure of {dead}, {left} is the holder; after {} ms, {POINTS} more points are \
+        "{committed} ms after {dead} failed, {left} is the replica host; after {} ms, {POINTS} more points are \
          acknowledged",
         died.elapsed().as_millis()
     ));

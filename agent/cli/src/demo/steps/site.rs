@@ -50,7 +50,7 @@ pub async fn host_lost(scenario: &Scenario) -> Result<(), Refusal> {
         until("a point of db", LONG, async || Ok(scenario.quietly(other, &["point", "create", "db"]).await?)).await?;
     scenario.output.explain(&format!("The VMs get recovery points here too. Now {dead}, which runs db, loses power."));
     scenario.nodes.at(dead)?.cut_power()?;
-    until(&format!("{dead} to be silent"), LONG, async || {
+    until(&format!("{dead} to be reported unreachable"), LONG, async || {
         Ok(scenario.quietly::<RunStatus>(other, &["site", "failover", "--lost-host", dead, "--dry-run"]).await?)
     })
     .await?;
@@ -58,7 +58,7 @@ pub async fn host_lost(scenario: &Scenario) -> Result<(), Refusal> {
     let point = run.vms.iter().find(|vm| vm.name == "db").and_then(|db| db.point);
     let is_recent = point.zip(made["point"].as_u64()).is_some_and(|(point, made)| point >= made);
     check(run.state == RunState::Succeeded && is_recent, || format!("{run:?} after {made}"))?;
-    scenario.output.result(&format!("db runs on {other}, with what it wrote until its newest point"));
+    scenario.output.result(&format!("db is running on {other}, from its latest recovery point"));
     scenario.nodes.at(dead)?.start()?;
     scenario.nodes.at(dead)?.answers().await
 }
@@ -90,7 +90,7 @@ pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)])
     for (vm, order) in orders {
         scenario.run::<Value>("p1", &["vm", "set", vm, "--order", order]).await?;
     }
-    until("the first copies", LONG, async || {
+    until("initial replication", LONG, async || {
         let plan: RunStatus = scenario.quietly("r1", &["site", "drill", "--dry-run"]).await?;
         // The plan names no point of a VM that has been off for a day, which lasts five minutes in the demo.
         let waiting = plan.vms.iter().find(|vm| vm.point.is_none() && vm.result != RunResult::Off);
