@@ -133,7 +133,7 @@ impl Client {
             Fault::Broken(error) => self.broken(&error),
             Fault::Silent(limit) => self.silent(limit),
             Fault::TooLarge(limit) => {
-                let message = format!("the agent's answer is longer than the limit of {limit} bytes");
+                let message = format!("the agent's response exceeds the limit of {limit} bytes");
                 Refusal::new(Class::Failed, codes::ANSWER_TOO_LARGE, message)
             }
         }
@@ -143,13 +143,14 @@ impl Client {
         let socket = quoted(&self.socket.display().to_string());
         let refusal = match error.kind() {
             ErrorKind::PermissionDenied => {
-                let message = format!("this user has no permission to open the agent's socket {socket}");
+                let message = format!("you do not have permission to open the agent's socket {socket}");
                 unreachable(message)
                     .remedy("run the command as root or as the agent's user, or join the group `landfall`")
             }
-            _ => unreachable(format!("no agent answers at {socket}: {error}")).remedy(
-                "start the agent with `systemctl start landfall`, on a new host after `landfall config new`; or run \
-                 `landfall agent --config FILE`, or give its socket with --socket or LANDFALL_SOCKET",
+            _ => unreachable(format!("no agent is responding at {socket}: {error}")).remedy(
+                "start the agent with `systemctl start landfall` (on a new host, run `landfall config new` \
+                 first). For an agent started with `landfall agent --config FILE`, specify the socket with \
+                 --socket or LANDFALL_SOCKET",
             ),
         };
         refusal.field("socket")
@@ -157,14 +158,18 @@ impl Client {
 
     fn broken(&self, error: &str) -> Refusal {
         let socket = quoted(&self.socket.display().to_string());
-        unreachable(format!("the connection to the agent at {socket} broke: {error}"))
-            .remedy("check with `landfall cluster status` that the agent runs; the request may have been carried out")
+        unreachable(format!("the connection to the agent at {socket} was lost: {error}")).remedy(
+            "run `landfall cluster status` to check that the agent is running; the request may have been \
+                 carried out",
+        )
     }
 
     fn silent(&self, limit: Duration) -> Refusal {
         let socket = quoted(&self.socket.display().to_string());
-        unreachable(format!("the agent at {socket} has not answered for {} s", limit.as_secs()))
-            .remedy("check with `landfall cluster status` that the agent runs; the request may have been carried out")
+        unreachable(format!("the agent at {socket} did not respond within {} s", limit.as_secs())).remedy(
+            "run `landfall cluster status` to check that the agent is running; the request may have been \
+                 carried out",
+        )
     }
 
     /// The socket.
@@ -202,8 +207,8 @@ impl Answer {
 }
 
 fn misunderstood(error: &serde_json::Error) -> Refusal {
-    Refusal::new(Class::Failed, codes::ANSWER_NOT_UNDERSTOOD, format!("the agent's answer cannot be read: {error}"))
-        .remedy("use a `landfall` program of the agent's version, or print the answer with -o json")
+    Refusal::new(Class::Failed, codes::ANSWER_NOT_UNDERSTOOD, format!("cannot parse the agent's response: {error}"))
+        .remedy("use the same version of `landfall` as the agent, or print the raw response with -o json")
 }
 
 /// One event of a stream.

@@ -32,7 +32,7 @@ pub(crate) async fn answer(State(operations): State<Arc<dyn Operations>>) -> Res
     text.one("resident_memory_bytes", "The agent's resident memory.", resident_bytes());
     let cluster = operations.cluster_status().await.ok();
     let quorate = cluster.as_ref().is_some_and(|cluster| cluster.quorate);
-    text.one("cluster_quorate", "Whether this host is in a site with a majority.", Some(quorate.into()));
+    text.one("cluster_quorate", "Whether this host belongs to a site that has quorum.", Some(quorate.into()));
     if let Some(cluster) = cluster {
         text.cluster(&cluster, operations.as_ref()).await;
         if let Ok(site) = async { operations.site()?.site_overview().await }.await {
@@ -51,26 +51,30 @@ const OF_VMS: [OfVm; 13] = [
     ("vm_health", "0 normal, 1 warning, 2 critical.", |vm| {
         [Health::Normal, Health::Warning, Health::Critical].iter().position(|one| *one == vm.health).map(|at| at as f64)
     }),
-    ("vm_copies", "The number of hosts that have every acknowledged byte.", |vm| Some(vm.in_sync.len() as f64)),
-    ("vm_last_point_timestamp_seconds", "The instant of the newest recovery point.", |vm| {
-        vm.last_point_at.map(seconds)
-    }),
-    ("vm_interval_seconds", "The time between change sets.", |vm| vm.interval_seconds.map(f64::from)),
+    ("vm_copies", "Number of hosts that have an up-to-date copy of the replica.", |vm| Some(vm.in_sync.len() as f64)),
+    ("vm_last_point_timestamp_seconds", "Time of the newest recovery point.", |vm| vm.last_point_at.map(seconds)),
+    ("vm_interval_seconds", "The replication interval.", |vm| vm.interval_seconds.map(f64::from)),
     ("vm_sent_bytes_total", "Bytes of disk content that were sent.", |vm| {
         (vm.wire_bytes > 0).then_some(vm.sent_bytes as f64)
     }),
-    ("vm_wire_bytes_total", "Bytes that crossed the line for that content.", |vm| {
+    ("vm_wire_bytes_total", "Bytes sent over the link to transfer disk content.", |vm| {
         (vm.wire_bytes > 0).then_some(vm.wire_bytes as f64)
     }),
-    ("vm_missed_cycles_total", "Intervals without a cycle.", |vm| Some(vm.totals?.missed_cycles as f64)),
-    ("vm_failed_cycles_total", "Tries that failed.", |vm| Some(vm.totals?.failures as f64)),
-    ("vm_frozen_seconds_total", "For how long the guest was frozen.", |vm| Some(vm.totals?.frozen_micros as f64 / 1e6)),
-    ("vm_pending_bytes", "Bytes of the change set that is not acknowledged yet.", |vm| {
+    ("vm_missed_cycles_total", "Replication intervals in which no cycle ran.", |vm| {
+        Some(vm.totals?.missed_cycles as f64)
+    }),
+    ("vm_failed_cycles_total", "Failed replication attempts.", |vm| Some(vm.totals?.failures as f64)),
+    ("vm_frozen_seconds_total", "Total time for which the guest was frozen.", |vm| {
+        Some(vm.totals?.frozen_micros as f64 / 1e6)
+    }),
+    ("vm_pending_bytes", "Size of the change set that the replica host has not yet acknowledged.", |vm| {
         Some(vm.totals?.pending_bytes as f64)
     }),
-    ("vm_tested_timestamp_seconds", "The last test failover.", |vm| vm.last_tested_at.map(seconds)),
+    ("vm_tested_timestamp_seconds", "Time of the last test failover.", |vm| vm.last_tested_at.map(seconds)),
     ("vm_proven_timestamp_seconds", "When the VM last booted in a drill.", |vm| vm.proven_at.map(seconds)),
-    ("vm_verified_timestamp_seconds", "When a point was last read back.", |vm| vm.last_verified_at.map(seconds)),
+    ("vm_verified_timestamp_seconds", "When a recovery point was last read back and verified.", |vm| {
+        vm.last_verified_at.map(seconds)
+    }),
 ];
 
 #[derive(Default)]
@@ -91,8 +95,12 @@ impl Text {
         let names = labels([("cluster", &cluster.cluster), ("cap", &cluster.cap), ("node", &cluster.node)]);
         self.family("cluster_info", "The names of this host and its site.", [(names, 1.0)]);
         let owns = cluster.owner.as_ref() == Some(&cluster.node);
-        self.one("cluster_owner", "Whether this host owns the CAP.", Some(owns.into()));
-        self.one("cluster_tolerated_losses", "How many voters may fail.", Some(cluster.tolerates_losses.into()));
+        self.one("cluster_owner", "Whether this host is the site's leader.", Some(owns.into()));
+        self.one(
+            "cluster_tolerated_losses",
+            "How many voting hosts can fail without loss of quorum.",
+            Some(cluster.tolerates_losses.into()),
+        );
         let expiry = operations.certificate_expiry().map(seconds);
         self.one("certificate_expiry_timestamp_seconds", "When this host's certificate expires.", expiry);
         let (mut up, mut free) = (Vec::new(), Vec::new());
@@ -106,17 +114,17 @@ impl Text {
             }
         }
         self.family("node_up", "Whether a member is up, or drained on purpose.", up);
-        self.family("storage_free_bytes", "Room at a storage location.", free);
+        self.family("storage_free_bytes", "Free space at a storage location.", free);
         let peers = operations.peer_list().await.unwrap_or_default().into_iter();
         let peers = peers.map(|peer| (labels([("peer", &peer.cap)]), peer.silent_since.is_some().into()));
-        self.family("peer_silent", "Whether no host of a paired site answers.", peers);
+        self.family("peer_silent", "Whether all hosts of a paired site are unreachable.", peers);
     }
 
     fn site(&mut self, site: &SiteStatus) {
         let unprotected = site.unprotected.iter().filter(|vm| !vm.is_exempt).count();
         self.one(
             "vms_unprotected",
-            "VMs of this site without a replica that are not exempt.",
+            "Number of VMs at this site without a replica, excluding exempt VMs.",
             Some(unprotected as f64),
         );
         let each = |value: fn(&SitePeer) -> Option<f64>| {
@@ -126,11 +134,11 @@ impl Text {
             let failed = peer.drill.as_ref().is_some_and(|drill| drill.state == RunState::Failed);
             (peer.received > 0).then(|| failed.into())
         });
-        self.family("drill_failed", "Whether the last drill of a peer's VMs has failed.", failed);
+        self.family("drill_failed", "Whether the last drill of a paired site's VMs failed.", failed);
         let overdue = each(|peer| (peer.received > 0).then(|| peer.drill_overdue_since.is_some().into()));
-        self.family("drill_overdue", "Whether a scheduled drill has not run.", overdue);
+        self.family("drill_overdue", "Whether a scheduled drill is overdue.", overdue);
         let recovery = each(|peer| Some(peer.drill.as_ref()?.recovery_seconds? as f64));
-        self.family("drill_recovery_seconds", "How long the last drill took until its VMs were ready.", recovery);
+        self.family("drill_recovery_seconds", "How long the VMs took to become ready in the last drill.", recovery);
     }
 
     fn readiness(&mut self, all: &[Readiness]) {

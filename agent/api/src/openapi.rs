@@ -131,7 +131,7 @@ pub fn description() -> Value {
         "paths": all.paths,
         "components": {
             "schemas": schemas,
-            "responses": {"Failure": {"description": "Refused, or failed.", "content": failure}},
+            "responses": {"Failure": {"description": "The request was refused or failed.", "content": failure}},
         },
     })
 }

@@ -57,7 +57,7 @@ impl Page {
         let failed = |error| {
             Refusal::new(Class::Failed, codes::PORT_IN_USE, format!("cannot listen on 127.0.0.1:{port}: {error}"))
                 .field("port")
-                .remedy("choose a free port: `landfall web --port 0`")
+                .remedy("run `landfall web --port 0` to use a free port")
         };
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
         let (port, token) = (listener.local_addr().map_err(failed)?.port(), uuid::Uuid::new_v4());
@@ -82,7 +82,7 @@ async fn answer(
     let given = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let denied = |why: &str| {
         let refusal = Refusal::new(Class::Refused, codes::NO_TOKEN, why)
-            .remedy("open the whole address that `landfall web` printed");
+            .remedy("open the full URL that `landfall web` printed, including the token");
         Refused::under(StatusCode::FORBIDDEN, refusal)
     };
     // Another name that leads here is another site's, whose scripts must get nothing.

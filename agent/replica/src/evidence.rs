@@ -105,7 +105,11 @@ pub struct Evidence(Vec<PathBuf>);
 impl Evidence {
     /// Refuses a file that this is not about.
     pub(crate) fn require(&self, path: &Path) -> Result<(), Refusal> {
-        if self.0.iter().any(|file| file == path) { Ok(()) } else { Err(only_copy(path, "is in no recovery point")) }
+        if self.0.iter().any(|file| file == path) {
+            Ok(())
+        } else {
+            Err(only_copy(path, "has data that is not in any recovery point"))
+        }
     }
 }
 
@@ -117,13 +121,13 @@ pub fn decide(files: Vec<(PathBuf, Data)>, uses: &Uses) -> Result<Evidence, Refu
     }
     for (path, data) in &files {
         let why = match *data {
-            Data::Copied { is_unchanged: false, .. } => "was changed after the VM had left",
+            Data::Copied { is_unchanged: false, .. } => "was changed after the VM had left this host",
             Data::Copied { is_held: false, .. } if !planted::is(Bug::OverwrittenWithoutPoint) => {
-                "is in no recovery point any more"
+                "has data that is no longer in any recovery point"
             }
-            Data::Expiring { is_unchanged: false, .. } => "was written after its end had been announced",
+            Data::Expiring { is_unchanged: false, .. } => "was modified after it was scheduled for deletion",
             Data::Expiring { at, now, .. } if now < at => "has not expired yet",
-            Data::Unique => "is in no recovery point",
+            Data::Unique => "has data that is not in any recovery point",
             _ => continue,
         };
         return Err(only_copy(path, why));
@@ -135,7 +139,7 @@ pub fn decide(files: Vec<(PathBuf, Data)>, uses: &Uses) -> Result<Evidence, Refu
 pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> Result<(), Refusal> {
     let shown = quoted(&path.to_string_lossy());
     let uses = uses.as_ref().map_err(|why| {
-        let message = format!("it is not known who uses the image {shown}: {}", why.message);
+        let message = format!("cannot determine whether the image {shown} is in use: {}", why.message);
         Refusal { remedy: why.remedy.clone(), ..Refusal::new(why.class, USE_UNKNOWN, message) }
     })?;
     let Some(file) = links::identity(path) else { return Ok(()) };
@@ -149,7 +153,7 @@ pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> 
     };
     let message = match by {
         User::Vm(_, name) | User::SetAside(_, name) => format!("the VM {name} uses the image {shown}"),
-        User::Image(other) => format!("{} is based on the image {shown}", quoted(&other.to_string_lossy())),
+        User::Image(other) => format!("{} uses the image {shown} as a backing file", quoted(&other.to_string_lossy())),
     };
     Err(Refusal::new(Class::Refused, IN_USE, message))
 }

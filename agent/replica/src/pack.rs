@@ -127,8 +127,10 @@ impl Unpacker {
     pub fn unpack(&mut self, packed: &Packed) -> Result<Extent, Refusal> {
         let length = packed.length as usize;
         let bad = |why: &str| {
-            let message = format!("packed extent of disk {} at {} (+{length}) {why}", packed.disk, packed.offset);
-            Refusal::new(Class::Refused, codes::BAD_EXTENT, message).field("extent").remedy("send it as one zstd frame")
+            let message = format!("compressed extent of disk {} at {} (+{length}) {why}", packed.disk, packed.offset);
+            Refusal::new(Class::Refused, codes::BAD_EXTENT, message)
+                .field("extent")
+                .remedy("send the extent as one zstd frame")
         };
         if length == 0 || length > EXTENT_MAX {
             return Err(bad(&format!("does not have 1 to {EXTENT_MAX} bytes")));
@@ -136,7 +138,9 @@ impl Unpacker {
         if self.zstd.is_none() {
             self.zstd = Decompressor::new().ok();
         }
-        let Some(zstd) = self.zstd.as_mut() else { return Err(bad("cannot be unpacked: not enough memory")) };
+        let Some(zstd) = self.zstd.as_mut() else {
+            return Err(bad("cannot be decompressed because the host is out of memory"));
+        };
         let mut data = Vec::with_capacity(length);
         match zstd.decompress_to_buffer(&packed.frame, &mut data) {
             Ok(_) if data.len() == length => {}

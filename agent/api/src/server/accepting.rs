@@ -52,7 +52,7 @@ pub async fn serve(socket: LocalSocket, operations: Arc<dyn Operations>, shutdow
             Err(error) => {
                 // Once for all failures in a row.
                 if !std::mem::replace(&mut complained, true) {
-                    tracing::warn!(socket = %socket.path().display(), err = %error, "local connection not accepted");
+                    tracing::warn!(socket = %socket.path().display(), err = %error, "failed to accept a connection on the agent's socket; retrying");
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }

@@ -40,10 +40,7 @@ impl Refused {
         let refusal = Refusal::new(Class::Failed, codes::BUSY, format!("this agent has reached its limit of {what}"));
         Self::under(
             StatusCode::SERVICE_UNAVAILABLE,
-            refusal.remedy(
-                "try again later, or end a command that still \
-        waits",
-            ),
+            refusal.remedy("try again later, or stop a `landfall` command that is still waiting"),
         )
     }
 }

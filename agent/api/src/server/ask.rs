@@ -100,8 +100,11 @@ pub(crate) trait FromQuery: Sized {
 }
 
 impl FromQuery for Option<WaitSeconds> {
-    const PARAMETERS: &[Parameter] =
-        &[Parameter { name: "wait_seconds", kind: "integer", meaning: "How long to wait at most: 1 to 604800." }];
+    const PARAMETERS: &[Parameter] = &[Parameter {
+        name: "wait_seconds",
+        kind: "integer",
+        meaning: "Maximum time to wait, in seconds: 1 to 604800.",
+    }];
 
     fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
         parameters.number("wait_seconds")?.map(WaitSeconds::try_from).transpose()
@@ -110,7 +113,7 @@ impl FromQuery for Option<WaitSeconds> {
 
 impl FromQuery for Option<Revision> {
     const PARAMETERS: &[Parameter] =
-        &[Parameter { name: "from", kind: "integer", meaning: "The revision that the reader has." }];
+        &[Parameter { name: "from", kind: "integer", meaning: "The last revision that the client has seen." }];
 
     fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
         Ok(parameters.number("from")?.map(Revision::from_number))
@@ -119,8 +122,12 @@ impl FromQuery for Option<Revision> {
 
 impl FromQuery for EventQuery {
     const PARAMETERS: &[Parameter] = &[
-        Parameter { name: "recent", kind: "integer", meaning: "How many past events come first: 0 to 1000, or 20." },
-        Parameter { name: "follow", kind: "boolean", meaning: "With false, the stream ends after them." },
+        Parameter {
+            name: "recent",
+            kind: "integer",
+            meaning: "Number of past events to send first: 0 to 1000. Default: 20.",
+        },
+        Parameter { name: "follow", kind: "boolean", meaning: "If false, the stream closes after the past events." },
     ];
 
     fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
@@ -193,18 +200,20 @@ impl Parameters {
         match (found.pop(), found.is_empty()) {
             (None, _) => Ok(None),
             (Some(value), true) => read(&value).map(Some),
-            (Some(value), false) => Err(Refusal::invalid(name, &value, "give the parameter only once")),
+            (Some(value), false) => Err(Refusal::invalid(name, &value, "specify the parameter only once")),
         }
     }
 
     /// Takes out an integer.
     fn number(&mut self, name: &str) -> Result<Option<u64>, Refusal> {
-        self.take(name, |text| text.parse().map_err(|_| Refusal::invalid(name, text, "give a whole number, 0 or more")))
+        self.take(name, |text| {
+            text.parse().map_err(|_| Refusal::invalid(name, text, "specify a whole number, 0 or more"))
+        })
     }
 
     /// Takes out `true` or `false`.
     fn flag(&mut self, name: &str) -> Result<Option<bool>, Refusal> {
-        self.take(name, |text| text.parse().map_err(|_| Refusal::invalid(name, text, "give true or false")))
+        self.take(name, |text| text.parse().map_err(|_| Refusal::invalid(name, text, "specify true or false")))
     }
 
     /// Refuses what nobody took out; `known` names what could have been given.

@@ -58,8 +58,8 @@ impl Api {
             Ok(answer) => Ok(answer?),
             Err(error) => {
                 tracing::error!(err = %error, "local request panicked or was cancelled");
-                let message = "the agent failed with an internal error, which its log describes; the request may \
-                have been carried out";
+                let message = "the agent hit an internal error, and the request may have been carried out; run `journalctl \
+                     -u landfall` for details";
                 Err(Refusal::new(Class::Failed, codes::INTERNAL, message).into())
             }
         }
@@ -77,7 +77,7 @@ impl Api {
             async {
                 tokio::select! {
                     answer = work => answer,
-                    _ = gone => Err(Refusal::new(Class::Failed, codes::INTERNAL, "the caller has hung up")),
+                    _ = gone => Err(Refusal::new(Class::Failed, codes::INTERNAL, "the client disconnected")),
                 }
             }
         })
@@ -145,12 +145,12 @@ pub(super) fn router(operations: Arc<dyn Operations>, ending: watch::Receiver<bo
 async fn no_such_route(uri: Uri) -> Refused {
     let refusal =
         Refusal::new(Class::NotFound, codes::NO_SUCH_ROUTE, format!("there is no route {}", quoted(uri.path())));
-    refusal.remedy("docs/openapi.json lists the routes; they begin with /v1/").into()
+    refusal.remedy("see docs/openapi.json for the API routes, which start with /v1/").into()
 }
 
 async fn wrong_method(method: Method, uri: Uri) -> Refused {
-    let message = format!("{} does not take {method}", quoted(uri.path()));
+    let message = format!("{} does not support the {method} method", quoted(uri.path()));
     let refusal = Refusal::new(Class::Usage, codes::WRONG_METHOD, message)
-        .remedy("docs/openapi.json lists the methods of a route");
+        .remedy("see docs/openapi.json for the methods that each route supports");
     Refused::under(StatusCode::METHOD_NOT_ALLOWED, refusal)
 }

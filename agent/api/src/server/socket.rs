@@ -41,7 +41,7 @@ impl LocalSocket {
         })?;
         if let Some(folder) = path.parent() {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-            made.map_err(|error| failed("make the folder of", path, &error))?;
+            made.map_err(|error| failed("create the directory for", path, &error))?;
         }
         let lock = lock(path)?;
         clear(path, &address)?;
@@ -77,7 +77,7 @@ impl Drop for LocalSocket {
     fn drop(&mut self) {
         let ours = fs::symlink_metadata(&self.path).is_ok_and(|file| (file.dev(), file.ino()) == self.identity);
         if ours && let Err(error) = fs::remove_file(&self.path) {
-            tracing::warn!(socket = %self.path.display(), err = %error, "socket file not removed");
+            tracing::warn!(socket = %self.path.display(), err = %error, "failed to remove the agent's socket file");
         }
     }
 }
@@ -93,7 +93,7 @@ fn lock(path: &Path) -> Result<File, Refusal> {
     beside.push(".lock");
     let beside = PathBuf::from(beside);
     let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&beside);
-    let file = opened.map_err(|error| failed("open the lock of", path, &error))?;
+    let file = opened.map_err(|error| failed("open the lock file for", path, &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(in_use(path)),
@@ -113,7 +113,7 @@ fn clear(path: &Path, address: &SocketAddrUnix) -> Result<(), Refusal> {
         let message = format!("{} exists and is not a socket", quoted(&path.display().to_string()));
         return Err(Refusal::new(Class::Refused, codes::NOT_A_SOCKET, message)
             .field("socket")
-            .remedy("move the file away, or set another `socket` in this host's file"));
+            .remedy("move the file away, or set a different `socket` in the configuration file"));
     }
     let probe = socket().map_err(|error| failed("probe", path, &error.into()))?;
     match connect(&probe, address) {
@@ -132,7 +132,7 @@ fn in_use(path: &Path) -> Refusal {
     let message = format!("the socket {} is in use by a running agent", quoted(&path.display().to_string()));
     Refusal::new(Class::Refused, codes::SOCKET_IN_USE, message)
         .field("socket")
-        .remedy("stop that agent, or set another `socket` in this host's file")
+        .remedy("stop that agent, or set a different `socket` in the configuration file")
 }
 
 fn failed(what: &str, path: &Path, error: &io::Error) -> Refusal {

@@ -63,7 +63,7 @@ impl EventQuery {
     pub fn new(recent: Option<u32>, follow: bool) -> Result<Self, Refusal> {
         match recent.unwrap_or(RECENT_DEFAULT) {
             recent @ 0..=RECENT_MAX => Ok(Self { recent, follow }),
-            other => Err(Refusal::invalid("recent", &other.to_string(), "use from 0 to 1000 events")),
+            other => Err(Refusal::invalid("recent", &other.to_string(), "request 0 to 1000 events")),
         }
     }
 }

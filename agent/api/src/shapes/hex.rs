@@ -27,7 +27,7 @@ macro_rules! hashes {
             fn try_from(text: String) -> Result<Self, Refusal> {
                 let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
                 bytes.map(|bytes| Self($inner(bytes)))
-                    .ok_or_else(|| Refusal::invalid($field, &text, "give 64 hex digits"))
+                    .ok_or_else(|| Refusal::invalid($field, &text, "specify 64 hex digits"))
             }
         }
 

@@ -26,7 +26,7 @@ impl From<model::LossIfDied> for LossIfDied {
 pub fn text(age: u64, if_died: Option<LossIfDied>, span: impl Fn(u64) -> String) -> String {
     match if_died {
         Some(LossIfDied { at, seconds }) => {
-            format!("{} if its site died at {at}; {} if only the line is down", span(seconds), span(age))
+            format!("{} if the VM's site failed at {at}; {} if only the link is down", span(seconds), span(age))
         }
         None => span(age),
     }

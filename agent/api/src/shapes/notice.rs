@@ -52,4 +52,4 @@ pub fn sendmail() -> Option<std::path::PathBuf> {
 
 /// What helps if there is none.
 pub const INSTALL_SENDMAIL: &str =
-    "install and set up a mail program, such as `apt install msmtp-mta` or `dnf install postfix`";
+    "install and configure a mail program, for example with `apt install msmtp-mta` or `dnf install postfix`";

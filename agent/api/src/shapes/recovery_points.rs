@@ -24,7 +24,7 @@ impl TryFrom<u64> for RecoveryPoints {
     fn try_from(points: u64) -> Result<Self, Refusal> {
         match u8::try_from(points) {
             Ok(points @ 0..=Self::MAX) => Ok(Self(points)),
-            _ => Err(Refusal::invalid("recovery_points", &points.to_string(), "keep from 0 to 24 older points")),
+            _ => Err(Refusal::invalid("recovery_points", &points.to_string(), "specify 0 to 24 older recovery points")),
         }
     }
 }

@@ -28,10 +28,10 @@ impl TrailQuery {
         let (from, to) = (self.from.map_or(UnixMillis(0), |at| at.0), self.to.map_or(UnixMillis(u64::MAX), |at| at.0));
         match self.rows.unwrap_or(ROWS_MAX) {
             _ if to < from => {
-                Err(Refusal::invalid("to", &Utc(to).to_string(), &format!("give a time after {}", Utc(from))))
+                Err(Refusal::invalid("to", &Utc(to).to_string(), &format!("specify a time after {}", Utc(from))))
             }
             rows @ ..=ROWS_MAX => Ok(Window { from, to, rows }),
-            rows => Err(Refusal::invalid("rows", &rows.to_string(), "ask for at most 1000")),
+            rows => Err(Refusal::invalid("rows", &rows.to_string(), "request at most 1000 rows")),
         }
     }
 }
@@ -212,7 +212,7 @@ impl PointChoice {
         match (self.before, self.point) {
             (Some(time), None) => Ok(Which::Before(time.0)),
             (None, Some(number)) => Ok(Which::Number(number)),
-            _ => Err(Refusal::invalid("before", "", "give either before or point")),
+            _ => Err(Refusal::invalid("before", "", "specify exactly one of 'before' (a time) and 'point' (a number)")),
         }
     }
 }

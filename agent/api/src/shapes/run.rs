@@ -20,7 +20,7 @@ impl FromStr for RunSelector {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        let wrong = |_| Refusal::invalid("run", text, "give the number that `landfall site status` shows, or last");
+        let wrong = |_| Refusal::invalid("run", text, "specify a run number from `landfall site status`, or 'last'");
         if text.eq_ignore_ascii_case("last") { Ok(Self(None)) } else { text.parse().map(Some).map(Self).map_err(wrong) }
     }
 }

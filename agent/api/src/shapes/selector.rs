@@ -25,7 +25,7 @@ impl FromStr for VmSelector {
     type Err = Refusal;
     fn from_str(text: &str) -> Result<Self, Refusal> {
         if text.is_empty() || text.len() > SELECTOR_MAX {
-            return Err(Refusal::invalid("vm", text, "give the VM's UUID or name"));
+            return Err(Refusal::invalid("vm", text, "specify the VM's UUID or name"));
         }
         Ok(Self(text.to_owned()))
     }
@@ -86,7 +86,7 @@ impl VmSelector {
         let nearest = vms.iter().filter_map(|vm| Some((distance(vm)?, vm))).min();
         let guess = nearest
             .map(|(_, (vm, name))| format!("did you mean {} ({:.PREFIX_LEAST$})? ", quoted(name), vm.to_string()));
-        let remedy = guess.unwrap_or_default() + "`landfall vm list` shows the VMs of this site";
+        let remedy = guess.unwrap_or_default() + "run `landfall vm list` to see the VMs at this site";
         Refusal::not_found("vm", &self.0).remedy(remedy)
     }
 
@@ -98,6 +98,8 @@ impl VmSelector {
             uuids.push_str(", ...");
         }
         let message = format!("{} VMs have the name {}: {uuids}", several.len(), quoted(&self.0));
-        Refusal::new(Class::Usage, AMBIGUOUS_NAME, message).field("vm").remedy("give the VM's UUID instead of its name")
+        Refusal::new(Class::Usage, AMBIGUOUS_NAME, message)
+            .field("vm")
+            .remedy("specify the VM's UUID instead of its name")
     }
 }

@@ -47,7 +47,7 @@ fn texts<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, Option<S
         Value::Bool(flag) => Ok((key, Some(flag.to_string()))),
         Value::Number(number) => Ok((key, Some(number.to_string()))),
         other => {
-            let remedy = "give text, a number, true, false, or null for the default";
+            let remedy = "specify a string, a number, true, false, or null for the default";
             Err(D::Error::custom(Refusal::invalid(&key, &other.to_string(), remedy)))
         }
     };

@@ -283,7 +283,7 @@ macro_rules! site_operations {
         call run_start(joined start: RunStart, caller caller: Caller) -> Result<RunStatus, Refusal> {
             let given = [("overcommit", start.overcommit), ("to", start.to.is_some()), ("with", !start.with.is_empty())];
             if let Some((option, _)) = given.iter().find(|(_, is_given)| *is_given) {
-                return Err(Refusal::invalid(option, "given", "leave it out: this agent's version does not have it"));
+                return Err(Refusal::invalid(option, "given", "omit the option, because this version of the agent does not have it"));
             }
             self.run_begin(start.request, caller).await
         }

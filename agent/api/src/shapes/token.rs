@@ -21,7 +21,11 @@ pub const TTL_MAX_SECONDS: u64 = 7 * 24 * 3600;
 pub fn ttl(seconds: Option<u64>) -> Result<u64, Refusal> {
     match seconds.unwrap_or(TTL_DEFAULT_SECONDS) {
         seconds @ 1..=TTL_MAX_SECONDS => Ok(seconds),
-        other => Err(Refusal::invalid("ttl_seconds", &other.to_string(), "use from 1 second to 7 days (604800)")),
+        other => Err(Refusal::invalid(
+            "ttl_seconds",
+            &other.to_string(),
+            "specify a lifetime of 1 second to 7 days (604800)",
+        )),
     }
 }
 
@@ -41,11 +45,9 @@ impl FromStr for TokenId {
     type Err = Refusal;
     fn from_str(text: &str) -> Result<Self, Refusal> {
         let digits = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        digits
-            .then(|| u64::from_str_radix(text, 16).ok())
-            .flatten()
-            .map(Self)
-            .ok_or_else(|| Refusal::invalid("id", text, "give the 16 hex digits that `landfall token list` shows"))
+        digits.then(|| u64::from_str_radix(text, 16).ok()).flatten().map(Self).ok_or_else(|| {
+            Refusal::invalid("id", text, "specify the token's ID, the 16 hex digits shown by `landfall token list`")
+        })
     }
 }
 

@@ -33,8 +33,9 @@ impl FromStr for Utc {
     type Err = Refusal;
     fn from_str(text: &str) -> Result<Self, Refusal> {
         let time = text.parse::<Timestamp>().ok().and_then(|time| u64::try_from(time.as_millisecond()).ok());
-        time.map(|millis| Self(UnixMillis(millis)))
-            .ok_or_else(|| Refusal::invalid("time", text, "give RFC 3339 UTC, such as 2026-11-22T18:42:41Z"))
+        time.map(|millis| Self(UnixMillis(millis))).ok_or_else(|| {
+            Refusal::invalid("time", text, "specify a UTC time in RFC 3339 format, such as 2026-11-22T18:42:41Z")
+        })
     }
 }
 

@@ -400,7 +400,8 @@ pub struct VmEnable {
 /// (as in Hyper-V: names only, never addresses).
 pub fn replication_target(text: &str) -> Result<Fqdn, Refusal> {
     if text.parse::<std::net::IpAddr>().is_ok() {
-        let remedy = "give the CAP's name, such as r-broker-cap.contoso.com: certificates prove names, not addresses";
+        let remedy = "specify the other site's DNS name (CAP), such as r-broker-cap.contoso.com, because certificates \
+             prove names, not IP addresses";
         return Err(Refusal::invalid("to", text, remedy));
     }
     text.parse::<Fqdn>().map_err(|refusal| refusal.field("to"))

@@ -31,7 +31,7 @@ impl TryFrom<u64> for WaitSeconds {
         if (1..=Self::MAX).contains(&seconds) {
             return Ok(Self(seconds));
         }
-        let remedy = "wait from 1 second to 7 days (604800), or leave it out to wait for nothing";
+        let remedy = "specify 1 second to 7 days (604800), or omit the value to return without waiting";
         Err(Refusal::invalid("wait_seconds", &seconds.to_string(), remedy))
     }
 }
@@ -48,8 +48,8 @@ pub fn timed_out(committed: &str, missing: &str, wait: WaitSeconds) -> Refusal {
     Refusal::new(
         Class::Failed,
         codes::TIMED_OUT,
-        format!("{committed}; the wait has ended after {} s: {missing}", wait.0),
+        format!("{committed}; timed out after waiting {} s: {missing}", wait.0),
     )
     .field("wait_seconds")
-    .remedy("the work continues automatically: check again later, or wait longer with --timeout")
+    .remedy("the operation continues in the background. Check again later, or wait longer with --timeout")
 }

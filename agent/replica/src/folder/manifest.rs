@@ -184,7 +184,7 @@ impl Manifest {
         let Some(file) = durable::open_if_there(path)? else { return Ok(None) };
         let length = file.metadata().map_err(|error| fault("inspect", path, &error))?.len();
         if length > Self::BYTES_MAX {
-            return Err(bad(path, &format!("has {length} bytes")));
+            return Err(bad(path, &format!("is too large ({length} bytes)")));
         }
         let bytes = std::fs::read(path).map_err(|error| fault("read", path, &error))?;
         Self::decode(&bytes, path).map(Some)
@@ -193,8 +193,8 @@ impl Manifest {
     /// Reads a manifest out of `bytes`; `path` is for messages.
     pub fn decode(bytes: &[u8], path: &Path) -> Result<Self, Refusal> {
         let text = std::str::from_utf8(bytes).map_err(|_| bad(path, "is not text"))?;
-        let (title, body) = text.split_once('\n').ok_or_else(|| bad(path, "has no title"))?;
-        let check = title.strip_prefix(TITLE).ok_or_else(|| bad(path, "has another version"))?;
+        let (title, body) = text.split_once('\n').ok_or_else(|| bad(path, "has no header line"))?;
+        let check = title.strip_prefix(TITLE).ok_or_else(|| bad(path, "has an unsupported format version"))?;
         if check != blake3::hash(body.as_bytes()).to_hex().as_str() {
             return Err(bad(path, "is damaged: its checksum does not match"));
         }
@@ -220,7 +220,7 @@ impl Manifest {
             return Err(format!("lists {} points", self.points.len()));
         }
         if self.senders.len() > SENDERS_MAX {
-            return Err(format!("names {} primary sites", self.senders.len()));
+            return Err(format!("lists too many primary sites ({})", self.senders.len()));
         }
         if !self.filling.is_empty() {
             tree::check_disks(&self.filling).map_err(|refusal| refusal.message)?;
@@ -235,12 +235,12 @@ impl Manifest {
                 return Err(format!("lists point {} with {} disks", point.sequence, point.disks.len()));
             }
             if point.root != content_root(point.disks.iter().map(|disk| (&disk.target, disk.bytes, &disk.root))) {
-                return Err(format!("lists point {} with disks that do not match its root", point.sequence));
+                return Err(format!("lists point {} with disks that do not match its root hash", point.sequence));
             }
             for disk in &point.disks {
                 tree::check_size(&disk.target, disk.bytes).map_err(|refusal| refusal.message)?;
                 if !is_plain(&disk.file) || !is_plain(&disk.leaves) {
-                    return Err(format!("names the file {}", quoted(&disk.file)));
+                    return Err(format!("contains an invalid file name for {}", quoted(&disk.file)));
                 }
             }
         }
@@ -252,8 +252,8 @@ impl Manifest {
 pub fn bad(path: &Path, why: &str) -> Refusal {
     let shown = quoted(&path.to_string_lossy());
     Refusal::new(Class::Failed, codes::BAD_MANIFEST, format!("the manifest {shown} {why}")).field("path").remedy(
-        "restore the replica's folder from another copy. Otherwise move it away and replicate the VM anew: `landfall \
-         vm disable`, then `landfall vm enable`, at the primary's site",
+        "restore the replica's directory from another copy. If you have none, move the directory away, then run \
+         `landfall vm disable` and `landfall vm enable` at the primary site to replicate from scratch",
     )
 }
 
@@ -288,7 +288,7 @@ pub(super) mod hex {
     pub(crate) fn deserialize<'de, T: Wide, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
         let text = String::deserialize(deserializer)?;
         let bytes = data_encoding::HEXLOWER.decode(text.as_bytes()).map_err(D::Error::custom)?;
-        bytes.try_into().map(T::of).map_err(|_| D::Error::custom("a hash has 32 bytes"))
+        bytes.try_into().map(T::of).map_err(|_| D::Error::custom("a hash must be 32 bytes long"))
     }
 }
 

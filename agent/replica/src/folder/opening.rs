@@ -34,11 +34,11 @@ pub fn check_acknowledged(folder: &Path) -> Result<(), Refusal> {
     if listed || LOGS.iter().any(|log| layout.path(log).exists()) {
         return Ok(());
     }
-    let message = format!("the replica's folder {} holds no recovery point", quoted(&folder.to_string_lossy()));
+    let message = format!("the replica's directory {} holds no recovery point", quoted(&folder.to_string_lossy()));
     Err(Refusal::new(Class::Failed, codes::REPLICA_MISSING, message).field("storage").remedy(
-        "mount the file system of the storage location. If the files are lost, another host is filled from the primary \
-         after `rehome_without_copy_after`; or replicate the VM anew: `landfall vm disable`, then `landfall vm \
-         enable`, at the primary's site",
+        "mount the storage location's file system. If the files are lost, Landfall replicates to another host \
+         after `rehome_without_copy_after`; to start over now, run `landfall vm disable`, then `landfall vm \
+         enable`, at the primary site",
     ))
 }
 
@@ -49,7 +49,7 @@ pub(super) fn load_manifest(layout: &Layout, vm: VmId) -> Result<Manifest, Refus
         Some(manifest) => Err(manifest::bad(&path, &format!("belongs to VM {}, not {vm}", manifest.vm))),
         // Points without a manifest are somebody's data: nothing here may take them for leftovers.
         None if list(layout)?.iter().any(|name| is_point_name(name)) => {
-            Err(manifest::bad(&path, "is missing, although there are files of recovery points beside it"))
+            Err(manifest::bad(&path, "is missing, although the directory contains recovery point files"))
         }
         None => Ok(Manifest::empty(vm)),
     }
@@ -64,7 +64,7 @@ pub(super) fn list(layout: &Layout) -> Result<Vec<String>, Refusal> {
             names.push(name);
         }
         if names.len() > FILES_MAX {
-            return Err(failed(io::Error::other(format!("it has more than {FILES_MAX} files"))));
+            return Err(failed(io::Error::other(format!("the directory has more than {FILES_MAX} files"))));
         }
     }
     Ok(names)

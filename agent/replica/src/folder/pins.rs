@@ -35,7 +35,7 @@ impl FolderLock {
                 Err(Refusal::new(
                     Class::Failed,
                     Code::ReplicaInUse.word(),
-                    format!("another process has the replica in {shown} open"),
+                    format!("the replica in {shown} is locked by another process"),
                 )
                 .field("path")
                 .remedy("stop the other agent on this host"))
@@ -351,7 +351,7 @@ impl Replaying {
                 codes::POINT_IN_USE,
                 "another rewind point of the replica is being prepared",
             )
-            .remedy("repeat the command"));
+            .remedy("wait a moment, then run the command again"));
         }
         Ok(Self(Arc::clone(shared)))
     }

@@ -184,7 +184,7 @@ impl ReplicaStore {
             // It was complete and synced before it got this name: what cannot be read now is damage, not a crash.
             match ChangeSetReader::open(&applying).map(|reader| reader.change_set().cloned()) {
                 Ok(Some(set)) => self.applying = Some(set),
-                Ok(None) => self.fault = Some(manifest::bad(&applying, "does not say what it makes")),
+                Ok(None) => self.fault = Some(manifest::bad(&applying, "does not identify its recovery point")),
                 Err(refusal) => self.fault = Some(refusal),
             }
         }
@@ -308,19 +308,19 @@ impl ReplicaStore {
     /// Refuses what an older assignment or an older sender sends.
     pub(super) fn check_epochs(&self, epochs: &Epochs) -> Result<(), Refusal> {
         let stale = |code, field, what: &str, found: String, seen: String| {
-            let message = format!("the {what} {found} is older than {seen}, which this host has seen");
+            let message = format!("the request is out of date because the {what} {found} is older than {seen}");
             Refusal::new(Class::Refused, code, message).field(field)
         };
         if epochs.assignment < self.manifest.epoch && !planted::is(Bug::OldAssignmentTaken) {
             let (found, seen) = (epochs.assignment.to_string(), self.manifest.epoch.to_string());
             return Err(stale(Code::StaleEpoch.word(), "epoch", "assignment epoch", found, seen)
-                .remedy("check with `landfall vm locate` at the replica's site which host receives the replica"));
+                .remedy("run `landfall vm locate` at the replica site to see which host now receives the replica"));
         }
         let seen = self.manifest.seen_of(&epochs.cluster);
         if epochs.sender < seen && !planted::is(Bug::OldSenderTaken) {
             let (found, seen) = (epochs.sender.to_string(), seen.to_string());
             return Err(stale(codes::STALE_SENDER, "sender_epoch", "sender epoch", found, seen)
-                .remedy("check with `landfall vm show` at the primary's site which host sends the VM"));
+                .remedy("run `landfall vm show` at the primary site to see which host now replicates the VM"));
         }
         Ok(())
     }
@@ -333,7 +333,11 @@ impl ReplicaStore {
         {
             return Ok(());
         }
-        Err(Refusal::new(Class::Refused, codes::NOT_ADMITTED, "the session was not admitted with these epochs"))
+        Err(Refusal::new(
+            Class::Refused,
+            codes::NOT_ADMITTED,
+            "this replication connection was replaced or never accepted, so the sending host must reconnect",
+        ))
     }
 
     fn record_elsewhere(&mut self, known: &[Point]) {
@@ -361,7 +365,11 @@ impl ReplicaStore {
     /// Sets how many older points are kept beside the newest, and de-lists what is too many.
     pub fn set_recovery_points(&mut self, count: u8) -> Result<(), Refusal> {
         if count > RECOVERY_POINTS_MAX {
-            return Err(Refusal::invalid("recovery_points", &count.to_string(), "keep 0 to 24 older points"));
+            return Err(Refusal::invalid(
+                "recovery_points",
+                &count.to_string(),
+                "specify 0 to 24 older recovery points",
+            ));
         }
         if self.manifest.recovery_points != count {
             let before = std::mem::replace(&mut self.manifest.recovery_points, count);
@@ -386,7 +394,8 @@ impl ReplicaStore {
         };
         let Some(entry) = entry else {
             let name = sequence.map_or_else(|| "newest".to_owned(), |sequence| sequence.to_string());
-            return Err(Refusal::not_found("point", &name).remedy("list the points with `landfall point list`"));
+            return Err(Refusal::not_found("point", &name)
+                .remedy("run `landfall point list` to see the available recovery points"));
         };
         let pin = Pin::new(&self.shared, vec![entry.sequence], false);
         Ok(PinnedPoint::new(pin, self.manifest.vm, entry.clone()))
@@ -399,9 +408,9 @@ impl ReplicaStore {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::POINT_IN_USE,
-                "a recovery point of the replica is being read",
+                "the replica cannot be removed while one of its recovery points is in use",
             )
-            .remedy("wait for the export, copy or test that reads it, or stop it"));
+            .remedy("stop the export, copy or test that is using the recovery point, or wait for it to finish"));
         }
         let folder = self.layout().folder().to_owned();
         // The manifest goes first: from then on nothing here is listed.
@@ -414,12 +423,8 @@ impl ReplicaStore {
     /// Refuses what a reader that froze the replica would not have, a change set that began before it as well.
     pub(super) fn check_frozen(&self) -> Result<(), Refusal> {
         if self.shared.is_frozen() {
-            return Err(Refusal::new(
-                Class::Unreachable,
-                codes::FROZEN,
-                "the replica is being handed over to another host",
-            )
-            .remedy("wait until the move is complete, then ask again which host receives it"));
+            return Err(Refusal::new(Class::Unreachable, codes::FROZEN, "the replica is being moved to another host")
+                .remedy("wait for the move to finish, then try again"));
         }
         Ok(())
     }
@@ -429,12 +434,19 @@ impl ReplicaStore {
         let applying = self.layout().path(APPLYING);
         if self.applying.is_none() && applying.exists() {
             // It may have been acknowledged: nothing may take its place.
-            return Err(self.fault.clone().unwrap_or_else(|| manifest::bad(&applying, "is in the way")));
+            return Err(self
+                .fault
+                .clone()
+                .unwrap_or_else(|| manifest::bad(&applying, "was not applied and is blocking new changes")));
         }
         self.check_frozen()?;
         if self.manifest.points.len() >= POINTS_MAX {
-            return Err(Refusal::new(Class::Failed, codes::TOO_MANY_POINTS, format!("{POINTS_MAX} points are pinned"))
-                .remedy("end exports, copies and test failovers that read old points"));
+            return Err(Refusal::new(
+                Class::Failed,
+                codes::TOO_MANY_POINTS,
+                format!("the replica has reached the limit of {POINTS_MAX} recovery points, and none can be pruned"),
+            )
+            .remedy("stop the exports, copies and test failovers that are using old recovery points"));
         }
         // A chain that cannot be followed takes no overlay: better said before anything is sent.
         self.check_depth().inspect_err(|refusal| self.suspect_files(refusal))

@@ -32,7 +32,7 @@ pub trait Holder {
 }
 
 pub(super) fn unexpected() -> Refusal {
-    Refusal::new(Class::Failed, codes::PROTOCOL, "the other site's answer does not match the request")
+    Refusal::new(Class::Failed, codes::PROTOCOL, "the other site's response does not match the request")
 }
 
 /// Takes leaves that differ, in order. `false` ends the comparison.

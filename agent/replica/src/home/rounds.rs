@@ -82,7 +82,11 @@ pub(super) fn requests(
 }
 
 fn no_round() -> Refusal {
-    Refusal::new(Class::Failed, codes::NOT_FOUND, "this host has no log of the round")
+    Refusal::new(
+        Class::Failed,
+        codes::NOT_FOUND,
+        "the log of changes fetched for the failback or restore is missing on this host",
+    )
 }
 
 impl OpenLog {
@@ -299,7 +303,7 @@ impl HomeDisks {
                 return Err(Refusal::new(
                     Class::Failed,
                     ONLY_COPY,
-                    format!("its disk {} may have changed since it was read", image.target),
+                    format!("the VM's disk {} may have changed since Landfall read it", image.target),
                 ));
             }
             let wanted = RestoredDisk {

@@ -130,7 +130,7 @@ impl Head {
 }
 
 fn encode_header(change_set: Option<&ChangeSet>, path: &Path) -> Result<Vec<u8>, Refusal> {
-    let too_large = || fault("write", path, &io::Error::other("its change set has too many disks"));
+    let too_large = || fault("write", path, &io::Error::other("the change set has too many disks"));
     let json = change_set.map(serde_json::to_vec).transpose().map_err(|_| too_large())?.unwrap_or_default();
     if json.len() + FIXED > HEADER_BYTES as usize {
         return Err(too_large());
@@ -259,7 +259,7 @@ impl ChangeSetWriter {
 
     fn append_record(&mut self, head: &Head, payload: &[u8]) -> Result<(), Refusal> {
         if self.sealed {
-            return Err(fault("write", &self.path, &io::Error::other("it is sealed")));
+            return Err(fault("write", &self.path, &io::Error::other("the change set is already complete")));
         }
 
         let bytes = head.encode(self.counts.extents);

@@ -67,11 +67,11 @@ impl Comparison {
     /// Takes the hashes of both sides to the oldest question without an answer.
     pub fn answer(&mut self, own: &[Hash], theirs: &[Hash]) -> Result<(), Refusal> {
         let Some((level, first, count)) = self.asked.pop_front() else {
-            return Err(wrong(format!("{} hashes were not requested", theirs.len())));
+            return Err(wrong(format!("the resync received {} hashes that were not requested", theirs.len())));
         };
         for (side, found) in [("own", own.len()), ("the other side's", theirs.len())] {
             if found != count as usize {
-                return Err(wrong(format!("{count} hashes were requested, but {side} answer has {found}")));
+                return Err(wrong(format!("the resync requested {count} hashes, but {side} response has {found}")));
             }
         }
         let mut at = 0;
@@ -148,7 +148,8 @@ impl Ranges {
 }
 
 fn wrong(message: String) -> Refusal {
-    Refusal::new(Class::Failed, codes::BAD_HASHES, message).remedy("compare again")
+    Refusal::new(Class::Failed, codes::BAD_HASHES, message)
+        .remedy("run `landfall vm resync VM` at the primary site to retry")
 }
 
 /// Rounds ranges outwards to `unit`, and joins those that touch.

@@ -24,7 +24,8 @@ pub(super) fn at_offset(disk: &str, offset: u64, why: Refusal) -> Refusal {
         return why;
     }
     let message = format!("disk {disk} has a read error at or after offset {offset}: {}", why.message);
-    let remedy = "check the kernel's log for errors of its storage; `landfall vm restore` gives the disk a new image";
+    let remedy = "check `dmesg` on the VM's host for storage errors; run `landfall vm restore` to restore the disk to a \
+         new image";
     Refusal { message, ..why }.field(&format!("disk.{disk}")).remedy(remedy)
 }
 

@@ -34,14 +34,14 @@ pub fn fault(action: &str, path: &Path, error: &io::Error) -> Refusal {
     let (code, remedy) = match error.kind() {
         ErrorKind::NotFound => (Code::MissingFile, "restore the file, or correct its path"),
         ErrorKind::PermissionDenied => {
-            (Code::PermissionDenied, "give the agent's user permission to read and write it")
+            (Code::PermissionDenied, "give the agent's user read and write permission on this path")
         }
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            (Code::DiskFull, "free space on its file system, or use a storage location with more room")
+            (Code::DiskFull, "free space on that file system, or use a larger storage location")
         }
-        ErrorKind::FileTooLarge => (Code::IoError, "use a file system that takes larger files, such as XFS"),
-        ErrorKind::ReadOnlyFilesystem => (Code::ReadOnly, "mount its file system for writing"),
-        _ => (Code::IoError, "check the kernel's log for errors of its disk"),
+        ErrorKind::FileTooLarge => (Code::IoError, "use a file system that supports larger files, such as XFS"),
+        ErrorKind::ReadOnlyFilesystem => (Code::ReadOnly, "remount the file system read-write"),
+        _ => (Code::IoError, "check the kernel log (`dmesg`) for disk errors"),
     };
     Refusal::new(Class::Failed, code.word(), format!("cannot {action} {shown}: {error}")).field("path").remedy(remedy)
 }
@@ -69,11 +69,11 @@ pub fn no_room(folder: &Path, what: &str, free: u64, needed: u64, kept: u64) -> 
     let shown = quoted(&folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy());
     let mut message = format!("{shown} has {} MiB free, but {what} needs {}", free >> 20, megabytes(needed));
     if kept > 0 {
-        message.push_str(&format!(", and {} are kept for the agent's state", megabytes(kept)));
+        message.push_str(&format!(", and {} are reserved for the agent's state", megabytes(kept)));
     }
     Refusal::new(Class::Failed, Code::DiskFull.word(), message)
         .field(if kept > 0 { "data_dir" } else { "path" })
-        .remedy("free space on its file system, or enlarge it: sending then continues automatically")
+        .remedy("free space on that file system or enlarge it; replication then resumes automatically")
 }
 
 /// Whether a refusal says that a disk of this node is at fault, or its file system: see [`fault`].
@@ -202,7 +202,8 @@ pub fn replace_lightly(path: &Path, bytes: &[u8]) -> Result<(), Refusal> {
 /// Lets nobody write the file, or its owner again.
 pub fn set_read_only(path: &Path, read_only: bool) -> Result<(), Refusal> {
     let mode = if read_only { READ_ONLY } else { WRITABLE };
-    fs::set_permissions(path, Permissions::from_mode(mode)).map_err(|error| fault("change the mode of", path, &error))
+    fs::set_permissions(path, Permissions::from_mode(mode))
+        .map_err(|error| fault("change the permissions of", path, &error))
 }
 
 /// Replaces the content of `path` by `bytes`, durably and atomically.

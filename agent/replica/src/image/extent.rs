@@ -85,7 +85,7 @@ impl Order {
     pub fn check(&mut self, extent: &Extent) -> Result<(), Refusal> {
         let start = (extent.disk, extent.offset);
         if self.next.is_some_and(|next| start < next) {
-            return Err(bad(extent, "comes after a later one"));
+            return Err(bad(extent, "arrived out of order"));
         }
         self.passed(extent.disk, extent.offset.saturating_add(length(extent)));
         Ok(())
@@ -130,7 +130,7 @@ pub fn check(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
 
 /// Refuses an extent unless it [`is_proven`].
 pub(crate) fn check_proof(extent: &Extent, known: Option<&[Hash]>) -> Result<(), Refusal> {
-    if is_proven(extent, known) { Ok(()) } else { Err(bad(extent, "does not have the hash that it names")) }
+    if is_proven(extent, known) { Ok(()) } else { Err(bad(extent, "does not have the expected hash")) }
 }
 
 /// As [`check`], without hashing.

@@ -263,7 +263,7 @@ impl HashIndex {
     pub(super) fn overwrite(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
         let end = self.place(self.count());
         if at < TABLE_AT || at.checked_add(bytes.len() as u64).is_none_or(|past| past > end) {
-            return Err(io::Error::other("the log of its changes belongs to another index"));
+            return Err(io::Error::other("the update log belongs to a different hash index"));
         }
         durable::step("redo index").and_then(|()| self.file.write_all_at(bytes, at))
     }
@@ -304,7 +304,7 @@ impl HashIndex {
     /// Overwrites the hashes of nodes `first` and after, in place.
     pub fn patch(&mut self, first: u64, hashes: &[Hash]) -> Result<(), Refusal> {
         if self.version == COMPACT {
-            return Err(fault("patch", &self.path, &io::Error::other("it has no hashes of blocks")));
+            return Err(fault("patch", &self.path, &io::Error::other("the index has no block hashes")));
         }
         if self.has_table() {
             for number in first / REGION_BLOCKS..(first + hashes.len() as u64).div_ceil(REGION_BLOCKS) {
@@ -365,7 +365,7 @@ impl HashIndex {
     /// no room to grow: that is made anew.
     pub fn grow(&mut self, disk_bytes: u64) -> Result<(), Refusal> {
         if self.has_table() {
-            return Err(fault("grow", &self.path, &io::Error::other("it is the index of a sender")));
+            return Err(fault("grow", &self.path, &io::Error::other("a sender's hash index cannot be enlarged")));
         }
         let first = self.disk_bytes / self.node_bytes;
         self.disk_bytes = disk_bytes;

@@ -72,7 +72,11 @@ impl<'a> IndexUpdate<'a> {
     /// Begins the log at `path` of what changes against `index`, which has a table of regions.
     pub(super) fn create(path: &Path, index: &'a HashIndex) -> Result<Self, Refusal> {
         if !index.has_table() {
-            return Err(fault("update", index.path(), &io::Error::other("an earlier version has written it")));
+            return Err(fault(
+                "update",
+                index.path(),
+                &io::Error::other("the hash index was written by an earlier version of Landfall"),
+            ));
         }
         let log = BufWriter::with_capacity(BUFFER_BYTES, durable::create(path)?);
         let mut this = Self {
@@ -163,9 +167,9 @@ impl<'a> IndexUpdate<'a> {
     fn region_hash(&self, number: u64, entries: &[Entry]) -> Result<Hash, Refusal> {
         let hashes: Vec<Hash> = entries.iter().map(|entry| entry.hash).collect();
         if hashes.contains(&UNKNOWN) {
-            let message = format!("the index does not describe the disk at {}", number * REGION_BYTES);
+            let message = format!("the hash index no longer matches the disk at offset {}", number * REGION_BYTES);
             return Err(Refusal::new(Class::Failed, codes::INDEX_LOST, message)
-                .remedy("the index is rebuilt automatically, by a comparison of both sides"));
+                .remedy("Landfall rebuilds the index automatically with a resync"));
         }
         Ok(tree::above(&hashes, self.index.disk_bytes() <= REGION_BYTES))
     }

@@ -170,7 +170,7 @@ impl IndexWriter {
         let wanted = tree::node_count(self.disk_bytes, self.node_bytes);
         let found = self.merger.pushed();
         let Some(root) = self.merger.finish(true).map(Root).filter(|_| found == wanted) else {
-            let message = format!("an index of {wanted} nodes got {found}");
+            let message = format!("an index needs {wanted} hashes but received {found}");
             return Err(fault("write", &temporary, &io::Error::other(message)));
         };
         durable::step("write hashes").map_err(|error| fault("write", &temporary, &error))?;
@@ -185,7 +185,8 @@ impl IndexWriter {
 
     /// A refusal for a writer that was given the wrong disk.
     pub(crate) fn wrong_size(&self, found: u64) -> Refusal {
-        let message = format!("an index of a disk of {} bytes was begun for one of {found}", self.disk_bytes);
+        let message =
+            format!("an index was started for a disk of {} bytes, but the disk has {found} bytes", self.disk_bytes);
         Refusal::new(Class::Failed, codes::IMAGE_SIZE, message)
     }
 }

@@ -52,10 +52,13 @@ impl Layers {
 
     fn truncated(&self, offset: u64, found: u64) -> Refusal {
         let shown = quoted(&self.path.to_string_lossy());
-        let message = format!("{shown} or a file below it is truncated: data of disk offset {offset} is past {found}");
+        let message = format!(
+            "{shown} or one of its backing files is truncated (the data for disk offset {offset} is beyond byte \
+             {found})"
+        );
         Refusal::new(Class::Failed, Code::BadImage.word(), message)
             .field("path")
-            .remedy("check it with `qemu-img check`, and restore it from a backup where it is damaged")
+            .remedy("run `qemu-img check` on the image, and restore it from a backup if it is damaged")
     }
 
     /// As [`Layers::find`], but a cluster that is allocated and was never written counts as the hole that it is in its

@@ -116,7 +116,7 @@ impl Link {
                 }
                 (Ok(_), None) => {}
                 (Err(error), _) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                    break "the server has closed the connection".to_owned();
+                    break "the server closed the connection".to_owned();
                 }
                 (Err(error), _) => break error.to_string(),
             }
@@ -242,7 +242,7 @@ impl Nbd {
                     part.copy_from_slice(&data);
                     self.buffers.lock().push(data);
                 }
-                _ => return Err(fault(&self.export, "the server's answer has another length")),
+                _ => return Err(fault(&self.export, "the server's reply has the wrong length")),
             }
         }
         Ok(())
@@ -250,7 +250,7 @@ impl Nbd {
 
     /// Writes `data` at `offset`, or `length` zeroes. A piece of a disk is short enough for one request.
     pub fn write_at(&self, offset: u64, length: u64, data: Option<&[u8]>) -> Result<(), Refusal> {
-        let length = u32::try_from(length).map_err(|_| fault(&self.export, "a write is too long"))?;
+        let length = u32::try_from(length).map_err(|_| fault(&self.export, "a write request is too large"))?;
         let command = if data.is_some() { WRITE } else { WRITE_ZEROES };
         *self.seen.lock() = Seen::default();
         self.answer(&self.ask((command, offset, length), data.unwrap_or_default(), Request::change())?).map(drop)
@@ -270,7 +270,7 @@ impl Nbd {
             Found::Bytes(..) | Found::Done => None,
         };
         let extents = found.map(|(_, extents)| extents).filter(|extents| !extents.is_empty());
-        extents.ok_or_else(|| fault(&self.export, "the server's answer lacks a context that it has offered"))
+        extents.ok_or_else(|| fault(&self.export, "the server's reply is missing a negotiated metadata context"))
     }
 
     /// How the bytes from `offset` on are stored.
@@ -333,7 +333,7 @@ impl Drop for Nbd {
     fn drop(&mut self) {
         // A server that is gone needs no farewell.
         drop((&self.link.stream).write_all(&message(0, DISCONNECT, 0, 0, 0)));
-        self.link.end("the disk is no longer read".to_owned());
+        self.link.end("Landfall has stopped reading the disk".to_owned());
         if let Some(listener) = self.listener.take() {
             drop(listener.join());
         }
@@ -345,8 +345,8 @@ fn fault(export: &Export, why: &str) -> Refusal {
     Refusal::new(
         Class::Failed,
         codes::DISK_VIEW,
-        format!("cannot read the disk {name} from the server at {socket}: {why}"),
+        format!("cannot read the disk {name} from the NBD server at {socket}: {why}"),
     )
     .field("export")
-    .remedy("this is retried automatically; if it lasts, check the VM service's log")
+    .remedy("Landfall retries automatically; if the error persists, check the VM service's log")
 }

@@ -79,11 +79,11 @@ pub(super) fn shake_hands(
     }
     let flags = number16(&mut from)?;
     if flags & FIXED_NEWSTYLE == 0 {
-        return failed("the server speaks only the first form of NBD");
+        return failed("the server does not support fixed newstyle NBD negotiation");
     }
     (&*stream).write_all(&u32::from(flags & (FIXED_NEWSTYLE | NO_ZEROES)).to_be_bytes())?;
     if ask(stream, &mut from, STRUCTURED_REPLY, &[], &mut |_, _| Ok(()))? != ACK {
-        return failed("the server has no structured replies");
+        return failed("the server does not support structured replies");
     }
     let mut agreed = Agreed::default();
     let wanted: Vec<&str> = wants_holes.then_some(ALLOCATION).into_iter().chain(export.changed.as_deref()).collect();
@@ -103,7 +103,7 @@ pub(super) fn shake_hands(
         Ok(())
     })?;
     if end != ACK && end != UNSUPPORTED {
-        return failed(format!("it is not offered (NBD error {end:#x})"));
+        return failed(format!("the export is not offered (NBD error {end:#x})"));
     }
     let mut question = text(&export.name);
     question.extend(0u16.to_be_bytes());
@@ -119,7 +119,7 @@ pub(super) fn shake_hands(
     })?;
     match size {
         Some(bytes) if end == ACK => Ok(Agreed { bytes, ..agreed }),
-        _ => failed(format!("it is not offered (NBD error {end:#x})")),
+        _ => failed(format!("the export is not offered (NBD error {end:#x})")),
     }
 }
 
@@ -145,11 +145,11 @@ fn ask(
     stream.write_all(&question)?;
     for _ in 0..ANSWERS_MAX {
         if number64(from)? != OPTION_REPLY || number32(from)? != option {
-            return failed("the server answers another question than was asked");
+            return failed("the server's reply does not match the request");
         }
         let (kind, length) = (number32(from)?, number32(from)?);
         if length > ANSWER_MAX {
-            return failed(format!("the server's answer has {length} bytes"));
+            return failed(format!("the server's reply is too long ({length} bytes)"));
         }
         let mut body = vec![0; length as usize];
         from.read_exact(&mut body)?;

@@ -51,7 +51,7 @@ pub(super) enum Found {
 }
 
 fn nonsense<T>(what: impl Into<String>) -> io::Result<T> {
-    Err(io::Error::new(io::ErrorKind::InvalidData, format!("the server's answer is not NBD: {}", what.into())))
+    Err(io::Error::new(io::ErrorKind::InvalidData, format!("the server sent an invalid NBD reply ({})", what.into())))
 }
 
 /// The next `N` bytes.

@@ -79,7 +79,10 @@ impl Layer {
         let plain = name.strip_prefix("file:").filter(|rest| rest.starts_with('/')).unwrap_or(name);
         // As QEMU tells a protocol from a path: by a colon before the first slash.
         if plain.find([':', '/']).is_some_and(|at| plain.as_bytes()[at] == b':') {
-            return Err(unreadable(&self.path, &format!("is based on {}, which is not a file's name", quoted(name))));
+            return Err(unreadable(
+                &self.path,
+                &format!("has the backing file {}, which is not a file path", quoted(name)),
+            ));
         }
         Ok(Some(folder_of(&self.path).join(plain)))
     }
@@ -88,7 +91,7 @@ impl Layer {
 fn broken(path: &Path, why: &str) -> Refusal {
     Refusal::new(Class::Failed, Code::BadImage.word(), format!("{} {why}", quoted(&path.to_string_lossy())))
         .field("path")
-        .remedy("check it with `qemu-img check`, and restore it from a backup where it is damaged")
+        .remedy("run `qemu-img check` on the image, and restore it from a backup if it is damaged")
 }
 
 /// A sound image that cannot be read here: QEMU can make another one of it.
@@ -101,7 +104,8 @@ pub fn conversion(path: &Path, format: &str) -> String {
     let shown = path.to_string_lossy();
     let quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
     format!(
-        "stop the VM, run `qemu-img convert -f {format} -O qcow2 {} {}`, and let the VM and its vm.toml use the new file",
+        "stop the VM, run `qemu-img convert -f {format} -O qcow2 {} {}`, and point the VM and its vm.toml at the \
+         new file",
         quote(&shown),
         quote(&format!("{shown}.qcow2"))
     )
@@ -186,7 +190,7 @@ impl Inspected {
 pub fn header(file: &File, path: &Path) -> Result<Layer, Refusal> {
     let length = file.metadata().map_err(|error| fault("inspect", path, &error))?.len();
     if length < HEADER_V3 {
-        return Err(broken(path, &format!("is truncated: {length} bytes do not hold a qcow2 header")));
+        return Err(broken(path, &format!("is truncated ({length} bytes is too short for a qcow2 header)")));
     }
     let mut header = read(file, path, 0, HEADER_BYTES.min(length as usize))?;
     if header[..4] != MAGIC {
@@ -194,7 +198,7 @@ pub fn header(file: &File, path: &Path) -> Result<Layer, Refusal> {
     }
     let (version, cluster_bits) = (be32(&header, 4), be32(&header, 20));
     if !(2..=3).contains(&version) || !(9..=21).contains(&cluster_bits) {
-        return Err(broken(path, &format!("is of an unknown qcow2 version {version} (cluster bits {cluster_bits})")));
+        return Err(broken(path, &format!("has an unknown qcow2 version {version} (cluster bits {cluster_bits})")));
     }
     if version == 2 {
         header.truncate(HEADER_V2 as usize);
@@ -207,12 +211,15 @@ pub fn header(file: &File, path: &Path) -> Result<Layer, Refusal> {
         return Err(unreadable(path, "has an external data file, which cannot be frozen together with the image"));
     }
     if be32(&header, 32) != 0 {
-        return Err(unreadable(path, "is encrypted by QEMU, which cannot be replicated"));
+        return Err(unreadable(path, "is encrypted by QEMU and cannot be replicated"));
     }
     let compression = if features & COMPRESSION_TYPE != 0 { header.get(104).copied().unwrap_or(0) } else { 0 };
     let extended = features & EXTENDED_L2 != 0;
     if features & !READABLE != 0 || compression > 1 || (extended && cluster_bits < 14) {
-        return Err(unreadable(path, &format!("has features that are not known here ({features:#x}, {compression})")));
+        return Err(unreadable(
+            path,
+            &format!("uses qcow2 features that are not known to Landfall ({features:#x}, {compression})"),
+        ));
     }
     let table = (be64(&header, 40), be32(&header, 36));
     let end = table.0.saturating_add(table.1 * 8).max(be64(&header, 48));
@@ -221,7 +228,7 @@ pub fn header(file: &File, path: &Path) -> Result<Layer, Refusal> {
     }
     let bytes = be64(&header, 24);
     if bytes == 0 || !bytes.is_multiple_of(SECTOR) {
-        return Err(broken(path, &format!("is of a disk of {bytes} bytes")));
+        return Err(broken(path, &format!("has an invalid virtual size of {bytes} bytes")));
     }
     let cluster_bytes = 1 << cluster_bits;
     let backing = backing_name(file, path, &header)?;
@@ -236,10 +243,10 @@ fn backing_name(file: &File, path: &Path, header: &[u8]) -> Result<Option<String
         return Ok(None);
     }
     if size > BACKING_NAME_MAX {
-        return Err(broken(path, "has a backing name that is too long"));
+        return Err(broken(path, "has a backing file name that is too long"));
     }
     let name = read(file, path, offset, size)?;
-    String::from_utf8(name).map(Some).map_err(|_| broken(path, "has a backing name that is not UTF-8"))
+    String::from_utf8(name).map(Some).map_err(|_| broken(path, "has a backing file name that is not UTF-8"))
 }
 
 /// The extensions lie between the header and the backing name.
@@ -267,7 +274,7 @@ pub(crate) fn first_table(file: &File, layer: &Layer) -> Result<Vec<u64>, Refusa
     let (path, (offset, entries)) = (&layer.path, layer.table);
     let per_table = layer.cluster_bytes * (layer.cluster_bytes / layer.entry_bytes());
     if entries * 8 > L1_BYTES_MAX || entries < layer.bytes.div_ceil(per_table) {
-        return Err(broken(path, &format!("has {entries} first-level entries for {} bytes", layer.bytes)));
+        return Err(broken(path, &format!("has an invalid L1 table ({entries} entries for {} bytes)", layer.bytes)));
     }
     let length = file.metadata().map_err(|error| fault("inspect", path, &error))?.len();
     let mut table = words(file, path, offset, entries * 8)?;
@@ -299,7 +306,7 @@ pub fn chain(path: &Path) -> Result<(Vec<Layer>, Option<PathBuf>), Refusal> {
         let Some(last) = layers.last() else { return Ok((layers, None)) };
         let Some(below) = last.backing_path()? else { return Ok((layers, None)) };
         if layers.len() >= CHAIN_MAX {
-            return Err(broken(path, &format!("is based on more than {CHAIN_MAX} files")));
+            return Err(broken(path, &format!("has a backing chain of more than {CHAIN_MAX} files")));
         }
         let stated = last.backing_format.as_deref();
         let is_qcow2 = match stated {
@@ -307,7 +314,10 @@ pub fn chain(path: &Path) -> Result<(Vec<Layer>, Option<PathBuf>), Refusal> {
             // A file opened by its protocol alone is raw.
             Some("raw" | "file") => false,
             Some(other) => {
-                return Err(unreadable(&last.path, &format!("is based on a file of the format {}", quoted(other))));
+                return Err(unreadable(
+                    &last.path,
+                    &format!("has a backing file in the unsupported format {}", quoted(other)),
+                ));
             }
             None => is_qcow2(&below)?,
         };
@@ -326,9 +336,15 @@ pub fn chain(path: &Path) -> Result<(Vec<Layer>, Option<PathBuf>), Refusal> {
 /// A base that names a file, though nobody but its content says that it is an image.
 fn unstated(above: &Path, base: &Path) -> Refusal {
     let (above, base) = (above.to_string_lossy(), base.to_string_lossy());
-    broken(Path::new(&*above), &format!("does not state the format of its base {}, which names another", quoted(&base)))
-        .remedy(format!(
-            "if an administrator made both images, stop the VM and run `qemu-img rebase -u -f qcow2 -F qcow2 -b '{base}' \
-             '{above}'`; if the base is a guest's raw disk, use -F raw"
-        ))
+    broken(
+        Path::new(&*above),
+        &format!(
+            "does not state the format of its backing file {}, which appears to have a backing file too",
+            quoted(&base)
+        ),
+    )
+    .remedy(format!(
+        "if an administrator created both images, stop the VM and run `qemu-img rebase -u -f qcow2 -F qcow2 \
+             -b '{base}' '{above}'`; if the backing file is a guest's raw disk, use -F raw instead"
+    ))
 }

@@ -56,7 +56,7 @@ fn described(path: &Path, format: ImageFormat, is_shared: bool) -> Value {
 /// One of QEMU's programs cannot be run.
 pub fn missing(program: &str, error: &io::Error) -> Refusal {
     Refusal::new(Class::Failed, codes::QEMU_NBD_MISSING, format!("{program} cannot be run: {error}"))
-        .remedy("install it: `apt install qemu-utils` on Debian and Ubuntu, `dnf install qemu-img` on RHEL")
+        .remedy("install it with `apt install qemu-utils` on Debian and Ubuntu, or `dnf install qemu-img` on RHEL")
 }
 
 fn unusable(path: &Path, format: ImageFormat, why: &str) -> Refusal {
@@ -67,7 +67,7 @@ fn unusable(path: &Path, format: ImageFormat, why: &str) -> Refusal {
         format!("image {} cannot be read as {word}: {why}", path.display()),
     )
     .field("disk.path")
-    .remedy("compare the format in the VM's description with what `qemu-img info` says of the image")
+    .remedy("run `qemu-img info` on the image, and check that the format matches the VM's definition")
 }
 
 /// The size of the disk in an image. Refused if it consists of several files: only one is locked and frozen.
@@ -76,7 +76,7 @@ pub fn measure(path: &Path, format: ImageFormat) -> Result<u64, Refusal> {
     command.args(["info", "--output=json", &file_name(path, format)]).stdin(Stdio::null());
     let output = command.output().map_err(|error| {
         let refusal = missing("qemu-img", &error).field("disk.format");
-        let message = format!("image {} is read by QEMU's programs, but {}", path.display(), refusal.message);
+        let message = format!("reading image {} requires the QEMU tools, but {}", path.display(), refusal.message);
         Refusal { message, ..refusal }
     })?;
     let found: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -87,7 +87,7 @@ pub fn measure(path: &Path, format: ImageFormat) -> Result<u64, Refusal> {
     let extents = specific["extents"].as_array().into_iter().flatten().map(|extent| &extent["filename"]);
     let mut files = extents.chain([&found["backing-filename"], &specific["data-file"]]).filter_map(Value::as_str);
     let Some(other) = files.find(|file| Path::new(file) != path) else { return Ok(bytes) };
-    let why = format!("a part of its disk is in another file, {other}");
+    let why = format!("part of the disk is stored in another file, {other}");
     Err(unusable(path, format, &why).remedy(qcow2::conversion(path, format.word())))
 }
 
@@ -139,7 +139,8 @@ impl Server {
     fn serve(mut command: Command, image: &Image, deadline: Duration) -> Result<(Nbd, Self), Refusal> {
         let mut private = tempfile::Builder::new();
         private.prefix("landfall-").permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
-        let folder = private.tempdir().map_err(|error| fault("create a folder in", &std::env::temp_dir(), &error))?;
+        let folder =
+            private.tempdir().map_err(|error| fault("create a directory in", &std::env::temp_dir(), &error))?;
         let export = Export { socket: folder.path().join("nbd"), name: image.target.to_string(), changed: None };
         command.args(["--export-name", &export.name, "--socket"]).arg(&export.socket);
         command.stdout(Stdio::null()).stderr(Stdio::piped());

@@ -76,7 +76,7 @@ impl Relocation {
             durable::sync_folder(folder_of(&new))?;
         }
         let copy = self.target.as_ref().unwrap_or(&new);
-        copy_folder(&self.path, copy, &mut Allowance::new(folder_of(copy), "moving a folder there")?)?;
+        copy_folder(&self.path, copy, &mut Allowance::new(folder_of(copy), "the directory being moved")?)?;
         durable::sync_folder(folder_of(copy))?;
         if is_there(&self.path) {
             durable::rename(&self.path, &self.path.with_extension("old"))?;

@@ -183,7 +183,10 @@ impl RestoredDisk {
                 extent::check_place(&extent, &sizes)?;
                 order.check(&extent)?;
                 if extent::length(&extent) > LEAF_BYTES {
-                    return Err(self.refused(codes::ROOT_MISMATCH, "would get an extent that is too long"));
+                    return Err(self.refused(
+                        codes::ROOT_MISMATCH,
+                        "cannot be written because the other site sent an oversized extent",
+                    ));
                 }
                 Ok(extent)
             },
@@ -200,8 +203,10 @@ impl RestoredDisk {
     pub(crate) fn require(&self, root: Option<Root>) -> Result<(), Refusal> {
         match root == Some(self.to) {
             true => Ok(()),
-            false => Err(self
-                .refused(codes::ROOT_MISMATCH, "would not match the point after the received differences are written")),
+            false => Err(self.refused(
+                codes::ROOT_MISMATCH,
+                "would not match the recovery point after the received changes are written",
+            )),
         }
     }
 
@@ -222,7 +227,7 @@ impl RestoredDisk {
         volumes: &Volumes,
         update: Option<Update<'_>>,
     ) -> Result<Option<Hash>, Refusal> {
-        let changed = || self.refused(ONLY_COPY, "has blocks that its newest recovery point lacks");
+        let changed = || self.refused(ONLY_COPY, "has changes that are not in the newest recovery point");
         uncache(&self.image.path)?;
         let disk = Writable::open(&self.image, volumes)?;
         if index.root() != Some(self.from) || index.disk_bytes() != disk.bytes() || disk.bytes() < self.bytes {
@@ -305,7 +310,9 @@ impl RestoredDisk {
             match &extent.content {
                 Content::Data(data, _) if *data == found => Ok(()),
                 Content::Zero(_) if tree::is_zero(&found) => Ok(()),
-                _ => Err(self.refused(codes::OLD_IMAGE_UNUSABLE, "does not read back as it was written")),
+                _ => {
+                    Err(self.refused(codes::OLD_IMAGE_UNUSABLE, "returned different data when read back after writing"))
+                }
             }
         })
     }

@@ -184,11 +184,11 @@ impl Source {
 
 fn resized(path: &Path, found: u64, wanted: u64) -> Refusal {
     let shown = quoted(&path.to_string_lossy());
-    let why = if found < wanted { "is truncated: it" } else { "was resized: it" };
+    let why = if found < wanted { "is truncated and" } else { "was resized and" };
     Refusal::new(
         Class::Failed,
         codes::IMAGE_SIZE,
-        format!("{shown} {why} has {found} bytes of disk instead of {wanted}"),
+        format!("{shown} {why} now has a virtual size of {found} bytes instead of {wanted}"),
     )
     .field("path")
     .remedy(
@@ -201,7 +201,7 @@ fn open_raw(path: &Path, bytes: u64) -> Result<Form, Refusal> {
     let mut file = File::open(path).map_err(|error| fault("open", path, &error))?;
     let meta = file.metadata().map_err(|error| fault("inspect", path, &error))?;
     if meta.is_dir() {
-        return Err(fault("open", path, &io::Error::other("it is a folder, not a disk image")));
+        return Err(fault("open", path, &io::Error::other("the path is a directory, not a disk image")));
     }
     // A block device has no length of its own; its end is where seeking gets to.
     let found = file.seek(SeekFrom::End(0)).map_err(|error| fault("inspect", path, &error))?;

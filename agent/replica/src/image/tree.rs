@@ -165,10 +165,10 @@ pub fn check_size(target: &DiskTarget, bytes: u64) -> Result<(), Refusal> {
     if (MIN_DISK_BYTES..=MAX_DISK_BYTES).contains(&bytes) {
         return Ok(());
     }
-    let message = format!("disk {target} has {}, but a replicated disk has 64 KiB to 64 TiB", size_text(bytes));
-    Err(Refusal::new(Class::Refused, codes::DISK_SIZE, message)
-        .field("disk.bytes")
-        .remedy(format!("leave it out: `landfall vm enable VM --to SITE --exclude {target}`")))
+    let message = format!("disk {target} is {}, but a replicated disk must be 64 KiB to 64 TiB", size_text(bytes));
+    Err(Refusal::new(Class::Refused, codes::DISK_SIZE, message).field("disk.bytes").remedy(format!(
+        "run `landfall vm enable VM --to SITE --exclude {target}` to replicate the VM without this disk"
+    )))
 }
 
 /// The size of a disk that is past a limit. It is rounded up, so that it never looks like the limit itself.
@@ -184,12 +184,12 @@ pub fn size_text(bytes: u64) -> String {
 /// Refuses a list of disks that no VM can have: none, too many, one name twice, or a size out of bounds.
 pub fn check_disks(disks: &[DiskSpec]) -> Result<(), Refusal> {
     if disks.is_empty() || disks.len() > MAX_DISKS {
-        return Err(Refusal::invalid("disks", &disks.len().to_string(), "a VM has 1 to 256 disks"));
+        return Err(Refusal::invalid("disks", &disks.len().to_string(), "a VM must have 1 to 256 disks"));
     }
     for (at, disk) in disks.iter().enumerate() {
         check_size(&disk.target, disk.bytes)?;
         if disks[..at].iter().any(|earlier| earlier.target == disk.target) {
-            return Err(Refusal::invalid("disk.target", disk.target.as_str(), "name each disk once"));
+            return Err(Refusal::invalid("disk.target", disk.target.as_str(), "specify each disk only once"));
         }
     }
     Ok(())

@@ -158,7 +158,7 @@ impl ZeroFile {
     pub fn grow(&mut self, disk_bytes: u64, is_wanted: &(dyn Fn() -> bool + Sync)) -> Result<(), Refusal> {
         let missing = Mutex::new(self.missing(disk_bytes));
         let bytes = missing.lock().len() as u64 * PART_FILE_BYTES;
-        let _room = room::reserve(folder_of(&self.path), "the table of zeroes", bytes)?;
+        let _room = room::reserve(folder_of(&self.path), "the hash table for empty disk regions", bytes)?;
         let (written, failed) = (Mutex::new(Vec::new()), Mutex::new(None));
         let work = || {
             // On Linux this concerns the calling thread alone.

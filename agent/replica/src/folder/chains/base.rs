@@ -37,7 +37,7 @@ impl Base {
         }
         let tables = Clusters::open(layer)?;
         if !tables.has_all_tables() {
-            return Err(damaged(path, "lacks a table of its clusters"));
+            return Err(damaged(path, "is missing a qcow2 cluster table"));
         }
         let file = File::options().read(true).write(true).open(path).map_err(|error| fault("open", path, &error))?;
         Ok(Self { file, path: path.to_owned(), bytes, tables, write_back: WriteBack::default() })
@@ -49,7 +49,7 @@ impl Base {
             (Place::Here(host), length) if offset < self.tables.layer.bytes => {
                 Ok((host, length.min(self.tables.layer.bytes - offset)))
             }
-            _ => Err(damaged(&self.path, &format!("has no cluster of its own for disk offset {offset}"))),
+            _ => Err(damaged(&self.path, &format!("has no allocated cluster for disk offset {offset}"))),
         }
     }
 
@@ -98,7 +98,7 @@ impl Base {
 
     /// Has the file system set room aside for the data of a checked extent. The content stays as it is.
     pub(in crate::folder) fn reserve(&self, extent: &Extent) -> Result<(), Refusal> {
-        self.parts("reserve room in", extent.offset, extent::data_length(extent), |host, _, length| {
+        self.parts("reserve disk space for", extent.offset, extent::data_length(extent), |host, _, length| {
             durable::step("reserve base")?;
             Ok(fallocate(&self.file, FallocateFlags::KEEP_SIZE, host, length)?)
         })

@@ -45,10 +45,12 @@ const CREATED_BYTES: u64 = 2 << 30;
 type Imago = imago::file::File;
 
 pub(in crate::folder) fn damaged(path: &Path, why: &str) -> Refusal {
-    Refusal::new(Class::Failed, Code::Damaged.word(), format!("{} {why}", quoted(&path.to_string_lossy()))).field("path").remedy(
-        "run `landfall vm resync` at the primary's site to compare and send the disks again, or restore the replica \
-         from another copy",
-    )
+    Refusal::new(Class::Failed, Code::Damaged.word(), format!("{} {why}", quoted(&path.to_string_lossy())))
+        .field("path")
+        .remedy(
+            "run `landfall vm resync` at the primary site to resend the damaged data, or restore the replica from \
+         another copy",
+        )
 }
 
 /// Whether a refusal says that a file of a chain is damaged: its tables, or what it is based on.
@@ -227,7 +229,7 @@ pub fn chain(layout: &Layout, name: &str) -> Result<Vec<String>, Refusal> {
         let layer = layout.inspected.layer(&layout.path(last))?;
         let Some(backing) = layer.backing else { return Ok(names) };
         if !is_plain(&backing) || names.len() >= qcow2::CHAIN_MAX || names.contains(&backing) {
-            return Err(damaged(&layer.path, &format!("is based on {}", quoted(&backing))));
+            return Err(damaged(&layer.path, &format!("has an invalid backing file, {}", quoted(&backing))));
         }
         names.push(backing);
     }
@@ -246,7 +248,7 @@ impl PointDisk {
         chain(layout, name)?;
         let layers = Layers::open(&path)?;
         if layers.bytes() != image_bytes(bytes) {
-            return Err(damaged(&path, &format!("has {} bytes of disk instead of {bytes}", layers.bytes())));
+            return Err(damaged(&path, &format!("has a virtual size of {} bytes instead of {bytes}", layers.bytes())));
         }
         Ok(Self { layers, bytes })
     }
@@ -305,7 +307,7 @@ impl OwnClusters {
         let mut found = own && until > range.start;
         while until < range.end {
             if until >= self.image.layer.bytes {
-                return Err(damaged(&self.image.layer.path, "ends before its disk does"));
+                return Err(damaged(&self.image.layer.path, "is smaller than the disk that it should contain"));
             }
             (own, until) = self.run_at(until)?;
             found |= own;

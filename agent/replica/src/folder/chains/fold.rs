@@ -31,9 +31,12 @@ impl ReplicaStore {
         for disk in self.top().iter().flat_map(|point| &point.disks) {
             let depth = chain::chain(self.layout(), &disk.file)?.len();
             if depth >= POINTS_MAX {
-                let message = format!("disk {} is {depth} overlays deep", disk.target);
+                let message = format!(
+                    "the replica of disk {} has reached the backing chain limit, with {depth} overlays",
+                    disk.target
+                );
                 return Err(Refusal::new(Class::Failed, codes::TOO_MANY_POINTS, message)
-                    .remedy("check with `landfall vm show` why older points are not merged"));
+                    .remedy("run `landfall vm show` to see why older recovery points are not being merged"));
             }
         }
         Ok(())

@@ -87,7 +87,7 @@ impl Growing<'_> {
             for at in entries.iter().map(|entry| entry & OFFSET_BITS) {
                 // A longer file would show zeroes for data that is lost.
                 if *table == 0 || at == 0 || at >= length {
-                    return Err(damaged(self.path, "lacks a cluster of its disk"));
+                    return Err(damaged(self.path, "is missing a data cluster"));
                 }
                 self.mark(at..at + self.cluster);
             }

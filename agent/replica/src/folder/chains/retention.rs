@@ -90,20 +90,31 @@ impl ReplicaStore {
         let newest = self.manifest.newest().map(|point| point.sequence);
         for number in self.manifest.points.iter().filter(|point| is_named(point)).map(|point| point.sequence) {
             if Some(number) == newest {
-                return refused(format!("point {number} is the newest"), "remove older points");
+                return refused(
+                    format!("point {number} is the newest recovery point and cannot be removed"),
+                    "remove older recovery points instead",
+                );
             }
             if self.shared.is_read(number) {
-                let remedy = "end the test, failover, export or copy that reads it, or remove other points";
-                return refused(format!("point {number} is in use"), remedy);
+                let remedy = "stop the test, failover, export or copy that is using this recovery point, or remove other \
+                     points";
+                return refused(format!("recovery point {number} is in use"), remedy);
             }
             if self.shared.is_base(number) {
-                let remedy = "`landfall failover status VM` shows the branch; discard it first, or remove other points";
-                return refused(format!("a branch is based on point {number}"), remedy);
+                let remedy = "run `landfall failover status VM` to find the branch and discard the branch first, or \
+                     remove other points";
+                return refused(
+                    format!("a branch (a saved version of the VM's disks) is based on point {number}"),
+                    remedy,
+                );
             }
         }
         if self.applying.is_some() {
-            let remedy = "repeat the command; if the storage is full, remove points of another VM first";
-            return refused("a change set is being applied to these points".to_owned(), remedy);
+            let remedy = "run the command again; if the storage is full, remove another VM's recovery points first";
+            return refused(
+                "recovery points cannot be removed while replicated changes are being applied".to_owned(),
+                remedy,
+            );
         }
         self.refuse_overwritten()?;
         self.check_untouched()?;

@@ -47,12 +47,14 @@ impl ReplicaStore {
             return Err(Refusal::new(
                 Class::Failed,
                 Code::StagedPending.word(),
-                "a change set is staged but not applied yet",
+                "the replica cannot be copied until the received changes are applied",
             )
-            .remedy("apply or discard it first"));
+            .remedy("try again once the replica host has applied or discarded the changes"));
         }
         if self.manifest().points.is_empty() {
-            return Err(Refusal::not_found("point", "newest").remedy("wait until the primary has sent the first point"));
+            return Err(
+                Refusal::not_found("point", "newest").remedy("wait for initial replication to create the first point")
+            );
         }
         self.check_untouched()?;
         // Small merges come first. Large ones wait for the copy.
@@ -131,8 +133,8 @@ impl CopySource {
     /// The size of a listed file. Refused if the listing is out of date.
     fn size(&self, file: &str) -> Result<u64, Refusal> {
         if self.pin.shared().replacements() != self.replacements {
-            let message = "a test or a failover has changed the replica's files since they were listed";
-            return Err(Refusal::new(Class::Failed, Code::NotListed.word(), message).remedy("list the files again"));
+            let message = "a test or failover changed the replica's files while they were being copied";
+            return Err(Refusal::new(Class::Failed, Code::NotListed.word(), message).remedy("start the copy again"));
         }
         let size = self.listing.files.iter().find(|(name, _)| name == file).map(|(_, size)| *size);
         size.ok_or_else(|| Refusal::not_found("file", file).remedy("read one of the listed files"))

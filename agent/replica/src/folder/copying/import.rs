@@ -181,7 +181,7 @@ impl Import {
     /// Takes the answer to the oldest step without one: a piece shorter than asked for ends in zeroes.
     pub fn feed(&mut self, piece: &[u8]) -> Result<(), Refusal> {
         let Some((at, step)) = self.asked.pop_front().filter(|(_, step)| piece.len() <= step.length as usize) else {
-            return Err(bad_list("a piece that was not requested"));
+            return Err(bad_list("data that was not requested"));
         };
         let path = self.layout.path(&step.file);
         if self.open.as_ref().is_none_or(|(open, _)| *open != at) {
@@ -222,7 +222,7 @@ impl Import {
         self.close()?;
         self.sync_alike()?;
         if !self.asked.is_empty() || self.next.0 < self.files.len() {
-            return Err(bad_list("a copy that is not complete"));
+            return Err(bad_list("an incomplete copy of the replica"));
         }
         Ok(())
     }
@@ -331,12 +331,12 @@ fn check_list(CopyListing { files, damaged }: &CopyListing) -> Result<(), Refusa
     let mut names = BTreeSet::new();
     for (name, size) in files {
         if !is_plain(name) || *size > FILE_BYTES_MAX || !names.insert(name) {
-            return Err(bad_list(&format!("{} of {size} bytes", quoted(name))));
+            return Err(bad_list(&format!("an invalid file entry, {} ({size} bytes)", quoted(name))));
         }
     }
     Ok(())
 }
 
 fn bad_list(what: &str) -> Refusal {
-    Refusal::new(Class::Failed, codes::BAD_COPY, format!("the other host sent {what}")).remedy("copy again")
+    Refusal::new(Class::Failed, codes::BAD_COPY, format!("the other host sent {what}")).remedy("copy the replica again")
 }

@@ -98,8 +98,9 @@ impl ReplicaStore {
     /// Refuses what would change files of points.
     pub(in crate::folder) fn refuse_overwritten(&self) -> Result<(), Refusal> {
         let Some(name) = self.overwritten.first() else { return Ok(()) };
-        let message = format!("a VM has {name} of the replica as its image");
-        Err(Refusal::new(Class::Refused, codes::POINT_IN_USE, message).remedy("`landfall doctor` names the next step"))
+        let message = format!("a VM is using the replica's file {name} as its image");
+        Err(Refusal::new(Class::Refused, codes::POINT_IN_USE, message)
+            .remedy("run `landfall doctor` for repair instructions"))
     }
 }
 

@@ -169,8 +169,12 @@ impl ReplicaStore {
         // A commit that failed has ended for now, perhaps for the very damage.
         let written = self.applying.is_some() && self.fault().is_none();
         if self.shared.has_pins() || written {
-            return Err(Refusal::new(Class::Refused, codes::POINT_IN_USE, "the replica is being read or written")
-                .remedy("wait until the export, copy or test that reads it has ended, then try again"));
+            return Err(Refusal::new(
+                Class::Refused,
+                codes::POINT_IN_USE,
+                "the replica cannot be repaired while it is being read or written",
+            )
+            .remedy("wait for the export, copy or test that is using the replica to finish, then try again"));
         }
         let (mut repaired, mut damage) = (0, damage.to_vec());
         // A point below shows what it shares with one above: the oldest first, and what that leaves.
@@ -216,8 +220,7 @@ impl ReplicaStore {
                 }
             }
             self.proofs.save(&layout)?;
-            tracing::warn!(vm = %self.manifest.vm, file = entry.file, "an overlay that cannot be opened is created \
-            anew");
+            tracing::warn!(vm = %self.manifest.vm, file = entry.file, "recreating a replica overlay file that cannot be opened");
             self.merging.abandon();
             let file = Overlay::create(&layout, &entry.file, &below.file, entry.bytes)?.complete()?;
             self.replace_layer(&entry.file, &file)?;

@@ -40,7 +40,7 @@ impl ReplicaStore {
             && self.proofs.accept_labels(&layout)
             && let Err(refusal) = self.proofs.save_lightly(&layout)
         {
-            tracing::warn!(vm = %self.manifest.vm, %refusal, "the files will be read again after a restart");
+            tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to save the verification state; the replica's files will be verified again after a restart");
         }
     }
 
@@ -64,7 +64,8 @@ impl ReplicaStore {
                     self.proofs.of_mut(&point).suspect = true;
                 } else if !self.manifest.doubted && self.rebuild_index(disk)? != disk.root {
                     let message = format!(
-                        "another program has changed {name}: disk {} does not match point {}",
+                        "another program modified the replica file {name}, so disk {} no longer matches recovery \
+                         point {}",
                         disk.target, point.sequence
                     );
                     tracing::error!(vm = %self.manifest.vm, "{message}");

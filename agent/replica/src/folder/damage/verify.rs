@@ -182,7 +182,7 @@ impl ReplicaStore {
             self.proofs.of_mut(&point).suspect = true;
         }
         if let Err(refusal) = self.proofs.save_lightly(self.layout()) {
-            tracing::warn!(vm = %self.manifest.vm, %refusal, "the order to verify the recovery points cannot be saved");
+            tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to record that the recovery points need to be verified");
         }
     }
 

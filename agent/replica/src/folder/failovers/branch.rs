@@ -92,8 +92,8 @@ pub(in crate::folder) fn refuse_named(folder: &Path) -> Result<(), Refusal> {
     if !has_failovers(folder) && !branches_in(folder).into_iter().any(|id| folder.join(name(id)).is_symlink()) {
         return Ok(());
     }
-    let message = format!("{} has images that a VM may still use", quoted(&folder.to_string_lossy()));
-    let remedy = "move these disks elsewhere, then discard the branch that `landfall failover status VM` shows";
+    let message = format!("{} contains disk images that a VM may still be using", quoted(&folder.to_string_lossy()));
+    let remedy = "move these images elsewhere, then discard the branch listed by `landfall failover status VM`";
     Err(Refusal::new(Class::Failed, evidence::IN_USE, message).remedy(remedy))
 }
 

@@ -30,7 +30,7 @@ pub(super) fn origin_file(layout: &Layout, id: PromotionId) -> PathBuf {
 fn unusable(branch: PromotionId, why: &str) -> Refusal {
     Refusal::new(Class::Refused, codes::BRANCH_UNUSABLE, format!("branch {branch} {why}"))
         .field("branch")
-        .remedy("`landfall failover status VM` lists its files, which `qemu-img` reads")
+        .remedy("run `landfall failover status VM` to list the branch's files, and read them with `qemu-img`")
 }
 
 impl Branch {
@@ -49,7 +49,12 @@ impl Branch {
                     ImageFormat::Raw,
                     fs::metadata(path).map_err(|error| fault("inspect", path, &error))?.len(),
                 ),
-                _ => return Err(unusable(self.id, &format!("has the file {}", quoted(&path.to_string_lossy())))),
+                _ => {
+                    return Err(unusable(
+                        self.id,
+                        &format!("contains an unexpected file, {}", quoted(&path.to_string_lossy())),
+                    ));
+                }
             };
             disks.push(Image { target: target.parse()?, path: path.clone(), format, bytes });
         }
@@ -129,7 +134,9 @@ pub(super) fn origin(layout: &Layout, id: PromotionId) -> Result<Option<Branch>,
     let branch: PromotionId = std::io::read_to_string(file).map_err(|error| fault("read", &path, &error))?.parse()?;
     let found = described_in(layout.folder()).into_iter().find(|found| found.id == branch);
     found.map(Some).ok_or_else(|| {
-        unusable(branch, "is gone").remedy("end this with `landfall failover cancel VM` or `test --stop`")
+        unusable(branch, "no longer exists").remedy(
+            "run `landfall failover cancel VM` to cancel the failover, or use `test --stop` for a test failover",
+        )
     })
 }
 
@@ -137,7 +144,8 @@ impl ReplicaStore {
     /// Has the run `id`, which is about to be committed, begin with the disks of `branch` instead of its point's.
     pub fn begin_from(&self, id: PromotionId, branch: &Branch, own_disks: &[&str]) -> Result<(), Refusal> {
         if !self.branches.contains_key(&branch.id) {
-            let remedy = format!("write its disks out: `landfall point export VM DIR --branch {}`", branch.id);
+            let remedy =
+                format!("run `landfall point export VM DIR --branch {}` to export the branch's disks", branch.id);
             return Err(unusable(branch.id, "belongs to an earlier copy of the replica, which has been replaced")
                 .remedy(remedy));
         }

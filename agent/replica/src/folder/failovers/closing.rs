@@ -85,7 +85,8 @@ impl ReplicaStore {
             && let Err(refusal) = set_expiry(&folder, Some(*at))
         {
             // A full storage must not keep the run from ending: only a branch can be discarded.
-            tracing::warn!(%id, %refusal, "a branch has no expiry date, and stays until it is discarded");
+            tracing::warn!(%id, %refusal, "failed to set an expiry date on a branch (saved VM disks); it is kept until you run `landfall \
+                 failover discard`");
         }
         self.retain_branch(id, [IN_USE, USE_UNKNOWN].contains(&why.code.as_str()))?;
         self.forget_origin(id, end).map(|()| Some(why))

@@ -40,16 +40,16 @@ impl RunFolder {
         let why = match self.point().entry().disk(&used.target).and_then(|disk| self.image_of(disk)) {
             _ if own.excluded.contains(&used.target) => return Ok(0),
             None if own.disks.contains(&used.target) => "has moved",
-            None => "was added",
-            Some(image) if image.path != used.path => "has another image now",
-            Some(image) if image.bytes != used.bytes => "was resized",
+            None => "has been added",
+            Some(image) if image.path != used.path => "has switched to a different image",
+            Some(image) if image.bytes != used.bytes => "has been resized",
             Some(image) if links::has_snapshots(&image.path) => "has new snapshots",
             Some(image) => {
                 let file = std::fs::metadata(&image.path);
                 return Ok(file.map_or(image.bytes, |file| 512 * file.blocks()));
             }
         };
-        let message = format!("its disk {} {why} since the failover", quoted(used.target.as_str()));
+        let message = format!("the VM's disk {} {why} since the failover", quoted(used.target.as_str()));
         Err(Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, message))
     }
 }
@@ -80,7 +80,7 @@ impl ReplicaStore {
             return Err(Refusal::new(
                 Class::Failed,
                 codes::DISKS_CHANGED,
-                "the VM's disks were written while they were read",
+                "the VM's disks were modified while Landfall was reading them",
             ));
         }
         self.record_taken(next, false, &before)?;

@@ -73,9 +73,12 @@ impl ReplicaStore {
         let id = PromotionId(u128::from_be_bytes(std::array::from_fn(|at| name.as_bytes()[at])));
         if !self.branches.contains_key(&id) {
             if self.branches.len() >= BRANCHES_MAX {
-                let message = format!("the VM has {BRANCHES_MAX} branches already");
-                return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message)
-                    .remedy("discard some where it runs: `landfall failover status VM` lists them"));
+                let message =
+                    format!("the VM has reached the limit of {BRANCHES_MAX} branches (saved versions of its disks)");
+                return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(
+                    "at the site where the VM is running, list the branches with `landfall failover status \
+                         VM` and discard some",
+                ));
             }
             self.begin_run(id, base, false)?;
             self.retain_branch(id, false)?;
@@ -158,9 +161,13 @@ impl Upload {
                 if !self.branch.is_whole {
                     remove_folder(&folder)?;
                 }
-                let message = format!("branch {} does not read back as the old disk {}", self.branch.id, disk.target);
+                let message = format!(
+                    "branch {}, the saved copy of the old disk {}, failed verification when read back",
+                    self.branch.id, disk.target
+                );
                 return Err(Refusal::new(Class::Refused, codes::ROOT_MISMATCH, message).remedy(format!(
-                    "where the VM runs, `landfall point verify VM --point {}` repairs its base; then repeat the failback",
+                    "at the site where the VM runs, run `landfall point verify VM --point {}` to repair the \
+                     underlying recovery point, then retry the failback",
                     self.base()
                 )));
             }

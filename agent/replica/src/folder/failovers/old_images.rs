@@ -119,10 +119,10 @@ pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: 
             return Err(Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, why.message));
         }
         if image.bytes > disk.bytes {
-            return Err(unusable(image, "is larger than the disk is now"));
+            return Err(unusable(image, "is larger than the VM's current disk"));
         }
         if image.bytes < disk.bytes && !qemu::can_grow(image) {
-            return Err(unusable(image, "is smaller than the disk is now, and is no file that can grow"));
+            return Err(unusable(image, "is smaller than the VM's current disk and cannot be enlarged automatically"));
         }
         links::written(&image.path)?.iter().try_for_each(|file| evidence::refuse_used(file, uses, |_| true))?;
         volumes.hold(&image.path)?;
@@ -336,7 +336,7 @@ impl OldImages {
         Writing { to, earlier, volumes, .. }: &Writing<'_>,
         progress: Progress<'_>,
     ) -> Result<(), Refusal> {
-        let lost = || to.damaged(disk, 0..disk.bytes, "its block hashes are lost");
+        let lost = || to.damaged(disk, 0..disk.bytes, "the block hashes are lost");
         let leaves = sound_leaves(to.layout(), disk).ok_or_else(lost)?;
         let source = to.open(disk)?;
         if self.images[at].image.bytes < disk.bytes {
@@ -372,7 +372,7 @@ impl OldImages {
         let written = Writable::open(&image, volumes)?;
         for range in ranges {
             if !differing(&written, range, &leaves, progress)?.is_empty() {
-                return Err(unusable(&image, "does not read back as it was written"));
+                return Err(unusable(&image, "returned different data when read back after writing"));
             }
         }
         Ok(())

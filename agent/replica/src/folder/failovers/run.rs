@@ -203,7 +203,7 @@ pub struct RunFolder {
 /// Retention has merged a point between its choice and the beginning of its run.
 fn merged(sequence: u64, test: bool) -> Refusal {
     let undo = if test { "test VM --stop" } else { "cancel VM" };
-    let message = format!("point {sequence} is gone: a point can be merged just after it was chosen");
+    let message = format!("recovery point {sequence} was pruned just after it was selected");
     Refusal::new(Class::NotFound, codes::NOT_FOUND, message)
         .field("point")
         .remedy(format!("run `landfall failover {undo}`, then choose another point from `landfall point list VM`"))
@@ -223,7 +223,7 @@ impl ReplicaStore {
         };
         let pinned = self.pin(Some(sequence))?;
         if pinned.entry().root != point.root {
-            let message = format!("point {} has a different content from the point that was chosen", point.sequence);
+            let message = format!("the content of recovery point {} has changed since it was selected", point.sequence);
             return Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point"));
         }
         let (layout, shared) = (self.layout().clone(), std::sync::Arc::clone(&self.shared));

@@ -71,7 +71,10 @@ impl ReplicaStore {
         if room::available(self.folder())? >= spared {
             return Ok(());
         }
-        let message = format!("that takes more than half of the {} MiB that are free", (2 * spared) >> 20);
+        let message = format!(
+            "shortening the backing chain needs more than half of the {} MiB of free space",
+            (2 * spared) >> 20
+        );
         Err(Refusal::new(Class::Refused, codes::NO_ROOM, message))
     }
 }

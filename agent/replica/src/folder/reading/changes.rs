@@ -34,7 +34,7 @@ struct Side<'a> {
 impl<'a> Side<'a> {
     fn open(point: &'a PinnedPoint, target: &DiskTarget) -> Result<Self, Refusal> {
         let entry = point.entry().disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
-        let lost = || point.damaged(entry, 0..entry.bytes, "its block hashes are lost");
+        let lost = || point.damaged(entry, 0..entry.bytes, "the block hashes are lost");
         Ok(Self {
             point,
             entry,
@@ -49,7 +49,7 @@ impl<'a> Side<'a> {
         self.content.read_at(range.start, &mut data)?;
         match self.leaves.agrees(leaf, stored, Some(&data)) {
             true => Ok(data),
-            false => Err(self.point.damaged(self.entry, range, "its bytes do not match their hash")),
+            false => Err(self.point.damaged(self.entry, range, "the data does not match its checksum")),
         }
     }
 }
@@ -73,7 +73,11 @@ pub fn changes_from(
         let old = Side::open(from, &same.now)?;
         let new = Side::open(to, &same.then)?;
         if new.entry.bytes > old.entry.bytes {
-            return Err(Refusal::invalid("disk", same.now.as_str(), "exclude any disk that was larger at that point"));
+            return Err(Refusal::invalid(
+                "disk",
+                same.now.as_str(),
+                "exclude any disk that was larger at that recovery point than it is now",
+            ));
         }
         let count = tree::node_count(new.entry.bytes, LEAF_BYTES);
         for first in (first_leaf - first_leaf % LEAVES_AT_ONCE..count).step_by(LEAVES_AT_ONCE as usize) {

@@ -167,7 +167,7 @@ impl PinnedPoint {
             return read_back::compare(&content, 0..entry.bytes, &leaves, &mut checked);
         }
         if read_back::root(&content, &mut checked)? != Some(entry.root.0) {
-            let why = "its content does not match its root hash, and its block hashes are lost";
+            let why = "the data does not match the disk's checksum, and the block hashes are lost";
             return Err(self.damaged(entry, 0..entry.bytes, why));
         }
         Ok(())
@@ -175,9 +175,10 @@ impl PinnedPoint {
 
     pub(in crate::folder) fn damaged(&self, entry: &DiskEntry, range: std::ops::Range<u64>, why: &str) -> Refusal {
         let (point, disk) = (self.entry.sequence, &entry.target);
-        let message = format!("point {point} is damaged: disk {disk}, bytes {} to {}: {why}", range.start, range.end);
+        let message = format!("point {point} is damaged: disk {disk}, bytes {} to {} ({why})", range.start, range.end);
         Refusal::new(Class::Failed, Code::Damaged.word(), message).field("point").remedy(
-            "restore another point, or export this one on another host that has it: `landfall point list` shows them",
+            "run `landfall point list`, then choose another recovery point, or export this one from another host \
+             that has a copy",
         )
     }
 }
@@ -187,7 +188,7 @@ pub(in crate::folder) fn refuse_existing(files: &[PathBuf]) -> Result<(), Refusa
     let message = format!("{} already exists", quoted(&there.to_string_lossy()));
     Err(Refusal::new(Class::Refused, codes::FILE_EXISTS, message)
         .field("dir")
-        .remedy("export into another folder, or move the file away"))
+        .remedy("export to another directory, or move the existing file away"))
 }
 
 /// Takes a verified piece: its offset, and its bytes (`None` where it is zero).

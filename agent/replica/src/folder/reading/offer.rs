@@ -53,7 +53,7 @@ impl Offer {
     fn leaves_of(&self, disk: &DiskEntry) -> Result<HashIndex, Refusal> {
         let leaves = HashIndex::open(&self.point.layout().path(&disk.leaves))?;
         let fits = |leaves: &HashIndex| leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == disk.bytes;
-        leaves.filter(fits).ok_or_else(|| self.point.damaged(disk, 0..disk.bytes, "its block hashes are lost"))
+        leaves.filter(fits).ok_or_else(|| self.point.damaged(disk, 0..disk.bytes, "the block hashes are lost"))
     }
 
     /// The hashes of the sections, pages or leaves of a disk from `first` on, as far as it has them.
@@ -100,7 +100,7 @@ impl Offer {
             let hashes = block_hashes::of_data(range.start, &data);
             let ours = Entry::of(disk.bytes, &hashes);
             if open.leaves.read(*leaf, 1)? != [ours.hash] {
-                return Err(self.point.damaged(disk, range, "its bytes do not match their hash"));
+                return Err(self.point.damaged(disk, range, "the data does not match its checksum"));
             }
             let blocks: Vec<usize> = (0..hashes.len()).filter(|block| ours.differs(&theirs, *block)).collect();
             extents.extend(extents_of(number, range.start, &data, &blocks));

@@ -25,7 +25,7 @@ impl PointsDisk<'_> {
     fn leaves(&self) -> Result<HashIndex, Refusal> {
         let entry =
             self.point.entry().disk(self.target).ok_or_else(|| Refusal::not_found("disk", self.target.as_str()))?;
-        let lost = || self.point.damaged(entry, 0..entry.bytes, "its block hashes are lost");
+        let lost = || self.point.damaged(entry, 0..entry.bytes, "the block hashes are lost");
         HashIndex::open(&self.point.layout().path(&entry.leaves))?.ok_or_else(lost)
     }
 

@@ -40,7 +40,7 @@ pub(in crate::folder) fn compare(
     each: Each<'_>,
 ) -> Result<(), Refusal> {
     read(content, range, &|piece| differing(piece, leaves), &mut |piece, differing, mut unread| {
-        let why = "its bytes do not match the hash from when the point was made";
+        let why = "the data does not match the checksum stored with the recovery point";
         differing.into_iter().for_each(|leaf| _ = unread.entry(leaf).or_insert_with(|| why.to_owned()));
         each(piece, wrong(content, unread))
     })

@@ -106,7 +106,7 @@ impl ReplicaStore {
         }
         let staged = self.staged_log().map(|log| log.set.tip);
         if staged != Some(tip) && self.applying.as_ref().map(|set| set.tip) != Some(tip) {
-            let message = format!("point {} is not staged on this host", tip.sequence);
+            let message = format!("this host has not received the changes for recovery point {}", tip.sequence);
             return Err(
                 Refusal::new(Class::Refused, codes::NOTHING_STAGED, message).remedy("send the change set again")
             );

@@ -141,7 +141,7 @@ impl ReplicaStore {
 
     fn open_index(&self, target: &DiskTarget) -> Result<HashIndex, Refusal> {
         let path = self.layout().index(target);
-        HashIndex::open(&path)?.ok_or_else(|| fault("read", &path, &io::Error::other("it is damaged")))
+        HashIndex::open(&path)?.ok_or_else(|| fault("read", &path, &io::Error::other("the hash index is damaged")))
     }
 
     /// Reads the newest content of a disk and makes its index from what is really there. Where that is not what the
@@ -177,10 +177,11 @@ impl ReplicaStore {
         let Some(point) = self.manifest.newest().cloned() else { return Ok(()) };
         for disk in &point.disks {
             if self.rebuild_index(disk)? != disk.root {
-                let message = format!("disk {} of point {} is damaged", disk.target, point.sequence);
-                return Err(Refusal::new(Class::Failed, Code::Damaged.word(), message)
-                    .field("point")
-                    .remedy("the next change set repairs it by comparison; `landfall vm resync` does so immediately"));
+                let message = format!("disk {} of recovery point {} is damaged", disk.target, point.sequence);
+                return Err(Refusal::new(Class::Failed, Code::Damaged.word(), message).field("point").remedy(
+                    "the next replication cycle repairs the disk with a resync; run `landfall vm resync` to \
+                         start now",
+                ));
             }
         }
         Ok(())
@@ -198,7 +199,7 @@ impl ReplicaStore {
             let base = Base::open(&path, disk.bytes)?;
             make_index(self.layout(), &disk.target, &base)?;
             let index = HashIndex::open_writable(&index_path)?
-                .ok_or_else(|| fault("read", &index_path, &io::Error::other("it is damaged")))?;
+                .ok_or_else(|| fault("read", &index_path, &io::Error::other("the hash index is damaged")))?;
             self.trusted.insert(disk.target.clone());
             self.filling.insert(disk.target.clone(), Filling { base, index });
         }
@@ -223,7 +224,8 @@ impl ReplicaStore {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::NOT_FILLING,
-                "the replica already has a recovery point, or one is being made",
+                "cannot accept initial replication data, because the replica already has a recovery point or is \
+                 creating one",
             )
             .remedy("send a change set"));
         }

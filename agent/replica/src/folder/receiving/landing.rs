@@ -43,13 +43,18 @@ impl ReplicaStore {
             self.check_untouched()?;
             if self.is_top_doubted() && self.staging.as_ref().is_some_and(|staging| staging.set.base.is_some()) {
                 self.drop_staged()?;
-                let message = "another program has changed the content on which the change set is based";
-                return Err(Refusal::new(Class::Refused, Code::BaseMismatch.word(), message)
-                    .remedy("compare hashes and send the differences"));
+                let message = "another program modified the replica's files, so the changes cannot be applied";
+                return Err(Refusal::new(Class::Refused, Code::BaseMismatch.word(), message).remedy(
+                    "run `landfall vm resync VM` at the primary site if a resync does not start automatically",
+                ));
             }
             let Some(staging) = self.staging.take_if(|staging| staging.is_whole()) else {
-                return Err(Refusal::new(Class::Refused, codes::NOTHING_STAGED, "no complete change set is staged")
-                    .remedy("stage a change set completely"));
+                return Err(Refusal::new(
+                    Class::Refused,
+                    codes::NOTHING_STAGED,
+                    "the replica host has not received a complete change set to apply",
+                )
+                .remedy("send the complete change set first"));
             };
             let layout = self.layout().clone();
             if let Err(refusal) = durable::rename(&layout.path(STAGED), &layout.path(APPLYING)) {
@@ -72,7 +77,11 @@ impl ReplicaStore {
     /// Completes the commit that has begun.
     pub(in crate::folder) fn land(&mut self) -> Result<Point, Refusal> {
         let Some(set) = self.applying.clone() else {
-            return Err(Refusal::new(Class::Refused, codes::NOTHING_STAGED, "no commit has started"));
+            return Err(Refusal::new(
+                Class::Refused,
+                codes::NOTHING_STAGED,
+                "no change set is being applied to the replica",
+            ));
         };
         let digest = match self.digest.take() {
             Some(digest) => digest,
@@ -207,7 +216,10 @@ impl ReplicaStore {
         if self.leaves_after(set, disk, digest)? == *root {
             return Ok(name);
         }
-        let message = format!("disk {} cannot be brought to point {}", spec.target, set.tip.sequence);
+        let message = format!(
+            "the replica of disk {} is damaged and cannot be updated to recovery point {}",
+            spec.target, set.tip.sequence
+        );
         Err(Refusal::new(Class::Failed, Code::Damaged.word(), message).remedy("restore the replica from another copy"))
     }
 

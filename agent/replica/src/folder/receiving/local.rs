@@ -60,7 +60,8 @@ impl ReplicaStore {
             return Ok(());
         }
         let newest = self.manifest.newest().map_or(0, |point| point.sequence);
-        let message = format!("the replica has recovery points already, the newest is {newest}");
+        let message =
+            format!("no seed is needed, because the replica already has recovery points (the newest is {newest})");
         Err(Refusal::new(Class::Refused, codes::HAS_POINTS, message)
             .field("vm")
             .remedy("no action is needed: the differences are sent over the network"))
@@ -197,11 +198,10 @@ impl ReplicaStore {
 }
 
 fn other_content(target: &DiskTarget) -> Refusal {
-    let message =
-        format!("the image of disk {target} is damaged: its content does not match the root hash in the seed");
+    let message = format!("the image of disk {target} is damaged and does not match the checksum in the seed");
     Refusal::new(Class::Failed, codes::SEED_DAMAGED, message)
         .field("dir")
-        .remedy("copy the file again, or write a new seed with `landfall vm seed export`")
+        .remedy("copy the file again, or run `landfall vm seed export` to create a new seed")
 }
 
 #[cfg(test)]

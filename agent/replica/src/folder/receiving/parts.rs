@@ -33,8 +33,12 @@ pub(super) fn follows_part(set: &ChangeSet) -> bool {
 
 /// The refusal for what builds on parts that are no longer here.
 pub(super) fn parts_lost() -> Refusal {
-    Refusal::new(Class::Refused, Code::BaseMismatch.word(), "the parts that were sent before are damaged or gone")
-        .remedy("they are sent again")
+    Refusal::new(
+        Class::Refused,
+        Code::BaseMismatch.word(),
+        "earlier batches of this transfer are damaged or missing on the replica host",
+    )
+    .remedy("Landfall resends the batches automatically")
 }
 
 impl ReplicaStore {

@@ -69,15 +69,15 @@ impl ReplicaStore {
         if !self.rewriting {
             return Ok(());
         }
-        let why = self.fault().map_or("its disk has failed", |fault| &fault.message);
+        let why = self.fault().map_or("the replica's storage failed", |fault| &fault.message);
         Err(Refusal::new(
             Class::Failed,
             codes::POINT_INCOMPLETE,
-            format!("the newest point is only applied in part: {why}"),
+            format!("the newest recovery point is only partly written: {why}"),
         )
         .remedy(
-            "repair that fault: the point is then completed automatically. `landfall point list` shows other \
-                 copies",
+            "fix that error, and Landfall completes the recovery point automatically. Run `landfall point list` \
+             to find other copies",
         ))
     }
 

@@ -26,8 +26,8 @@ use crate::image::extent::{self, Order};
 use crate::image::tree;
 
 /// What is to be done about a disk that shrank: what a smaller disk was made into may have been a mistake.
-pub const SHRUNK_REMEDY: &str = "restore the disk's old size. Otherwise run `landfall vm disable`, move the \
-replica's folder away on its host, and run `landfall vm enable`: points of a larger disk cannot be retained";
+pub const SHRUNK_REMEDY: &str = "restore the disk's old size. To keep the new size, run `landfall vm disable`, move the replica's directory \
+     away on the replica host, and run `landfall vm enable`. Recovery points of a larger disk cannot be retained";
 
 /// How a change set began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ fn same(one: &ChangeSet, other: &ChangeSet) -> bool {
 }
 
 fn name(tip: Tip) -> String {
-    format!("{}point {}", if tip.is_part() { "a part of " } else { "" }, tip.point_number())
+    format!("{}point {}", if tip.is_part() { "a batch of " } else { "" }, tip.point_number())
 }
 
 fn refused(code: &str, message: String, remedy: &str) -> Refusal {
@@ -121,12 +121,13 @@ impl ReplicaStore {
                 return Ok(Begun::Whole);
             }
             Some(staging) if staging.whole => {
-                let message = format!("point {} is staged and may already be acknowledged", staging.set.tip.sequence);
+                let message =
+                    format!("recovery point {} was received but has not been applied yet", staging.set.tip.sequence);
                 self.staging = Some(staging);
                 return Err(refused(
                     Code::StagedPending.word(),
                     message,
-                    "wait until the holder applies or discards it",
+                    "wait for the replica host to apply or discard that recovery point",
                 ));
             }
             // The usual case after a break: the log is still open, and is not read again.
@@ -153,7 +154,7 @@ impl ReplicaStore {
             _ => {}
         }
         if set.resume_at != 0 {
-            let message = format!("extent {} is not the next one", set.resume_at);
+            let message = format!("the interrupted transfer cannot be resumed at extent {}", set.resume_at);
             return Err(refused(Code::BadResume.word(), message, "send the change set again from extent 0"));
         }
         // A commit that was given up may have had this number, and a file that exists counts as complete.
@@ -185,11 +186,15 @@ impl ReplicaStore {
             let show = |tip: Option<Tip>| tip.map_or("nothing".to_owned(), name);
             let message =
                 format!("the change set is based on {}, but the replica is at {}", show(Some(base)), show(newest));
-            return Err(refused(Code::BaseMismatch.word(), message, "compare hashes and send the differences"));
+            return Err(refused(
+                Code::BaseMismatch.word(),
+                message,
+                "run `landfall vm resync VM` at the primary site if a resync does not start automatically",
+            ));
         }
         let listed = self.manifest.newest().map_or(0, |point| point.sequence);
         if set.tip.point_number() <= listed || self.has_landed(set) {
-            let message = format!("{} is not newer than point {listed} and what follows it", name(set.tip));
+            let message = format!("received {}, but the replica is already at point {listed} or later", name(set.tip));
             return Err(refused(Code::StaleSequence.word(), message, "number points in ascending order"));
         }
         for disk in &disks {
@@ -213,8 +218,15 @@ impl ReplicaStore {
             match self.present(&disk.target) {
                 None => self.manifest.filling.push(disk.clone()),
                 Some(Present::Filling(have)) if have.bytes != disk.bytes => {
-                    let message = format!("disk {} was announced with {} bytes", disk.target, have.bytes);
-                    return Err(refused(Code::Resized.word(), message, "open a new session with the disk's size"));
+                    let message = format!(
+                        "disk {} changed size during initial replication (it was {} bytes)",
+                        disk.target, have.bytes
+                    );
+                    return Err(refused(
+                        Code::Resized.word(),
+                        message,
+                        "the sending host must reconnect with the disk's new size",
+                    ));
                 }
                 Some(_) => {}
             }
@@ -226,9 +238,13 @@ impl ReplicaStore {
     }
 
     fn staging_mut(&mut self) -> Result<&mut Staging, Refusal> {
-        self.staging
-            .as_mut()
-            .ok_or_else(|| refused(codes::NOTHING_STAGED, "no change set has started".to_owned(), "begin one"))
+        self.staging.as_mut().ok_or_else(|| {
+            refused(
+                codes::NOTHING_STAGED,
+                "the replica host received data, but no change set was started".to_owned(),
+                "start a change set first",
+            )
+        })
     }
 
     /// What applying the next `extent` takes beside its data: in the overlay of a large disk, a lone block takes a whole
@@ -290,7 +306,8 @@ impl ReplicaStore {
         let staging = self.staging_mut()?;
         let staged = staging.staged();
         if staged.extents != extents {
-            let message = format!("only {} of {extents} extents were received", staged.extents);
+            let message =
+                format!("the transfer is incomplete, with only {} of {extents} extents received", staged.extents);
             return Err(refused(Code::ExtentsMissing.word(), message, "send the change set again"));
         }
         if staging.whole {
@@ -356,8 +373,13 @@ impl ReplicaStore {
             }
         }
         self.drop_staged()?;
-        let message = format!("disk {} of {} does not match its root hash", spec.target, name(set.tip));
-        Err(refused(Code::RootMismatch.word(), message, "compare hashes and send the differences"))
+        let message =
+            format!("disk {} of {} failed checksum verification on the replica host", spec.target, name(set.tip));
+        Err(refused(
+            Code::RootMismatch.word(),
+            message,
+            "run `landfall vm resync VM` at the primary site if a resync does not start automatically",
+        ))
     }
 
     /// The length of the log of a change set that is staged in part, if there is one.

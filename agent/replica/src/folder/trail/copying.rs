@@ -40,7 +40,7 @@ pub(in crate::folder) fn is_records(name: &str) -> bool {
 /// Fills `piece` from a file of a trail, as far as that can be read.
 pub(in crate::folder) fn read(path: &Path, offset: u64, piece: &mut [u8]) {
     if let Err(error) = File::open(path).and_then(|file| file.read_exact_at(piece, offset)) {
-        tracing::info!(path = %path.display(), %error, "a part of the trail is not copied");
+        tracing::info!(path = %path.display(), %error, "skipped an unreadable part of the rewind journal while copying the replica");
     }
 }
 

@@ -47,7 +47,7 @@ fn remove(folder: &Path, base: u64) -> Result<(), Refusal> {
 /// Removes the files of a leg that is of no use any more. After a failure, the next change set tries again.
 pub(super) fn clear_remains(folder: &Path, base: u64) {
     if let Err(refusal) = remove(folder, base) {
-        tracing::warn!(%refusal, "the rest of a trail is not removed yet");
+        tracing::warn!(%refusal, "failed to remove old rewind journal files; retrying in the next replication cycle");
     }
 }
 
@@ -145,7 +145,7 @@ impl Leg {
         let log = ChangeSetReader::open_sealed(&path)?;
         match log.change_set() {
             Some(set) if set.tip == tick.tip => Ok(log),
-            _ => Err(chain::damaged(&path, "is the log of another rewind point")),
+            _ => Err(chain::damaged(&path, "is the journal file of a different rewind point")),
         }
     }
 

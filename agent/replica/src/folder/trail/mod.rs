@@ -58,7 +58,9 @@ impl Trail {
             match Leg::read(folder, base) {
                 Ok(Some(leg)) => trail.legs.push(leg),
                 Ok(None) => trail.remains.push(base),
-                Err(refusal) => tracing::warn!(%refusal, "a part of the trail cannot be read"),
+                Err(refusal) => {
+                    tracing::warn!(%refusal, "a segment of the rewind journal cannot be read, so its rewind points are unavailable")
+                }
             }
         }
         trail
@@ -102,7 +104,7 @@ fn write_cut(folder: &Path, now: UnixMillis) -> io::Result<()> {
 
 fn record_cut(folder: &Path, now: UnixMillis) {
     if let Err(error) = write_cut(folder, now) {
-        tracing::warn!(folder = %folder.display(), %error, "the shortening of a trail could not be recorded");
+        tracing::warn!(folder = %folder.display(), %error, "failed to record that the rewind journal was shortened");
     }
 }
 

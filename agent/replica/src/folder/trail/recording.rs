@@ -80,7 +80,7 @@ impl ReplicaStore {
         let ChangeSet { tip, taken_at, consistency, stays, .. } = *set;
         let tick = Tick { tip, at, taken_at, consistency, bytes, log_bytes: 0, stored: 0 };
         if let Err(refusal) = self.extend_trail(tick, before, stays) {
-            tracing::warn!(vm = %self.manifest.vm, %refusal, "the trail has a gap");
+            tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to record a rewind point, which leaves a gap in the rewind journal; replication continues");
             record_cut(self.folder(), at);
         }
         self.reconcile_trail();

@@ -67,8 +67,8 @@ fn damaged(tick: &Tick, why: &str) -> Refusal {
     )
     .field("point")
     .remedy(
-        "`landfall point list VM` shows the gap: choose a time outside it. The second copy may be whole: `landfall vm \
-             move VM --to HOST`, then repeat this",
+        "run `landfall point list VM` and choose a time outside the gap. If another host has a second copy of \
+         the replica, run `landfall vm move VM --to HOST` and try again",
     )
 }
 
@@ -91,9 +91,10 @@ impl ReplicaStore {
             .find_map(|leg| Some((leg.with_starts(&sound).find(|(tick, _)| tick.tip.sequence == sequence)?, leg)));
         let ((tick, start), leg) = found.ok_or_else(|| {
             Refusal::not_found("point", &sequence.to_string())
-                .remedy("`landfall point list VM` shows the available points")
+                .remedy("run `landfall point list VM` to see the available recovery points")
         })?;
-        let start = start.ok_or_else(|| damaged(&tick, "a log or the point before it is damaged"))?;
+        let start =
+            start.ok_or_else(|| damaged(&tick, "the rewind journal or the preceding recovery point is damaged"))?;
         Ok(Some(Replay {
             leg,
             tick,
@@ -111,8 +112,12 @@ impl ReplicaStore {
         }
         // The next change set must still find a place.
         if self.manifest.points.len() + 2 >= POINTS_MAX {
-            return Err(Refusal::new(Class::Failed, codes::TOO_MANY_POINTS, "too many points are in use")
-                .remedy("end exports, copies and test failovers that read old points"));
+            return Err(Refusal::new(
+                Class::Failed,
+                codes::TOO_MANY_POINTS,
+                "too many recovery points are in use to prepare a rewind point",
+            )
+            .remedy("stop the exports, copies and test failovers that are using old recovery points"));
         }
         Ok(())
     }
@@ -149,7 +154,7 @@ impl Replay {
     /// Records that the log of `tick` cannot be read.
     fn lost(&self, tick: &Tick, why: &Refusal) -> Refusal {
         if let Err(refusal) = self.leg.record_damage(tick.tip.sequence) {
-            tracing::warn!(%refusal, "the damage of a log could not be recorded");
+            tracing::warn!(%refusal, "failed to mark a rewind journal file as damaged");
         }
         damaged(&self.tick, &why.message)
     }
@@ -165,7 +170,11 @@ impl Replay {
         let (layout, wanted) = (self.start.layout(), self.disks()?);
         let (mut overlays, mut disks) = (BTreeMap::new(), Vec::new());
         for (DiskSpec { target, bytes }, root) in wanted {
-            let below = self.start.entry().disk(&target).ok_or_else(|| damaged(&self.tick, "a disk was added"))?;
+            let below = self
+                .start
+                .entry()
+                .disk(&target)
+                .ok_or_else(|| damaged(&self.tick, "a disk was added after the preceding recovery point"))?;
             let [file, leaves] = ["qcow2", "leaves"].map(|kind| file_name(&target, self.tick.tip.sequence, kind));
             let _names = self.start.shared().opening();
             overlays.insert(target.clone(), (Overlay::create(layout, &file, &below.file, bytes)?, Ranges::new(bytes)));
@@ -187,10 +196,10 @@ impl Replay {
             let start = self.start.tip().sequence;
             return Err(damaged(
                 &self.tick,
-                &format!("point {start} and the logs after it do not match its root hash"),
+                &format!("replaying the rewind journal on recovery point {start} gave the wrong checksum"),
             )
             .remedy(format!(
-                "`landfall point verify VM --point {start} --wait` repairs that point; then repeat this"
+                "run `landfall point verify VM --point {start} --wait` to repair that recovery point, then try again"
             )));
         }
         durable::sync_folder(layout.folder())?;
