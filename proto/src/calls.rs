@@ -364,7 +364,7 @@ async fn exchange(link: &Link, frame: &[u8], max: usize) -> Result<Vec<u8>, Call
         }
         // Only an older version ends a stream because it cannot read the request.
         Err(FrameError::Ended | FrameError::Cut | FrameError::Io(_)) if link.level() == Level::OWN => {
-            Err(CallError::Lost(format!("{} gave the request up", link.remote())))
+            Err(CallError::Lost(format!("{} aborted the request", link.remote())))
         }
         Err(error) => Err(CallError::Protocol(format!("{} did not answer: {error}", link.remote()))),
     }

@@ -141,7 +141,7 @@ impl BrokerClient {
                     let behind = Refusal::new(
                         Class::Failed,
                         codes::BEHIND,
-                        format!("an agent of {} does not know the replica's newest holder yet", self.cap),
+                        format!("an agent of {} does not know the current replica host yet", self.cap),
                     );
                     return Err(Box::new(BrokerAnswer::Refused(behind)));
                 }
@@ -355,8 +355,9 @@ impl BrokerClient {
             other => {
                 let general = || {
                     format!(
-                        "check that an agent of that site runs and that this host can reach its control address; if \
-                         the hosts of both sites have new addresses, run `landfall peer connect {} ADDRESS`",
+                        "check that an agent is running at that site and that this host can reach its control \
+                         address; if the hosts of both sites have new addresses, run `landfall peer connect {} \
+                         ADDRESS`",
                         self.cap
                     )
                 };

@@ -66,13 +66,13 @@ impl Close {
         match self {
             Self::Done | Self::Replaced | Self::Busy | Self::Stops => "try again in a moment",
             Self::NotAllowed => {
-                "a host joins a site with `landfall cluster join TOKEN`; sites are paired with `landfall peer invite` \
-                 and `landfall peer accept CODE`"
+                "to add a host to a site, run `landfall cluster join TOKEN`; to pair two sites, run `landfall \
+                 peer invite` at one and `landfall peer accept CODE` at the other"
             }
             Self::Removed => {
-                "if the other host is in this host's own site, run `landfall cluster leave --force` here, then \
-                 `landfall cluster join TOKEN`; if it is at another site, check there that the site has a \
-                 majority (`landfall cluster status`) and that this one is paired with it (`landfall peer list`)"
+                "if both hosts are in one site, run `landfall cluster leave --force` here, then `landfall \
+                 cluster join TOKEN`; otherwise check that the other site has quorum (`landfall cluster status`) \
+                 and is paired with this one (`landfall peer list`)"
             }
             Self::Protocol => Refusal::UPGRADE,
         }

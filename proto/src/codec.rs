@@ -35,7 +35,8 @@ pub enum CodecError {
     #[error("the message is empty")]
     Empty,
     /// Written at a level that this version does not speak.
-    #[error("the message has level {0}, this agent reads up to {own}: it needs a newer version of Landfall", own = Level::OWN)]
+    #[error("the message has format level {0}, but this agent only reads up to level {own}; upgrade Landfall on this \
+         host", own = Level::OWN)]
     UnknownFormat(u8),
     /// Larger than [`VALUE_MAX`].
     #[error("a value of {0} bytes is larger than {VALUE_MAX}")]
@@ -67,7 +68,9 @@ pub fn encode_answer<T: Serialize + ?Sized>(value: &T, most: Level) -> Result<Ve
     let mut bytes = Vec::with_capacity(128);
     match write(value, most, true, &mut bytes)? {
         needed if needed <= most => Ok(bytes),
-        needed => Err(CodecError::Unencodable(format!("it needs level {needed}, and the other end speaks {most}"))),
+        needed => Err(CodecError::Unencodable(format!(
+            "it needs format level {needed}, but the other host only supports level {most}"
+        ))),
     }
 }
 

@@ -76,13 +76,14 @@ impl Distrust {
     pub fn remedy(&self) -> String {
         match self {
             Self::Malformed(_) => {
-                "upgrade the older of the two agents; if both have the same version, run `landfall cluster leave \
-                 --force` there, then `landfall cluster join TOKEN`"
+                "upgrade the older of the two agents; if both have the same version, log in to the other host \
+                 and run `landfall cluster leave --force` there, then `landfall cluster join TOKEN`"
                     .into()
             }
             Self::UnknownIssuer => {
-                "pair the two sites (`landfall peer invite` here, `landfall peer accept CODE` there), or let that \
-                 host join this one (`landfall token create` here, `landfall cluster join TOKEN` there)"
+                "pair the two sites (`landfall peer invite` here, `landfall peer accept CODE` on the other \
+                 host), or add that host to this site (`landfall token create` here, `landfall cluster join \
+                 TOKEN` on that host)"
                     .into()
             }
             Self::Expired => {
@@ -91,17 +92,17 @@ impl Distrust {
             }
             Self::NotValidYet => "compare the clocks of both hosts".into(),
             Self::WrongCap { pinned, .. } => format!(
-                "find out who has the CA key of {pinned}; until then, `landfall peer remove {pinned}` keeps its hosts \
-                 out"
+                "run `landfall peer remove {pinned}` to lock its hosts out, then find out who has the CA key of \
+                 {pinned}"
             ),
             Self::Mismatch { .. } | Self::OtherKey => {
-                "its data folder may be a copy of another host's: run `landfall cluster leave --force` there, then \
-                 `landfall cluster join TOKEN`"
+                "the other host's data directory may have been cloned from another host; run `landfall cluster \
+                 leave --force` there, then `landfall cluster join TOKEN`"
                     .into()
             }
             Self::Removed { .. } => {
-                "to admit it again, run `landfall cluster leave --force` there, then `landfall cluster join TOKEN` \
-                 with a new token of its site"
+                "to add the removed host again, run `landfall cluster leave --force` there, then `landfall \
+                 cluster join TOKEN` with a new token from its site"
                     .into()
             }
             Self::Unpaired { cap } => {
@@ -109,11 +110,11 @@ impl Distrust {
             }
             Self::Retired { cap } => {
                 format!(
-                    "the host gets a new certificate automatically; `landfall cluster status` at {cap} lists the hosts \
-                     that still wait for one"
+                    "the host gets a new certificate automatically; run `landfall cluster status` at {cap} to \
+                     see which hosts are still waiting for one"
                 )
             }
-            Self::OtherNode => "check which host has that address now: `landfall node list` at its site".into(),
+            Self::OtherNode => "run `landfall node list` at the called host's site to check which host has that address now".into(),
         }
     }
 }

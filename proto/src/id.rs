@@ -209,8 +209,8 @@ names! {
     "use a fully qualified name, or * as the whole first label (*.contoso.com)";
     /// A storage location: the name of a `[[storage]]` of the nodes' files, never a path.
     StorageName, "storage", word,
-    "use the name of a [[storage]] in the hosts' files: 1 to 64 letters, digits, dots, hyphens and underscores, no \
-     leading dot";
+    "use the name of a [[storage]] section in the configuration file (1 to 64 letters, digits, dots, hyphens and \
+     underscores, no leading dot)";
     /// A trust group: a replica accepts data only from primaries whose entry has the same one.
     TrustGroup, "trust_group", word,
     "use 1 to 64 letters, digits, dots, hyphens and underscores, no leading dot";

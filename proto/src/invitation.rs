@@ -59,7 +59,7 @@ pub fn to_text(purpose: Purpose, invitation: &Invitation) -> Result<String, Refu
 pub fn from_text(purpose: Purpose, text: &str) -> Result<Invitation, Refusal> {
     let (field, command) = (purpose.field(), purpose.command());
     let (whole, another) =
-        (format!("give the whole text that {command} printed"), format!("make a new one with {command}"));
+        (format!("paste the complete text that {command} printed"), format!("create a new one with {command}"));
     let refuse = |what: &str, remedy: &str| {
         Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{field}: {what}")).field(field).remedy(remedy)
     };
@@ -86,11 +86,12 @@ pub fn from_text(purpose: Purpose, text: &str) -> Result<Invitation, Refusal> {
     if checksum(purpose, bytes) != *sum {
         return Err(mistyped());
     }
-    let invitation: Invitation = codec::decode(bytes)
-        .map_err(|error| refuse(&error.to_string(), &format!("{another} at an agent of this version")))?;
+    let invitation: Invitation = codec::decode(bytes).map_err(|error| {
+        refuse(&error.to_string(), &format!("{another} on a host that runs this version of Landfall"))
+    })?;
     match invitation.agents.len() {
         1..=INVITATION_AGENTS => Ok(invitation),
-        _ => Err(refuse("it names no agent, or too many", &another)),
+        _ => Err(refuse("the text lists no agent addresses, or too many", &another)),
     }
 }
 
@@ -129,9 +130,9 @@ pub fn is_proven(
 
 fn exported(connection: &quinn::Connection, ticket: u64) -> Result<[u8; 32], Refusal> {
     let mut material = [0; 32];
-    connection
-        .export_keying_material(&mut material, EXPORTER_LABEL, &ticket.to_be_bytes())
-        .map_err(|_| Refusal::new(Class::Failed, codes::EXPORTER_FAILED, "the connection gives no keying material"))?;
+    connection.export_keying_material(&mut material, EXPORTER_LABEL, &ticket.to_be_bytes()).map_err(|_| {
+        Refusal::new(Class::Failed, codes::EXPORTER_FAILED, "cannot export TLS keying material from the connection")
+    })?;
     Ok(material)
 }
 

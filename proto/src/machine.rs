@@ -56,7 +56,7 @@ pub struct MachineRandom(SystemRandom);
 impl Random for MachineRandom {
     #[expect(clippy::expect_used, reason = "a key from a predictable source would be worse than no agent at all")]
     fn fill(&self, bytes: &mut [u8]) {
-        self.0.fill(bytes).expect("the kernel gives no randomness");
+        self.0.fill(bytes).expect("cannot get random bytes from the kernel");
     }
 }
 

@@ -42,7 +42,7 @@ pub enum Unfit {
     #[error("it is malformed: {0}")]
     Malformed(String),
     /// The CA before has not signed it.
-    #[error("the CA before it has not signed it")]
+    #[error("it is not signed by the previous CA")]
     Unsigned,
     /// It was signed for another cluster.
     #[error("it was signed for {claimed}, not for {cap}")]
@@ -53,10 +53,10 @@ pub enum Unfit {
         claimed: Fqdn,
     },
     /// It was signed for another CA.
-    #[error("the CA before it names a different one as its successor")]
+    #[error("the previous CA names a different successor")]
     OtherCa,
     /// It is older than what is known.
-    #[error("it is as of log position {told}, and position {known} is already known")]
+    #[error("it is outdated (log position {told}, but {known} is already known)")]
     Stale {
         /// The position of what was received.
         told: Position,
@@ -64,10 +64,10 @@ pub enum Unfit {
         known: Position,
     },
     /// Another CA was named as the next one before.
-    #[error("another successor was already named in the same incarnation of that site")]
+    #[error("that site has already announced a different successor CA")]
     Rival,
     /// None of the CAs that are known leads to it.
-    #[error("no known CA leads to it")]
+    #[error("it does not chain to a known CA")]
     Unconnected,
     /// It names more CAs than are kept.
     #[error("it names {0} successors; at most {CHAIN_MAX} are kept")]

@@ -118,15 +118,15 @@ verbs! {
     ForwardPlace Control OWN "forward a primary's placement request";
     HandOver Control OWN "have the CAP handed over";
     CouldHoldAddress Control OWN "ask whether this host could have the CAP's address";
-    AwaitRegistered Control HOSTS "wait for a registration, as the owner";
+    AwaitRegistered Control HOSTS "wait for a registration, as the leader";
     AwaitSettings Control OWN "wait for settings";
     Vms Control OWN "list VMs";
-    Figures Control OWN "read figures of a VM";
+    Figures Control OWN "read the statistics of a VM";
     ResetStatistics Control OWN "reset statistics";
-    Run Control OWN "read figures of a failover";
+    Run Control OWN "read the statistics of a failover";
     Export Control OWN "export a point";
-    Seed Control OWN "write or take a seed";
-    Prove Control OWN "read a point back";
+    Seed Control OWN "export or import a seed";
+    Prove Control OWN "verify a recovery point";
     Difference Control OWN "compare points";
     DropBranch Control OWN "remove a branch";
     Files Control OWN "list the files of a VM";
@@ -135,7 +135,7 @@ verbs! {
     Job Control OWN "ask about its part in a site run";
     Renew Control OWN "renew its certificate";
     RotateCa Control OWN "have the CA rotated";
-    KeepCa Control HOSTS "hand over a CA's key, as the owner";
+    KeepCa Control HOSTS "hand over a CA's key, as the leader";
     AskCa Control HOSTS "ask for a CA's key";
 
     Clock Control LISTED "read the clock";
@@ -143,14 +143,14 @@ verbs! {
     Members Control PEERS "exchange member lists";
     Moved Control KEEPER "report that a replica moved";
     Resumed Control KEEPER "report that a replica is resumed";
-    HandOff Control SIDES "hand the right to run over";
+    HandOff Control SIDES "hand over a VM";
     Runs Control SIDES "ask whether the VM runs";
     Return Control SIDES "reverse a replication";
     Branch Control SIDES "report a branch";
     Branches Control SIDES "ask for a branch";
     Abandon Control SIDES "have a branch abandoned";
-    GiveUp Control SIDES "have a VM given up";
-    Rights Control SIDES "ask where the right to run is";
+    GiveUp Control SIDES "request the handover of a VM";
+    Rights Control SIDES "ask which site may run a VM";
 
     Site Control PEERS "send a plan, or take part in a site run";
     AskReady Broker PEERS "ask whether it may replicate";
@@ -161,7 +161,7 @@ verbs! {
 
     Send Data PEERS "send change sets";
     Copy Data HOSTS "copy a replica";
-    Pass Data HOSTS "pass change sets on";
+    Pass Data HOSTS "forward change sets";
     Leaves Data HOSTS "read parts of points";
 }
 

@@ -125,7 +125,7 @@ impl Drop for DurableSled {
         if let Some(thread) = thread
             && thread.join().is_err()
         {
-            tracing::error!("the store's thread panicked");
+            tracing::error!("the state database's writer thread panicked");
         }
         // Last: it wakes the other one where that hangs.
         let nudger = self.nudger.lock().take();
@@ -163,7 +163,7 @@ impl Nudger {
     fn stop(self) {
         drop(self.stop);
         if self.thread.join().is_err() {
-            tracing::error!("the thread that wakes the store's hanging flushes panicked");
+            tracing::error!("the state database's flush watchdog thread panicked");
         }
     }
 }
@@ -207,11 +207,11 @@ impl Scribe {
     }
 
     fn begin(&self, file: File, record: Vec<u8>) -> io::Result<()> {
-        self.records.send((file, record)).map_err(|_| io::Error::other("the journal's thread has ended"))
+        self.records.send((file, record)).map_err(|_| io::Error::other("the journal thread has stopped"))
     }
 
     fn finish(&self) -> io::Result<()> {
-        self.written.recv().unwrap_or_else(|_| Err(io::Error::other("the journal's thread has ended")))
+        self.written.recv().unwrap_or_else(|_| Err(io::Error::other("the journal thread has stopped")))
     }
 }
 
@@ -236,7 +236,7 @@ struct Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         if thread::panicking() {
-            self.health.send_replace(Health::Poisoned("the store's thread panicked".to_owned()));
+            self.health.send_replace(Health::Poisoned("the state database's writer thread panicked".to_owned()));
         }
     }
 }
@@ -298,14 +298,14 @@ impl Writer {
         match opening::begin_journal(&self.folder, &self.db, &self.proof) {
             Ok(journal) => self.journal = journal,
             Err(error) => {
-                tracing::warn!(%error, "the store's journal grows on: it cannot be replaced by a shorter one now");
+                tracing::warn!(%error, "cannot compact the state database's journal; Landfall will retry later");
                 self.journal.put_off();
             }
         }
     }
 
     fn poison(&self, why: &str) -> KvError {
-        tracing::error!(%why, "the store accepts no more writes");
+        tracing::error!(%why, "the state database accepts no more writes; check the disk and free space of data_dir");
         self.health.send_replace(Health::Poisoned(why.to_owned()));
         KvError::Poisoned(why.to_owned())
     }

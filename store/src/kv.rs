@@ -59,13 +59,13 @@ impl Batch {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KvError {
     /// A write or sync failed, now or earlier: what is on disk is no longer known, so nothing more is accepted.
-    #[error("the store has failed and accepts no more writes: {0}")]
+    #[error("this host's state database failed and accepts no more writes: {0}")]
     Poisoned(String),
     /// Reading failed.
-    #[error("the store cannot be read: {0}")]
+    #[error("cannot read this host's state database: {0}")]
     Read(String),
     /// The store was closed, or lost power, while the call waited.
-    #[error("the store is closed")]
+    #[error("this host's state database is closed")]
     Closed,
 }
 

@@ -44,13 +44,13 @@ pub enum OpenError {
         found: String,
     },
     /// There are files in the folder, but no store.
-    #[error("{} is not empty and holds no store", .folder.display())]
+    #[error("{} is not empty and does not contain a Landfall state database", .folder.display())]
     NotAStore {
         /// The folder.
         folder: PathBuf,
     },
     /// It is damaged, and its journal does not bring it back.
-    #[error("the store in {} does not open: {why}", .folder.display())]
+    #[error("cannot open the state database in {}: {why}", .folder.display())]
     Damaged {
         /// The folder.
         folder: PathBuf,
@@ -71,18 +71,22 @@ impl OpenError {
             ),
             Self::Unusable { .. } => refusal(
                 codes::STORE_UNUSABLE,
-                "free some space on its file system, repair it, or give the folder to the agent's user (`chown`), then \
-                 start the agent again"
+                "free up disk space, repair the file system, or make the agent's user the owner of the directory \
+                 (`chown`), then restart the agent"
                     .into(),
             ),
-            Self::OtherNode { owner, .. } => {
-                refusal(codes::STORE_OF_OTHER_NODE, format!("give this host its own data_dir, or name it {owner} again"))
+            Self::OtherNode { owner, .. } => refusal(
+                codes::STORE_OF_OTHER_NODE,
+                format!("give this host its own data_dir, or change its name back to {owner}"),
+            ),
+            Self::OtherFormat { .. } => {
+                refusal(codes::STORE_FORMAT, "run the version of Landfall that wrote this directory".into())
             }
-            Self::OtherFormat { .. } => refusal(codes::STORE_FORMAT, "run the version of landfall that wrote it".into()),
-            Self::NotAStore { .. } => refusal(codes::NOT_A_STORE, "use an empty folder".into()),
-            Self::Damaged { .. } => {
-                refusal(codes::STORE_DAMAGED, "if the site has no other host, put the whole folder back from a backup".into())
-            }
+            Self::NotAStore { .. } => refusal(codes::NOT_A_STORE, "set data_dir to an empty directory".into()),
+            Self::Damaged { .. } => refusal(
+                codes::STORE_DAMAGED,
+                "if the site has no other host, restore the whole directory from a backup".into(),
+            ),
         }
     }
 }

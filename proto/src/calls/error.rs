@@ -29,7 +29,7 @@ pub enum CallError {
     #[error("the connection was lost: {0}")]
     Lost(String),
     /// Nothing at all came back on the connection. The request may have been carried out.
-    #[error("the other side has stopped responding")]
+    #[error("the other host stopped responding")]
     Silent,
     /// No answer in time. The request may have been carried out.
     #[error("no answer within {:.1} s", .0.as_secs_f32())]
@@ -38,7 +38,7 @@ pub enum CallError {
     #[error("{0}")]
     Protocol(String),
     /// The agent there is too old for this: nothing was sent.
-    #[error("{address} runs an older version of Landfall: it speaks level {speaks}, this request needs level {needs}")]
+    #[error("{address} runs an older version of Landfall (level {speaks}), but this request needs level {needs}")]
     TooOld {
         /// Where it answers.
         address: std::net::SocketAddr,
@@ -48,7 +48,7 @@ pub enum CallError {
         needs: Level,
     },
     /// Too many connections are kept already: nothing was sent.
-    #[error("{POOL_MAX} connections are open already")]
+    #[error("this agent has reached its limit of {POOL_MAX} open connections")]
     Full,
 }
 

@@ -14,8 +14,8 @@ pub struct Alert(u8);
 /// Where QUIC's error codes have those of TLS (RFC 9001, 4.8).
 const CRYPTO: u64 = 0x100;
 
-const PAIR: &str = "pair the two sites (`landfall peer invite` there, `landfall peer accept CODE` here), or join that one \
-                    (`landfall token create` there, `landfall cluster join TOKEN` here)";
+const PAIR: &str = "pair with the other site (`landfall peer invite` there, `landfall peer accept CODE` here), or join that \
+     site (`landfall token create` there, `landfall cluster join TOKEN` here)";
 const JOIN_AGAIN: &str = "run `landfall cluster leave --force` here, then `landfall cluster join TOKEN`";
 
 impl Alert {
@@ -47,7 +47,7 @@ impl Alert {
             48 => PAIR,
             116 => "run `landfall cluster init` or `landfall cluster join TOKEN` here",
             120 => Refusal::UPGRADE,
-            _ => "run `landfall event tail --no-follow` on that host: it records why it refuses a connection",
+            _ => "run `landfall event tail --no-follow` on the other host to see why it refused the connection",
         }
     }
 }

@@ -32,7 +32,7 @@ pub enum DialError {
         distrust: Distrust,
     },
     /// The other side closed it, and says why.
-    #[error("{address} refuses: {close}: {reason}")]
+    #[error("{address} refused the connection: {close} ({reason})")]
     Refused {
         /// The address.
         address: SocketAddr,
@@ -42,7 +42,7 @@ pub enum DialError {
         reason: String,
     },
     /// The other side's TLS refused this node.
-    #[error("{address} refuses this host: {alert}")]
+    #[error("{address} rejected this host: {alert}")]
     Unwanted {
         /// The address.
         address: SocketAddr,
@@ -75,7 +75,8 @@ impl DialError {
 }
 
 /// All versions have the same QUIC and TLS. They differ only in the protocols, which fail in a way of their own.
-const CHECK_THE_LINE: &str = "if this repeats, run `landfall doctor` on both hosts: it checks the line between them";
+const CHECK_THE_LINE: &str =
+    "if this happens again, run `landfall doctor` on both hosts to check the link between them";
 
 impl From<DialError> for Refusal {
     fn from(error: DialError) -> Self {
@@ -83,9 +84,8 @@ impl From<DialError> for Refusal {
         let unreachable = |text| Self::new(Class::Unreachable, codes::UNREACHABLE, text);
         match error {
             DialError::Lost => unreachable(text).remedy("try again in a moment"),
-            DialError::Silent(_) => {
-                unreachable(text).remedy("check that its agent runs and that UDP passes between the two hosts")
-            }
+            DialError::Silent(_) => unreachable(text)
+                .remedy("check that the agent is running on that host and that UDP is allowed between the two hosts"),
             // It may pass: a node that has just started, or was cut off, does not know yet whom its cluster trusts.
             DialError::Unwanted { alert, .. } => unreachable(text).field(alert.field()).remedy(alert.remedy()),
             DialError::Failed { .. } => unreachable(text).remedy(CHECK_THE_LINE),
@@ -110,9 +110,10 @@ pub(crate) fn not_bound(role: Role, address: SocketAddr, error: &std::io::Error,
     };
     let refusal = Refusal::new(Class::Failed, codes::BIND_FAILED, message).field(field);
     match absent {
-        true => {
-            refusal.remedy(format!("in the host's file, use one that it has ({}), or 0.0.0.0 for all", listed(here)))
-        }
+        true => refusal.remedy(format!(
+            "in the configuration file, use one of this machine's addresses ({}), or 0.0.0.0 for all",
+            listed(here)
+        )),
         false => refusal.remedy("use an address of this machine and a free UDP port"),
     }
 }
@@ -125,7 +126,7 @@ pub(crate) fn not_listening(address: SocketAddr, error: &std::io::Error) -> Refu
             "give the agent CAP_NET_BIND_SERVICE, as landfall.service does, or use a port from 1024 up".to_owned()
         }
         std::io::ErrorKind::AddrInUse => {
-            format!("use a free TCP port; `ss -ltnp sport = :{port}` shows which program uses this one")
+            format!("use a free TCP port, or run `ss -ltnp sport = :{port}` to see which program uses this one")
         }
         _ => "use an address of this machine, or 0.0.0.0 for all, and a free TCP port".to_owned(),
     };
@@ -152,7 +153,7 @@ fn listed(addresses: &[IpAddr]) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Gone {
     /// The endpoint's task has ended: call [`crate::endpoint::Endpoint::restart`].
-    #[error("the network endpoint's task is gone")]
+    #[error("the network endpoint stopped unexpectedly")]
     Lost,
     /// [`crate::endpoint::Endpoint::shut_down`] was called.
     #[error("the network endpoint is shut down")]
@@ -208,7 +209,7 @@ fn is_without_certificate(error: &ConnectionError) -> bool {
 
 /// The other end requests protocols that this endpoint does not speak.
 pub(crate) fn unknown_protocol(requested: &str) -> Refusal {
-    let message = format!("it requests the protocol {requested}, which this host does not speak");
+    let message = format!("the other host requested the protocol {requested}, which this host does not support");
     Refusal::new(Class::Refused, codes::UNKNOWN_PROTOCOL, message).field("protocol").remedy(Refusal::UPGRADE)
 }
 
@@ -224,7 +225,8 @@ pub(crate) fn not_allowed(alpn: Alpn, caller: &Caller) -> Refusal {
     let (who, remedy) = match caller {
         Caller::Stranger { .. } => (
             "a host that belongs to no site".to_owned(),
-            "to admit it, run `landfall token create` here and `landfall cluster join TOKEN` there",
+            "to add the host to this site, run `landfall token create` here and `landfall cluster join TOKEN` on \
+             that host",
         ),
         Caller::Member { member } => (format!("{} of this site", member.node), STALE_ADDRESS),
         Caller::PeerNode { cap, .. } | Caller::Unlisted { cap, .. } => (format!("a host of {cap}"), STALE_ADDRESS),
@@ -239,5 +241,5 @@ const STALE_ADDRESS: &str = "check with `landfall peer list` that both sites kno
 /// A limit is reached, as `what` says.
 pub(crate) fn busy(what: &str) -> Refusal {
     Refusal::new(Class::Failed, codes::BUSY, what)
-        .remedy("`landfall event tail --no-follow` shows which hosts connect so often")
+        .remedy("run `landfall event tail --no-follow` to see which hosts are opening the connections")
 }

@@ -112,7 +112,7 @@ impl Drop for Open {
 }
 
 /// Why one more stranger is turned away.
-pub(crate) const STRANGERS: &str = "too many unknown hosts ask to join at the same time";
+pub(crate) const STRANGERS: &str = "too many unknown hosts are trying to join at the same time";
 
 /// The open connections of one endpoint.
 #[derive(Debug, Default)]

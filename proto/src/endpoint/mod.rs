@@ -336,7 +336,7 @@ impl Inner {
         runtime.spawn(Box::pin(async move {
             match Arc::clone(&self).welcome(incoming).await {
                 Ok(()) => {}
-                Err(NotAccepted::Gone(why)) => tracing::debug!(%remote, %why, "a connection was given up"),
+                Err(NotAccepted::Gone(why)) => tracing::debug!(%remote, %why, "a connection attempt was aborted"),
                 Err(NotAccepted::Refused(who, why)) => {
                     tracing::debug!(%remote, %why, "refused a connection");
                     self.report(TurnedAway { remote, who, why });

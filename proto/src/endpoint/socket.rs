@@ -93,7 +93,7 @@ impl Socket {
             return Ok(());
         }
         if !self.bound.ip().is_unspecified() {
-            return Err(format!("this host listens on {} alone, which cannot reach IPv6", self.bound.ip()));
+            return Err(format!("this host listens only on {}, so it cannot reach IPv6 addresses", self.bound.ip()));
         }
         let socket = net.bind((Ipv6Addr::UNSPECIFIED, 0).into());
         let _ = self.ipv6.set(socket.map_err(|error| format!("this machine has no IPv6: {error}"))?);

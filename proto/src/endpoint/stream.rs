@@ -106,7 +106,7 @@ impl Streams {
                 ended = stream.watch(address, &table) => ended,
             };
             streams.open.lock().remove(&address);
-            tracing::debug!(%remote, %why, "a TCP stream has ended");
+            tracing::debug!(%remote, %why, "a TCP stream closed");
         };
         Some((address, task))
     }
@@ -201,7 +201,7 @@ impl Stream {
             if !table.with(address).is_empty() {
                 *self.needed.lock() = Instant::now();
             } else if self.needed.lock().elapsed() >= IDLE_TIME {
-                return Err(io::Error::other("it carries no connection"));
+                return Err(io::Error::other("the stream is idle"));
             }
         }
     }

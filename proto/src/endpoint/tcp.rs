@@ -132,7 +132,7 @@ impl Listener {
             drop(greeting);
             match greeted.unwrap_or_else(|late| Err(late.into())) {
                 Ok(task) => task.await,
-                Err(why) => tracing::debug!(%remote, %why, "a TCP stream was given up"),
+                Err(why) => tracing::debug!(%remote, %why, "a TCP stream was aborted"),
             }
             drop(place);
         })
@@ -149,14 +149,14 @@ impl Listener {
         let endpoint = match framing::role_of(&greeting) {
             Some(Role::Control) => &self.control,
             Some(Role::Data) => &self.data,
-            None => return Err(io::Error::other("it sent no greeting of Landfall")),
+            None => return Err(io::Error::other("the client did not send a Landfall greeting")),
         };
         tls.write_all(&greeting).await?;
         tls.flush().await?;
         let endpoint = endpoint.upgrade().ok_or_else(|| io::Error::other("the endpoint is closed"))?;
         let table = Arc::downgrade(&endpoint.table);
         let added = endpoint.socket.streams.add(Box::new(tls), remote, Direction::Inbound, table);
-        added.map(|(_, task)| task).ok_or_else(|| io::Error::other("too many are open"))
+        added.map(|(_, task)| task).ok_or_else(|| io::Error::other("too many TCP streams are open"))
     }
 }
 

@@ -107,22 +107,27 @@ impl Addresses {
             (AddressList::Dns, self.dns.len(), Self::DNS_MAX),
         ] {
             if count > most {
-                let remedy = format!("give at most {most} of one family");
+                let remedy = format!("specify at most {most} each for IPv4 and IPv6");
                 return fault(list, format!("{count} values"), "there are too many", &remedy);
             }
         }
         for (at, address) in self.addresses.iter().enumerate() {
             if self.addresses[..at].iter().any(|other| other.ip() == address.ip()) {
-                return fault(AddressList::Addresses, address.to_string(), "it is given twice", "give each once");
+                return fault(
+                    AddressList::Addresses,
+                    address.to_string(),
+                    "it is given twice",
+                    "list each address only once",
+                );
             }
         }
         for (list, values) in [(AddressList::Gateways, &self.gateways), (AddressList::Dns, &self.dns)] {
             for (at, value) in values.iter().enumerate() {
                 if values[..at].contains(value) {
-                    return fault(list, value.to_string(), "it is given twice", "give each once");
+                    return fault(list, value.to_string(), "it is given twice", "list each address only once");
                 }
                 if let Some(why) = unusable(value) {
-                    return fault(list, value.to_string(), why, "give an address that one host can have");
+                    return fault(list, value.to_string(), why, "specify a valid unicast host address");
                 }
                 if self.addresses.is_empty() {
                     let remedy = format!("give an {family} address with its mask as well");

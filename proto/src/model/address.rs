@@ -108,7 +108,7 @@ impl HostAddress {
             return refuse("there is no such mask", &format!("use a mask of 1 to {} bits", family.bits()));
         }
         if let Some(why) = unusable(&ip) {
-            return refuse(why, "give an address that a host can have");
+            return refuse(why, "specify a valid unicast host address");
         }
         let (host, mask) = (number(&ip) & host_mask(family, length), host_mask(family, length));
         // Point-to-point subnets of one bit have neither (RFC 3021, RFC 6164).

@@ -51,7 +51,7 @@ impl CapAddress {
             return Err(Refusal::invalid(
                 "listen",
                 "0",
-                "give a fixed port: primaries connect to the CAP's address there",
+                "specify a fixed port, which primary sites use to connect to the CAP's address",
             ));
         }
         Ok(Self { addresses, interface, port })

@@ -202,7 +202,7 @@ impl Label {
         // Whole days, since the clocks of two sites differ.
         match seconds / 86_400 {
             days if days > Self::DAYS_MAX => {
-                Err(Refusal::invalid("keep", &format!("{days}d"), "keep it for up to 90d"))
+                Err(Refusal::invalid("keep", &format!("{days}d"), "specify a retention of at most 90d"))
             }
             _ => Ok(()),
         }

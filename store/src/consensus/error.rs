@@ -20,7 +20,7 @@ pub enum ProposeError {
         leader: Option<MemberId>,
     },
     /// No majority answered.
-    #[error("no majority of the voters answers")]
+    #[error("the site has no quorum, because this host cannot reach a majority of the voting hosts")]
     NoQuorum,
     /// The proposal is larger than an entry may be.
     #[error("the request has {size} bytes; at most {} are allowed", limits::PROPOSAL_BYTES)]
@@ -29,7 +29,10 @@ pub enum ProposeError {
         size: usize,
     },
     /// A member could not read the entry.
-    #[error("this needs level {needs}, and the site speaks level {speaks}: a member still runs an older version")]
+    #[error(
+        "this needs level {needs}, but the site is at level {speaks} because a member still runs an older \
+         version of Landfall"
+    )]
     OldMembers {
         /// What the entry needs.
         needs: Level,
@@ -70,7 +73,7 @@ impl ProposeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServeError {
     /// Votes are held: a lease may still be alive.
-    #[error("votes are held")]
+    #[error("voting is suspended until the leader's lease has expired")]
     VotesHeld,
     /// The bytes are no such call.
     #[error("the call cannot be read: {0}")]
@@ -84,7 +87,7 @@ pub enum ServeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The clocks contradict one another.
-    #[error("the consensus clocks cannot be used: {0}")]
+    #[error("the consensus timeouts are invalid: {0}")]
     Timing(String),
     /// What is stored cannot be read.
     #[error("{0}")]
@@ -105,7 +108,7 @@ pub(super) fn write_error(error: RaftError<u64, ClientWriteError<u64, EmptyNode>
             ProposeError::NotLeader { leader: forward.leader_id.map(MemberId::from_number) }
         }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))) => {
-            ProposeError::Busy("the members are being changed")
+            ProposeError::Busy("a membership change is in progress")
         }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
             ProposeError::Membership(error.to_string())

@@ -56,7 +56,7 @@ impl SnapshotStore {
         let parts = self.kv.scan(PART, PART_END, usize::MAX).map_err(fault)?;
         let bytes: Vec<u8> = parts.into_iter().flat_map(|(_, part)| part).collect();
         if bytes.len() as u64 != stored.bytes {
-            return Err(fault(format!("{} bytes where {} were written", bytes.len(), stored.bytes)));
+            return Err(fault(format!("the snapshot has {} bytes, but {} were written", bytes.len(), stored.bytes)));
         }
         Ok(Some((stored.meta, bytes)))
     }

@@ -225,7 +225,7 @@ impl Consensus {
         let last = self.inner.last;
         let wait = self.inner.raft.wait(None);
         if let Err(error) = wait.metrics(move |metrics| metrics.last_applied >= last, "caught up").await {
-            tracing::warn!(%error, "consensus has stopped before this host had caught up");
+            tracing::warn!(%error, "consensus stopped before this host had caught up");
             std::future::pending::<()>().await;
         }
     }
@@ -251,7 +251,7 @@ impl Consensus {
     pub async fn propose(&self, proposal: Proposal) -> Result<Applied, ProposeError> {
         fitting::check(&proposal, self.state().level)?;
         let Ok(_place) = self.inner.waiting.try_acquire() else {
-            return Err(ProposeError::Busy("proposals wait for a majority"));
+            return Err(ProposeError::Busy("too many changes are waiting for quorum"));
         };
         match self.inner.raft.client_write(proposal).await {
             Ok(written) => Ok(written.data),
@@ -401,7 +401,7 @@ impl Consensus {
     }
 
     fn begin_change(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, ProposeError> {
-        self.inner.changing.try_lock().map_err(|_| ProposeError::Busy("the members are being changed"))
+        self.inner.changing.try_lock().map_err(|_| ProposeError::Busy("a membership change is in progress"))
     }
 
     /// Returns once it has ended without [`Consensus::shutdown`], and says why.
@@ -418,7 +418,7 @@ impl Consensus {
     pub async fn shutdown(&self) {
         drop(self.wire().take());
         if self.inner.raft.shutdown().await.is_err() {
-            tracing::error!("consensus did not stop in good order");
+            tracing::error!("consensus did not shut down cleanly");
         }
     }
 }

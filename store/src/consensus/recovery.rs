@@ -50,7 +50,9 @@ pub async fn foresee(kv: Arc<dyn Kv>, me: MemberId) -> Result<Arc<State>, OpenEr
 pub async fn recover(kv: Arc<dyn Kv>, survivor: &Survivor) -> Result<Arc<State>, OpenError> {
     let (mut machine, mut log) = stored(whole(kv, survivor.member).await)?;
     let Some(last) = stored(machine.applied_state().await)?.0 else {
-        return Err(OpenError::Store("there is no log and no state to go on with".to_owned()));
+        return Err(OpenError::Store(
+            "there is no log or saved state on this host to recover the site from".to_owned(),
+        ));
     };
     let first = LogId { index: last.index + 1, ..last };
     let voters = vec![BTreeSet::from([survivor.member.number()])];

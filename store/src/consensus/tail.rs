@@ -136,7 +136,7 @@ impl Consensus {
     /// Waits until everything that this node has appended as the leader is on its disk, or never will be.
     pub async fn written(&self) {
         if let Err(why) = self.inner.tail.durable(u64::MAX).await {
-            tracing::warn!(%why, "the log's last entries are not on disk");
+            tracing::warn!(%why, "the last entries of the consensus log could not be written to disk");
         }
     }
 }

@@ -84,7 +84,7 @@ impl Before<'_> {
     fn open(&self) -> Result<(sled::Db, Sound), OpenError> {
         let content = self.journal.as_ref().and_then(Found::content);
         if self.has_moved_on() {
-            tracing::info!(folder = %self.folder.display(), "another version of landfall has used the store meanwhile");
+            tracing::info!(folder = %self.folder.display(), "the state database was last used by a different version of Landfall");
         } else if let Some(journal) = self.journal.as_ref().filter(|_| content.is_some()) {
             journal.note_opening().map_err(|error| self.failed(&error))?;
         } else {
@@ -134,7 +134,9 @@ impl Before<'_> {
         let lost = |why: &str| Err(Closed::Damage(why.to_owned()));
         match (proof, last) {
             (Some(found), Some(last)) if self.has_moved_on() && found.number + 1 >= last.number => accepted(proof),
-            _ if self.has_moved_on() => lost("another version of landfall has continued with a damaged store"),
+            _ if self.has_moved_on() => {
+                lost("a different version of Landfall wrote to the database after it was damaged")
+            }
             (None, None) if self.journal.is_none() => accepted(None),
             (Some(proof), None) if self.journal.is_none() && self.mark > proof.opened => accepted(Some(proof)),
             (Some(found), last) if found.digest == digest => {
@@ -143,18 +145,18 @@ impl Before<'_> {
                     Some(missing) => {
                         // A power cut costs sled one commit at most, which was not acknowledged.
                         if last.number > found.number + 1 {
-                            self.tell_restored("it lacked the last commits");
+                            self.tell_restored("the latest commits were missing");
                         }
                         Ok(Sound { proof: last, missing })
                     }
-                    None => lost("it lacks changes that were acknowledged"),
+                    None => lost("committed changes are missing"),
                 }
             }
             // A power cut tears one record of the journal, not two.
             (Some(found), Some(last)) if found.number > last.number + 1 => {
-                Err(Closed::Lost("it is damaged, and its journal is cut off".to_owned()))
+                Err(Closed::Lost("the database is damaged, and its journal is truncated".to_owned()))
             }
-            _ => lost("a part of what was acknowledged is missing or damaged"),
+            _ => lost("some committed data is missing or damaged"),
         }
     }
 

@@ -50,7 +50,7 @@ pub fn declaration_of(key: &str) -> Result<&'static Declaration, Refusal> {
         let remedy = nearest.map_or(String::new(), |nearest| format!("did you mean {}?", nearest.key));
         Refusal::new(Class::Usage, codes::UNKNOWN_SETTING, format!("there is no setting {}", quoted(key)))
             .field("key")
-            .remedy(format!("{remedy} `landfall settings show` lists them all"))
+            .remedy(format!("{remedy} Run `landfall settings show` to list all settings"))
     })
 }
 

@@ -33,9 +33,9 @@ const TAIL: &str = "
 
 | in Hyper-V | in Landfall |
 |---|---|
-| CertificateAuthenticationPort, KerberosAuthenticationPort | `listen`, `data_listen` and `advertise` in the host's file: every host has its own address, and clients learn all of them |
+| CertificateAuthenticationPort, KerberosAuthenticationPort | `listen`, `data_listen` and `advertise` in the configuration file: every host has its own address, and clients learn all of them |
 | CertificateAuthenticationPortMapping, KerberosAuthenticationPortMapping | not needed: a host announces its own ports, so nothing maps a host to a port |
-| CertificateThumbprint | the site's CA: `cluster init` makes it, each host gets its certificate when it joins |
+| CertificateThumbprint | the site's CA: `cluster init` creates it, and each host gets its certificate when it joins |
 | AllowedPrimaryServer, ReplicaStorageLocation, TrustGroup | the authorization table: `landfall authorization add` |
 | DisableCertRevocationCheck | not needed: the member list cuts off a removed host immediately |
 ";

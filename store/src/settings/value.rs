@@ -154,17 +154,15 @@ impl Kind {
             }
             Self::TimeOfDay => "a time of day in UTC, such as 09:00".to_owned(),
             Self::Zone => "the name of a time zone, such as Europe/Berlin or UTC".to_owned(),
-            Self::Daily => {
-                "always, never, or a part of the day in the site's time zone, such as 18:30-06:00".to_owned()
-            }
+            Self::Daily => "always, never, or a daily window in the site's time zone, such as 18:30-06:00".to_owned(),
             Self::Bandwidth => {
-                "Mbit/s, unlimited, or both by the time of the week in the site's time zone, such as 08:00-18:00=5, \
+                "Mbit/s, unlimited, or a weekly schedule in the site's time zone, such as 08:00-18:00=5, \
                  else=unlimited"
                     .to_owned()
             }
             Self::Recipients => "mail addresses without names, separated by commas, such as ops@example.com".to_owned(),
             Self::Schedule => "a day and a time in the site's time zone, such as sun 03:00, or a time alone".to_owned(),
-            Self::Storage => "the name of a storage location of the hosts' files, such as default".to_owned(),
+            Self::Storage => "the name of a storage location in the configuration file, such as default".to_owned(),
         }
     }
 }

@@ -35,16 +35,17 @@ impl State {
             return Err(Refusal::new(
                 Class::Refused,
                 Code::ReplicationDisabled.word(),
-                format!("{here} accepts no replicas"),
+                format!("incoming replication is disabled at {here}"),
             )
             .field("replication_enabled")
             .remedy(format!("run `landfall settings set replication_enabled=true` at {here}")));
         }
         if !self.peers.contains(primary) {
             let message = format!("{primary} is not paired with {}", self.named());
-            return Err(Refusal::new(Class::Refused, Code::UnknownPeer.word(), message)
-                .field("primary")
-                .remedy("pair the sites: `landfall peer invite` on one, `landfall peer accept CODE` on the other"));
+            return Err(Refusal::new(Class::Refused, Code::UnknownPeer.word(), message).field("primary").remedy(
+                "to pair the sites, run `landfall peer invite` at one and `landfall peer accept CODE` at the \
+                     other",
+            ));
         }
         if settings.allowed_from_any_server
             && let Some(storage) = settings.default_storage_location.clone()
@@ -145,11 +146,11 @@ impl State {
         if !self.resolved_settings().allowed_from_any_server {
             return Ok(());
         }
-        let message = "every paired site may replicate here, so an entry can only give trust and limits";
+        let message =
+            "every paired site may already replicate here, so an authorization entry can only set trust and limits";
         Err(Refusal::new(Class::Refused, codes::ANY_SERVER_ALLOWED, message).field("allowed_from_any_server").remedy(
-            "no entry is needed, and --trusted, --quota and --networks work without other options; to use the table, run `landfall settings \
-             set allowed_from_any_server=false`: only primaries with an entry then replicate here, and all others \
-             stop until they have one",
+            "use only --trusted, --quota and --networks; or, to require an entry for each site, run `landfall \
+             settings set allowed_from_any_server=false`, which stops replication from all sites that have none",
         ))
     }
 
@@ -175,7 +176,7 @@ impl State {
         if self.authorization.take(pattern).is_none() {
             return Err(Refusal::not_found("authorization entry", pattern.as_str())
                 .field("primary")
-                .remedy("`landfall authorization list` shows the entries; give one exactly as it is listed"));
+                .remedy("run `landfall authorization list`, and specify the entry exactly as it is listed"));
         }
         self.trusted.take(pattern);
         self.allowances.take(pattern);

@@ -113,8 +113,9 @@ impl State {
     pub(super) fn unbar(&mut self, entry: Entry, vm: VmId) -> Result<(), Refusal> {
         if self.replicas.contains(&vm) {
             let message = format!("VM {vm} is replicated to this site, so a failback can still complete its images");
-            let remedy =
-                format!("run `landfall site failback`, or first end its replication: `landfall vm disable {vm}`");
+            let remedy = format!(
+                "run `landfall site failback`, or first disable its replication with `landfall vm disable {vm}`"
+            );
             return Err(Refusal::new(Class::Refused, codes::VM_IS_REPLICA, message).field("vm").remedy(remedy));
         }
         let has_writer = |node| self.member_named(node).is_some();

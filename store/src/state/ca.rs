@@ -43,18 +43,19 @@ pub struct CaState {
 }
 
 fn no_rotation() -> Refusal {
-    Refusal::new(Class::Refused, codes::NO_ROTATION, "no rotation to this CA is under way")
-        .field("ca")
-        .remedy("`landfall cluster status` shows the CA; `landfall cluster rotate-ca` begins a rotation")
+    Refusal::new(Class::Refused, codes::NO_ROTATION, "no rotation to this CA is in progress").field("ca").remedy(
+        "run `landfall cluster status` to see the current CA, or `landfall cluster rotate-ca` to start a \
+             rotation",
+    )
 }
 
 fn unfit(cap: &Fqdn, unfit: &Unfit) -> Refusal {
     Refusal::new(Class::Refused, codes::CA_NOT_FOLLOWED, format!("the CA that {cap} presents is not accepted: {unfit}"))
         .field("ca")
         .remedy(format!(
-            "if {cap} was founded again, or rotated its CA more than {CHAIN_MAX} times since the last contact, run \
-             `landfall peer remove {cap}`, then pair again: `landfall peer invite` here, `landfall peer accept CODE` \
-             there"
+            "if {cap} was reinitialized, or rotated its CA more than {CHAIN_MAX} times since the last contact, \
+             run `landfall peer remove {cap}` and `landfall peer invite` here, then `landfall peer accept CODE` \
+             at that site"
         ))
 }
 
@@ -144,8 +145,8 @@ impl State {
         self.ca.rotation.as_ref()?;
         let message = format!("a rotation to the CA {} is under way", ca_fingerprint(self.ca.line.newest()));
         Some(Refusal::new(Class::Refused, codes::ROTATION_UNDER_WAY, message).field("ca").remedy(
-            "`landfall cluster status` shows which hosts and peers it waits for; `landfall cluster rotate-ca --finish` \
-             ends it without them",
+            "run `landfall cluster status` to see which hosts and sites are pending, or `landfall cluster \
+             rotate-ca --finish` to finish without them",
         ))
     }
 
@@ -154,20 +155,22 @@ impl State {
         let begun_at = self.rotation_to(ca)?.begun_at;
         let (members, peers) = self.waits_for().ok_or_else(no_rotation)?;
         if 2 * members.len() >= self.members.len() {
-            let message = "fewer than half of the members have a certificate of the new CA";
+            let message =
+                "the CA rotation cannot finish until a majority of the hosts have a certificate from the new CA";
             return Err(Refusal::new(Class::Refused, codes::TOO_FEW_RENEWED, message).field("ca").remedy(
-                "start the agents of the other hosts, which would be locked out; `landfall cluster status` lists \
-                 them",
+                "start the agents on the remaining hosts, which would otherwise be locked out; run `landfall \
+                 cluster status` to list them",
             ));
         }
         let over =
             entry.at.0 >= begun_at.0.saturating_add(u64::try_from(ROTATION_MOST.as_millis()).unwrap_or(u64::MAX));
         let complete = members.is_empty() && peers.is_empty();
         if !(complete || over || give_up) {
-            let message = format!("these do not use the new CA yet: {}", self.names_waited_for().join(", "));
+            let message =
+                format!("these hosts or sites do not use the new CA yet: {}", self.names_waited_for().join(", "));
             return Err(Refusal::new(Class::Refused, codes::NOT_FOLLOWED, message).field("ca").remedy(
-                "start their agents, or end the rotation without them: `landfall cluster rotate-ca --finish`; such a \
-                 host must then join again with a token, and a peer follows once it is reached",
+                "start their agents, or run `landfall cluster rotate-ca --finish` to finish without them; \
+                 skipped hosts must then rejoin with a token, and paired sites update once they are reachable",
             ));
         }
         self.ca.rotation = None;
@@ -197,10 +200,12 @@ impl State {
             |peer: &&Peer| peer.list.cap != *cap && peer.line.all().any(|known| line.all().any(|ca| ca == known));
         match self.peers.values().find(taken) {
             Some(other) => Err(ca_in_use(cap, other)),
-            None if self.ca.line.all().any(|known| line.all().any(|ca| ca == known)) => {
-                Err(Refusal::new(Class::Refused, codes::SAME_CLUSTER, format!("{cap} names a CA of this site"))
-                    .field("ca"))
-            }
+            None if self.ca.line.all().any(|known| line.all().any(|ca| ca == known)) => Err(Refusal::new(
+                Class::Refused,
+                codes::SAME_CLUSTER,
+                format!("{cap} presented one of this site's own CA certificates"),
+            )
+            .field("ca")),
             None => Ok(()),
         }
     }
@@ -240,7 +245,7 @@ impl State {
 }
 
 fn ca_in_use(cap: &Fqdn, other: &Peer) -> Refusal {
-    let message = format!("the CA of {cap} is pinned to {}", other.list.cap);
+    let message = format!("the CA of {cap} is already registered for the paired site {}", other.list.cap);
     Refusal::new(Class::Refused, codes::CA_IN_USE, message)
         .field("ca")
         .remedy(format!("if that site has a new name, run `landfall peer remove {}` first", other.list.cap))

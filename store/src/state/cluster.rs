@@ -22,7 +22,8 @@ pub(super) fn check_own(cap: Option<&CapAddress>, control: SocketAddr, data: Soc
         Some((field, own)) => Err(Refusal::invalid(
             field,
             &own.to_string(),
-            "that is the CAP's address, which moves with its owner: announce an address of the host's own",
+            "advertise one of this host's own addresses instead of the CAP's address, which floats between the \
+             site's hosts",
         )),
     }
 }
@@ -45,10 +46,11 @@ impl State {
             }
             let message = format!("this agent already belongs to site {}", present.cluster);
             return Err(Refusal::new(Class::Refused, codes::ALREADY_FOUNDED, message)
-                .remedy("use another data_dir to make another site"));
+                .remedy("to create another site, use a different data_dir"));
         }
         if found.founder.id != Found::FOUNDER || found.founder.witness {
-            let message = format!("a site is founded by member {}, which must not be a witness", Found::FOUNDER);
+            let message =
+                format!("a site must be initialized by member {}, which must not be a witness", Found::FOUNDER);
             return Err(Refusal::new(Class::Usage, codes::WRONG_FOUNDER, message).field("founder"));
         }
         if found.ca.is_empty() || found.ca.len() > limits::CA_CERTIFICATE {
@@ -63,7 +65,8 @@ impl State {
             return Err(Refusal::invalid(
                 "timing",
                 &value,
-                "the heartbeat must be shorter than the shortest election timeout, and that shorter than the longest",
+                "the heartbeat must be shorter than the minimum election timeout, and the minimum shorter than \
+                 the maximum",
             ));
         }
         check_own(found.cap_address.as_ref(), found.founder.control, found.founder.data)?;
@@ -87,7 +90,7 @@ impl State {
     pub(super) fn claim_cap(&mut self, entry: Entry, member: MemberId) -> Answer {
         let claimer = self.require_member(member)?;
         if claimer.witness && !planted::is(Bug::WitnessClaims) {
-            let message = format!("{} is a witness, which never owns the CAP", claimer.node);
+            let message = format!("{} is a witness (it only votes) and cannot be the site's leader", claimer.node);
             return Err(Refusal::new(Class::Refused, codes::WITNESS, message).field("member"));
         }
         let term = Term(entry.position);
@@ -105,7 +108,7 @@ impl State {
                 Ok(Outcome::Done)
             }
             _ => {
-                let message = format!("member {member} does not own the CAP");
+                let message = format!("member {member} is not the site's leader");
                 Err(Refusal::new(Class::Refused, codes::NOT_OWNER, message).field("member"))
             }
         }

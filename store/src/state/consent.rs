@@ -23,7 +23,7 @@ impl State {
             let message = format!("VM {vm} is not failed over from {}", self.named());
             return Err(Refusal::new(Class::Refused, codes::NO_FAILOVER, message)
                 .field("vm")
-                .remedy("run the command at the VM's home, while the VM is at the other site"));
+                .remedy("run the command at the VM's home site, while the VM is failed over to the other site"));
         }
         let mut given = self.site.consents.get(&vm).cloned().unwrap_or_default();
         given.insert(consent);

@@ -49,7 +49,7 @@ impl State {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::RUN_MOVED_ON,
-                format!("nothing waits for VM {vm} to shut down"),
+                format!("no move, failback or restore is waiting for VM {vm} to shut down"),
             ));
         }
         if self.site.debts.get(&vm).is_none_or(|debt| debt.by != by) {

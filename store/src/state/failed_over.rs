@@ -129,7 +129,7 @@ impl State {
                 self.restart(entry, vm, self.require_replica(vm)?.epoch, *id, to)?;
             }
             StayChange::GiveBack(why) => self.give_back(entry, vm, why)?,
-            _ => return Err(Refusal::invalid("step", "unknown", "upgrade this host")),
+            _ => return Err(Refusal::invalid("step", "unknown", "upgrade Landfall on this host")),
         }
         Ok(())
     }

@@ -44,8 +44,12 @@ pub(super) struct Cancelled {
 }
 
 pub(super) fn moved_on(vm: VmId) -> Refusal {
-    Refusal::new(Class::Refused, codes::RUN_MOVED_ON, format!("the failover of VM {vm} has changed meanwhile"))
-        .remedy(format!("`landfall failover status {vm}` shows it"))
+    Refusal::new(
+        Class::Refused,
+        codes::RUN_MOVED_ON,
+        format!("the failover of VM {vm} changed state while this request was being processed"),
+    )
+    .remedy(format!("run `landfall failover status {vm}` to see the current state"))
 }
 
 impl State {
@@ -61,7 +65,7 @@ impl State {
             StayStep::RestartFrom(id, point) => self.restart_from(vm, id, point)?,
             StayStep::Change(_, run, ref change) => self.change_stay(entry, vm, run, change)?,
             StayStep::Vacated(_, run, ref host) => self.vacate(vm, run, host),
-            _ => return Err(Refusal::invalid("step", "unknown", "upgrade this host")),
+            _ => return Err(Refusal::invalid("step", "unknown", "upgrade Landfall on this host")),
         }
         Ok(Outcome::Done)
     }

@@ -53,7 +53,7 @@ impl State {
             HistoryStep::TakenIn(_, id, taken) => self.taken_in(entry, vm, *id, taken),
             HistoryStep::Stay(_, step) => self.stay_step(entry, vm, step),
             HistoryStep::Failback(_, step) => self.failback_step(entry, vm, step).map(|()| Outcome::Done),
-            _ => Err(Refusal::invalid("step", "unknown", "upgrade this host")),
+            _ => Err(Refusal::invalid("step", "unknown", "upgrade Landfall on this host")),
         }
     }
 
@@ -112,14 +112,20 @@ impl State {
     /// Makes the primary of `vm` a replica whose holder stops the VM and takes its disks in. Returns its lineage.
     fn make_own_replica(&mut self, entry: Entry, vm: VmId, rewind: &Rewind) -> Result<PromotionId, Refusal> {
         let primary = self.require_primary(vm)?.clone();
-        let (name, export) = (&primary.vm.name, format!("`landfall point export {vm} DIR --point N` writes its disks"));
+        let (name, export) =
+            (&primary.vm.name, format!("run `landfall point export {vm} DIR --point N` to export the disks"));
         let Some(lineage) = self.lineage(vm).filter(|_| !self.homes.contains(&vm)) else {
-            let message = format!("{name} is at home, and a failover here would take it off its own images");
+            let message = format!(
+                "{name} cannot be failed over at its home site, because it would stop using its original disk images"
+            );
             return Err(refused(codes::AT_HOME, message, format!("fail over at {}; or {export}", primary.to)));
         };
         if primary.sender != Some(rewind.node) {
             let node = self.node_name(rewind.node);
-            let message = format!("point {} is on {node}, but {name} is not on that host", rewind.point.sequence);
+            let message = format!(
+                "recovery point {} is stored on {node}, but {name} is on a different host",
+                rewind.point.sequence
+            );
             return Err(refused(codes::OTHER_NODE, message, format!("migrate the VM to {node}; or {export}")));
         }
         self.refuse_departing(vm)?;

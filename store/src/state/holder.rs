@@ -15,7 +15,7 @@ use crate::codes;
 
 /// What helps where a replica was assigned again since the caller looked it up.
 pub(super) const ASSIGNED_AGAIN: &str =
-    "the replica was assigned again meanwhile: check `landfall vm show VM`, then repeat the command";
+    "check the replica's current host with `landfall vm show VM`, then repeat the command";
 
 impl State {
     /// The replica of `vm`, provided that `epoch` is its current one.
@@ -24,7 +24,10 @@ impl State {
         if replica.epoch == epoch || planted::is(Bug::EpochNotCompared) {
             return Ok(replica);
         }
-        let message = format!("the replica of {} is at epoch {}, not at {epoch}", replica.vm.name, replica.epoch);
+        let message = format!(
+            "the replica of {} was reassigned in the meantime (epoch {}, expected {epoch})",
+            replica.vm.name, replica.epoch
+        );
         Err(Refusal::new(Class::Refused, Code::StaleEpoch.word(), message).field("epoch").remedy(ASSIGNED_AGAIN))
     }
 
@@ -36,7 +39,7 @@ impl State {
                 let message = format!("the replica of {} is being copied to {node} from its primary", replica.vm.name);
                 Err(Refusal::new(Class::Refused, codes::SEEDING, message)
                     .field("vm")
-                    .remedy("wait until it is complete"))
+                    .remedy("try again when the copy has finished"))
             }
         }
     }
@@ -52,18 +55,19 @@ impl State {
                 self.refuse_seeding(replica)?;
                 let name = &replica.vm.name;
                 if !replica.acknowledged {
-                    let message = format!("{name} has no recovery point yet");
+                    let message =
+                        format!("{name} has no recovery point yet; wait for its initial replication to finish");
                     return Err(Refusal::new(Class::Refused, codes::NO_POINT_YET, message).field("vm"));
                 }
                 if replica.in_sync.contains(&to) {
-                    let message = format!("{} is already in the in-sync set of {name}", self.node_name(to));
+                    let message = format!("{} already has an up-to-date replica of {name}", self.node_name(to));
                     return Err(Refusal::new(Class::Refused, codes::IN_SYNC, message).field("to"));
                 }
                 if let Some(handover) = &replica.handover {
                     let message = format!("the replica of {name} is being moved to {}", self.node_name(handover.to));
                     return Err(Refusal::new(Class::Refused, codes::HANDOVER_UNDER_WAY, message)
                         .field("vm")
-                        .remedy("wait until it is done"));
+                        .remedy("try again when the move has finished"));
                 }
                 let same = replica.joiner.filter(|joiner| joiner.member == to);
                 same.or(Some(Joiner { member: to, begun: entry.position }))
@@ -87,7 +91,7 @@ impl State {
         self.refuse_unforked(vm)?;
         if replica.copying_since(member) != Some(begun) && !planted::is(Bug::GivenUpNodeJoins) {
             let node = self.node_name(member);
-            let message = format!("{node} is not assigned to join the in-sync set of {}", replica.vm.name);
+            let message = format!("{node} is not assigned to store a copy of the replica of {}", replica.vm.name);
             return Err(Refusal::new(Class::Refused, codes::NOT_JOINING, message).field("member"));
         }
         if let Some(replica) = self.replicas.edit(&vm) {
@@ -102,7 +106,7 @@ impl State {
         let replica = self.replica_at(vm, epoch)?;
         self.refuse_seeding(replica)?;
         if member == replica.holder {
-            let message = format!("the holder of {} cannot leave the in-sync set", replica.vm.name);
+            let message = format!("the copy of {} on its active replica host cannot be dropped", replica.vm.name);
             return Err(Refusal::new(Class::Refused, codes::IS_HOLDER, message).field("member"));
         }
         if let Some(replica) = self.replicas.edit(&vm) {
@@ -145,7 +149,7 @@ impl State {
                     let message = format!("a test failover of {} is running", replica.vm.name);
                     return Err(Refusal::new(Class::Refused, codes::TEST_RUNNING, message)
                         .field("vm")
-                        .remedy("end it first: `landfall failover test VM --stop`"));
+                        .remedy("stop the test first with `landfall failover test VM --stop`"));
                 }
                 self.refuse_seeding(replica)?;
                 if to == replica.holder {
@@ -162,7 +166,7 @@ impl State {
                         let message = format!("the replica of {name} is already being moved to {node}");
                         return Err(Refusal::new(Class::Refused, codes::HANDOVER_UNDER_WAY, message)
                             .field("to")
-                            .remedy("wait until it is done"));
+                            .remedy("try again when the move has finished"));
                     }
                     None => Some(Handover { to, since: entry.at, begun: entry.position }),
                 }
@@ -186,7 +190,7 @@ impl State {
         }
         if !replica.in_sync.contains(&to) && !planted::is(Bug::InSyncSetNotConsulted) {
             let node = self.node_name(to);
-            let message = format!("{node} does not have every acknowledged byte of {}", replica.vm.name);
+            let message = format!("{node} does not have an up-to-date replica of {}", replica.vm.name);
             return Err(Refusal::new(Class::Refused, codes::NOT_IN_SYNC, message).field("to"));
         }
         let copies = self.resolved_settings().copies;
@@ -213,7 +217,10 @@ impl State {
         self.refuse_returning(vm)?;
         if replica.in_sync.contains(&to) || replica.holder == to {
             let node = self.node_name(to);
-            let message = format!("{node} already has the replica of {} and can be made its holder", replica.vm.name);
+            let message = format!(
+                "{node} already has the replica of {} and can become its replica host without a new copy",
+                replica.vm.name
+            );
             return Err(Refusal::new(Class::Refused, codes::IN_SYNC, message).field("to"));
         }
         if let Some(replica) = self.replicas.edit(&vm) {

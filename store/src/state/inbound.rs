@@ -104,8 +104,10 @@ impl State {
             return Ok(());
         }
         let message = format!("a failback has left the disks of VM {vm} at {} half written", self.named());
-        Err(Refusal::new(Class::Refused, codes::IMAGE_HALF_WRITTEN, message)
-            .remedy("`landfall site failback --in-place` completes them, once the VM is failed over to the other site and that answers"))
+        Err(Refusal::new(Class::Refused, codes::IMAGE_HALF_WRITTEN, message).remedy(
+            "when the other site is reachable and the VM is failed over to it, run `landfall site failback \
+                 --in-place` to finish writing the disks",
+        ))
     }
 
     /// Refuses what must wait while a failback works on the disks of `vm`.
@@ -117,7 +119,7 @@ impl State {
             return Ok(());
         }
         Err(Refusal::new(Class::Refused, codes::SITE_RUN, format!("a failback is writing the disks of VM {vm}"))
-            .remedy("`landfall site status` shows how far it is; `landfall site cancel` takes it back"))
+            .remedy("run `landfall site status` to see the progress, or `landfall site cancel` to cancel the failback"))
     }
 
     pub(super) fn begin_inbound(&mut self, run: &SiteRun, vm: VmId) {
@@ -204,9 +206,11 @@ impl State {
         let is_torn = |vm: &VmId| self.site.inbound.get(vm).is_some_and(|inbound| inbound.content == HomeContent::Torn);
         let other = self.site.inbound.keys().find(|other| is_torn(other) && self.fetches_rounds(**other));
         match other.filter(|_| content == HomeContent::Torn && !is_torn(&vm)) {
-            Some(other) => {
-                Err(Refusal::new(Class::Unreachable, codes::SITE_RUN, format!("it waits until VM {other} is written")))
-            }
+            Some(other) => Err(Refusal::new(
+                Class::Unreachable,
+                codes::SITE_RUN,
+                format!("waiting for the failback to finish writing the disks of VM {other}"),
+            )),
             None => Ok(()),
         }
     }

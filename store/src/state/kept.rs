@@ -92,7 +92,10 @@ impl State {
     ) -> Result<(), Refusal> {
         let replica = self.require_replica(vm)?;
         if replica.epoch != epoch {
-            let message = format!("the replica of {} is at epoch {}, not at {epoch}", replica.vm.name, replica.epoch);
+            let message = format!(
+                "the replica of {} was reassigned in the meantime (epoch {}, expected {epoch})",
+                replica.vm.name, replica.epoch
+            );
             return Err(Refusal::new(Class::Refused, codes::STALE_EPOCH, message).field("epoch"));
         }
         let kept = KeptPoint { root: point.root, at: entry.at, vm: replica.vm.clone() };

@@ -26,9 +26,10 @@ pub fn check_room_for_label(vm: VmId, labels: &[Label], undoes: bool) -> Result<
         _ => return Ok(()),
     };
     let oldest = first.map_or(0, |label| label.point.sequence);
-    let message = format!("the VM has {count} labelled points already; the oldest is point {oldest}");
+    let message = format!("the VM has reached the limit of {count} labelled points; the oldest is point {oldest}");
     Err(Refusal::new(Class::Refused, codes::TOO_MANY_LABELS, message).remedy(format!(
-        "`landfall point list {vm}` shows them; remove one at the replica's site: `landfall point remove {vm} --point N`"
+        "list them with `landfall point list {vm}`, then remove one at the replica site with `landfall point \
+         remove {vm} --point N`"
     )))
 }
 
@@ -63,7 +64,11 @@ impl State {
         let until = labels.iter().filter(|old| is_same(old)).map(|old| old.until).fold(label.until, Ord::max);
         labels.retain(|old| !is_same(old));
         if is_reserved(label) {
-            return Err(Refusal::invalid("label", &label.text, "choose another text; restores use this one"));
+            return Err(Refusal::invalid(
+                "label",
+                &label.text,
+                "choose a different label; this one is reserved for restores",
+            ));
         }
         check_room_for_label(vm, &labels, label.undoes)?;
         labels.push(Label { until, ..label.clone() });

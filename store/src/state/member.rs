@@ -31,7 +31,12 @@ impl State {
     /// The member `id`, or a refusal.
     pub(super) fn require_member(&self, id: MemberId) -> Result<&Member, Refusal> {
         self.members.get(&id).ok_or_else(|| {
-            Refusal::new(Class::Refused, codes::NOT_A_MEMBER, format!("member {id} no longer exists")).field("member")
+            Refusal::new(
+                Class::Refused,
+                codes::NOT_A_MEMBER,
+                format!("the host with member ID {id} is no longer part of this site"),
+            )
+            .field("member")
         })
     }
 
@@ -39,7 +44,7 @@ impl State {
     pub(super) fn require_host(&self, id: MemberId) -> Result<&Member, Refusal> {
         let member = self.require_member(id)?;
         if member.witness {
-            let message = format!("{} is a witness, which runs no VM and no replica", member.node);
+            let message = format!("{} is a witness (it only votes) and cannot host VMs or replicas", member.node);
             return Err(Refusal::new(Class::Refused, codes::WITNESS, message).field("node"));
         }
         Ok(member)
@@ -50,9 +55,10 @@ impl State {
         let member = self.require_host(id)?;
         if self.drained.contains(&id) {
             let message = format!("{} is drained and takes no new replicas", member.node);
-            return Err(Refusal::new(Class::Refused, codes::DRAINED, message)
-                .field("node")
-                .remedy(format!("choose another host, or end the drain: `landfall node restore {}`", member.node)));
+            return Err(Refusal::new(Class::Refused, codes::DRAINED, message).field("node").remedy(format!(
+                "choose another host, or run `landfall node restore {}` to put this one back in service",
+                member.node
+            )));
         }
         Ok(member)
     }
@@ -77,17 +83,18 @@ impl State {
         self.check_announced(newcomer.control, newcomer.data)?;
         let used = kept.used_by.is_some() && !planted::is(Bug::TokenTakesSecondKey);
         let TicketKind::Join { witness, replaces } = kept.kind.clone() else {
-            return Err(Refusal::new(Class::Refused, codes::UNKNOWN_TICKET, "this token admits no host").field("token"));
+            return Err(Refusal::new(Class::Refused, codes::UNKNOWN_TICKET, "this token cannot be used to add a host")
+                .field("token"));
         };
         let admitted = self.members.values().find(|member| member.key == newcomer.key).cloned();
         if let Some(member) = admitted {
             return self.join_again(entry, ticket, witness, &member, newcomer);
         }
         if used {
-            let message = "this token admitted a host that has been removed since";
+            let message = "this token was already used by a host that has since been removed";
             return Err(Refusal::new(Class::Refused, codes::TICKET_USED, message)
                 .field("token")
-                .remedy("make a new one with `landfall token create`"));
+                .remedy("create a new token with `landfall token create`"));
         }
         let replaced = self.replaced(replaces.as_ref(), newcomer)?;
         let taken = |member: &Member| member.fqdn == *newcomer.fqdn && Some(member.id) != replaced;
@@ -95,7 +102,7 @@ impl State {
             let message = format!("the name {} already belongs to {}", newcomer.fqdn, other.node);
             return Err(Refusal::new(Class::Refused, codes::NAME_TAKEN, message)
                 .field("fqdn")
-                .remedy("set another `fqdn` in this host's file"));
+                .remedy("set a different `fqdn` in this host's configuration file"));
         }
         match replaced {
             Some(old) => {
@@ -138,8 +145,8 @@ impl State {
         if member.witness != witness || member.node != *newcomer.node || member.fqdn != *newcomer.fqdn {
             let message = format!("the key of {} already belongs to {}", newcomer.node, member.node);
             return Err(Refusal::new(Class::Refused, codes::KEY_IN_USE, message).field("key").remedy(
-                "each host needs a key of its own: move node.key out of this host's data_dir, start its agent \
-                     again, then join",
+                "each host needs its own key; move node.key out of this host's data_dir, restart the agent, then \
+                 join again",
             ));
         }
         self.readdress(entry, member.id, (newcomer.control, newcomer.data), &member.outside.0)?;
@@ -155,13 +162,13 @@ impl State {
                 let message = format!("this token is for host {name}, not for {}", newcomer.node);
                 Err(Refusal::new(Class::Refused, codes::TICKET_FOR_OTHER_NODE, message)
                     .field("node")
-                    .remedy("make another one with `landfall token create`"))
+                    .remedy("create a new token with `landfall token create`"))
             }
             Some(_) => Ok(namesake),
             None if namesake.is_some() => {
-                let message = format!("another member is already called {}", newcomer.node);
+                let message = format!("the site already has a host named {}", newcomer.node);
                 let remedy = format!(
-                    "give this host another name; if it replaces that member, use a token of `landfall token create \
+                    "rename this host; or, to replace the existing host, use a token from `landfall token create \
                      --replaces {}`",
                     newcomer.node
                 );
@@ -205,9 +212,13 @@ impl State {
         if self.claim.is_none_or(|claim| claim.member != id) {
             return Ok(());
         }
-        Err(Refusal::new(Class::Refused, codes::IS_OWNER, format!("{} owns the CAP", self.node_name(id)))
-            .field("node")
-            .remedy("run `landfall broker move HOST` first"))
+        Err(Refusal::new(
+            Class::Refused,
+            codes::IS_OWNER,
+            format!("{} is the site's current leader", self.node_name(id)),
+        )
+        .field("node")
+        .remedy("run `landfall broker move HOST` first to make another host the leader"))
     }
 
     /// Refuses to take a member away with the only copy of something, or the last that can own the CAP.
@@ -219,7 +230,7 @@ impl State {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::LAST_NODE,
-                format!("{name} is the only host that can own the CAP"),
+                format!("{name} cannot be removed, because no other host can lead the site"),
             )
             .field("node")
             .remedy("add another host first"));
@@ -230,15 +241,16 @@ impl State {
         if let Some(replica) = self.replicas.values().find(only_copy) {
             let message = format!("{name} has the only copy of the replica of {}", replica.vm.name);
             return Err(Refusal::new(Class::Refused, codes::ONLY_COPY, message).field("node").remedy(format!(
-                "run `landfall vm move {} --to HOST` first; if {name} is gone for good, wait until the primary has \
-                 sent the replica to another host (setting rehome_without_copy_after), then remove it",
+                "run `landfall vm move {} --to HOST` first; if {name} is permanently lost, wait until the \
+                 replica is rebuilt on another host (setting rehome_without_copy_after), then repeat this command",
                 replica.vm.id
             )));
         }
         if let Some(vm) = self.runs_promotion(id) {
             let message = format!("VM {vm} is failed over to {name}");
             return Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("node").remedy(format!(
-                "`landfall failover status {vm}` names the next step; repeat this command once the VM has left {name}"
+                "run `landfall failover status {vm}` to see the next step, and repeat this command once the VM \
+                 has left {name}"
             )));
         }
         Ok(())

@@ -246,8 +246,12 @@ impl State {
             return Ok(());
         }
         let text = |term: Option<Term>| term.map_or("none".to_owned(), |term| term.to_string());
-        let message = format!("proposed under term {}, the current one is {}", text(proposal.term), text(current));
-        Err(Refusal::new(Class::Failed, Code::StaleTerm.word(), message).field("term").remedy("ask the present owner"))
+        let message = format!(
+            "the site's leader changed during the request (from term {} to {})",
+            text(proposal.term),
+            text(current)
+        );
+        Err(Refusal::new(Class::Failed, Code::StaleTerm.word(), message).field("term").remedy("try again"))
     }
 
     fn run(&mut self, entry: Entry, command: &Command) -> Answer {
@@ -381,7 +385,7 @@ impl State {
         if count < limit || planted::is(Bug::TableUnbounded) {
             return Ok(());
         }
-        let message = format!("there are {count} {what}, the most that a site keeps");
+        let message = format!("the site has reached its limit, with {count} {what}");
         Err(Refusal::new(Class::Failed, codes::TOO_MANY, message).remedy(format!("remove {what} that are not needed")))
     }
 }

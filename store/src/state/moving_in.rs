@@ -31,7 +31,7 @@ impl State {
 
     pub(super) fn move_in(&mut self, entry: Entry, vm: VmId, point: PointName) -> Answer {
         let Some(id) = self.moves_in_as(vm) else {
-            let message = format!("no run waits for VM {vm} to move into its own images");
+            let message = format!("no failback is waiting to move VM {vm} back to its original disk images");
             return Err(Refusal::new(Class::Refused, codes::RUN_MOVED_ON, message).remedy("see `landfall site status`"));
         };
         if self.is_recovered(vm) {

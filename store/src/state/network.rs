@@ -36,7 +36,7 @@ impl State {
             let message = format!("VM {vm} is not replicated, so it has no failover addresses");
             Refusal::new(Class::Refused, codes::NOT_REPLICATED, message)
                 .field("vm")
-                .remedy("enable its replication first: `landfall vm enable`, at the primary's site")
+                .remedy("first enable its replication with `landfall vm enable` at the primary site")
         })
     }
 
@@ -51,15 +51,16 @@ impl State {
         if found.kind == AdapterKind::Legacy {
             let message =
                 format!("adapter {} of {} is a legacy adapter, which cannot be given addresses", found.name, spec.name);
-            return Err(Refusal::new(Class::Refused, codes::LEGACY_ADAPTER, message)
-                .field("adapter")
-                .remedy("make it a synthetic one at the primary, or configure the addresses within the guest"));
+            return Err(Refusal::new(Class::Refused, codes::LEGACY_ADAPTER, message).field("adapter").remedy(
+                "change it to a synthetic adapter at the primary site, or configure the addresses inside the \
+                     guest",
+            ));
         }
         if given.is_empty() {
             let message = format!("no address is given for adapter {}", found.name);
             return Err(Refusal::new(Class::Usage, codes::NO_ADDRESS, message)
                 .field("ipv4")
-                .remedy("give --ipv4 or --ipv6; `landfall network clear` removes addresses"));
+                .remedy("specify --ipv4 or --ipv6; to remove addresses, run `landfall network clear`"));
         }
         given.check().map_err(|fault| {
             fault.refusal(match fault.list {
@@ -77,8 +78,8 @@ impl State {
             if let Some(address) = given.addresses.iter().find(same) {
                 let family = address.family().to_string();
                 let remedy = format!(
-                    "adapter {other} of the VM has it: run `landfall network clear` for that one first, or give \
-                     another address"
+                    "the VM's adapter {other} already uses this address; choose another, or run `landfall \
+                     network clear` for that adapter first"
                 );
                 return Err(Refusal::invalid(&family, &address.to_string(), &remedy));
             }
@@ -135,7 +136,10 @@ impl State {
     pub(super) fn retain_definition(&mut self, vm: VmId, definition: &HomeDefinition) -> Answer {
         let bytes = definition.xml.len();
         if bytes > HOME_DEFINITION_MAX {
-            let message = format!("the definition of VM {vm} has {bytes} bytes; a site keeps {HOME_DEFINITION_MAX}");
+            let message = format!(
+                "the XML definition of VM {vm} is too large to save ({bytes} bytes; the limit is \
+                 {HOME_DEFINITION_MAX})"
+            );
             return Err(Refusal::new(Class::Refused, codes::TOO_LARGE, message).field("definition"));
         }
         if self.homes.contains(&vm) {
@@ -171,19 +175,19 @@ impl State {
     fn add_network_rule(&mut self, rule: &NetworkRule) -> Answer {
         let NetworkRule { peer, from, to } = rule;
         if !self.peers.contains(peer) {
-            let remedy = "`landfall peer list` shows the sites that this one is paired with";
+            let remedy = "run `landfall peer list` to see the paired sites";
             return Err(Refusal::not_found("peer", peer.as_str()).remedy(remedy));
         }
         if from.family() != to.family() || from.length() != to.length() {
             let remedy =
-                format!("give an {} subnet with a mask of {} bits, as {from} has", from.family(), from.length());
+                format!("specify an {} subnet with a mask of {} bits, to match {from}", from.family(), from.length());
             return Err(Refusal::invalid("to", &to.to_string(), &remedy));
         }
         if let Some(taken) = self.network_rules.get(&(peer.clone(), *from)) {
             let message = format!("{from} of {peer} already has a rule, which maps it to {taken}");
             return Err(Refusal::new(Class::Refused, codes::RULE_EXISTS, message)
                 .field("from")
-                .remedy(format!("remove it first: `landfall network map remove {from} --peer {peer}`")));
+                .remedy(format!("first remove that rule with `landfall network map remove {from} --peer {peer}`")));
         }
         let overlaps = |((of, _), target): &(&(Fqdn, Subnet), &Subnet)| of == peer && target.overlaps(to);
         if let Some(((_, other), target)) = self.network_rules.iter().find(overlaps) {
@@ -191,9 +195,9 @@ impl State {
                 format!("{to} overlaps {target}, to which {other} is mapped: two VMs could get the same address");
             return Err(Refusal::new(Class::Refused, codes::RULES_OVERLAP, message)
                 .field("to")
-                .remedy("give a subnet to which no other rule of this peer maps"));
+                .remedy("choose a target subnet that no other rule for this site uses"));
         }
-        Self::room(self.network_rules.len(), limits::NETWORK_RULES, "rules of subnets")?;
+        Self::room(self.network_rules.len(), limits::NETWORK_RULES, "subnet mapping rules")?;
         self.network_rules.put((peer.clone(), *from), *to);
         Ok(Outcome::Done)
     }
@@ -249,7 +253,7 @@ impl State {
     fn remove_network_rule(&mut self, peer: &Fqdn, from: Subnet) -> Answer {
         self.site.rule_servers.take(&(peer.clone(), from));
         if self.network_rules.take(&(peer.clone(), from)).is_none() {
-            let remedy = "`landfall network map list` shows the rules; give FROM exactly as it is listed";
+            let remedy = "run `landfall network map list`, and specify FROM exactly as it is listed";
             return Err(Refusal::not_found("rule", &format!("{from} of {peer}")).field("from").remedy(remedy));
         }
         Ok(Outcome::Done)

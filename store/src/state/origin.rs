@@ -36,7 +36,7 @@ pub(super) struct Origin {
 fn not_here(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NOT_HERE, format!("VM {vm} does not run at this site"))
         .field("vm")
-        .remedy("`landfall site status` shows where it runs")
+        .remedy("run `landfall site status` to see where the VM is running")
 }
 
 impl State {
@@ -323,9 +323,10 @@ impl State {
             self.may_start(vm, id)?;
             if let Some(to) = self.third_destination(vm).filter(|to| self.peers.contains(*to)) {
                 let message =
-                    format!("the first copy of VM {vm} is on its way to {to}, and its recovery points would end");
+                    format!("adopting VM {vm} during its initial replication to {to} would stop its recovery points");
                 return Err(Refusal::new(Class::Refused, codes::REVERSING, message).field("vm").remedy(format!(
-                    "repeat this once `landfall status` shows the VM as sent; if that site is lost too, first run `landfall peer remove {to}`"
+                    "repeat this command once `landfall status` shows that the transfer has finished; if that \
+                     site is also lost, first run `landfall peer remove {to}`"
                 )));
             }
             self.refuse_detaching()?;

@@ -74,16 +74,18 @@ impl State {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::OLD_COPY_OVERWRITTEN,
-                format!("a failback has discarded the old copy of VM {vm}"),
+                format!("a failback discarded the old copy of VM {vm} (its disks from before the failover)"),
             )
             .field("vm")
-            .remedy("`landfall site failback` brings the VM home as it is now"));
+            .remedy("run `landfall site failback` to return the VM to its home site with its current data"));
         }
-        let message =
-            format!("a failback has overwritten the old copy of VM {vm}; branch {branch} here keeps what that held");
+        let message = format!(
+            "a failback overwrote the old copy of VM {vm} at its home site; the previous disks are saved \
+                 here as branch {branch}"
+        );
         Err(Refusal::new(Class::Refused, codes::OLD_COPY_OVERWRITTEN, message).field("vm").remedy(format!(
-            "`landfall site failback` brings the VM home as it is now; `landfall point export {vm} DIR --branch {branch}` \
-             writes the old disks"
+            "run `landfall site failback` to fail back with the current data, or `landfall point export {vm} DIR \
+             --branch {branch}` to export the old disks"
         )))
     }
 
@@ -106,7 +108,7 @@ impl State {
                 self.site.overwritten.put(vm, branch);
             }
             FailbackStep::Home(host, ref step) => self.home_step(entry, vm, host, step)?,
-            _ => return Err(Refusal::invalid("step", "unknown", "upgrade this host")),
+            _ => return Err(Refusal::invalid("step", "unknown", "upgrade Landfall on this host")),
         }
         Ok(())
     }

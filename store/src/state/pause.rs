@@ -18,15 +18,15 @@ const START_PAST_MS: u64 = 60 * 1000;
 pub fn check_start(now: UnixMillis, starts_at: Option<UnixMillis>) -> Result<(), Refusal> {
     let Some(starts_at) = starts_at else { return Ok(()) };
     let wrong = |why: &str| {
-        Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("start_at: the first copy cannot begin {why}"))
+        Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("start_at: initial replication cannot start {why}"))
             .field("start_at")
-            .remedy("give a time within the next seven days, or none to begin immediately")
+            .remedy("specify a time within the next seven days, or omit it to start immediately")
     };
     if starts_at.0.saturating_add(START_PAST_MS) < now.0 {
         return Err(wrong("in the past"));
     }
     if starts_at.0 > now.0.saturating_add(START_MOST_MS) {
-        return Err(wrong("in more than seven days"));
+        return Err(wrong("more than seven days from now"));
     }
     Ok(())
 }

@@ -44,20 +44,19 @@ impl State {
             return Err(Refusal::invalid("ca", &format!("{} bytes", peer.ca.len()), "give a certificate in DER"));
         }
         if self.found.as_ref().is_some_and(|own| own.cap == *cap || own.ca == peer.ca) {
-            let message = format!("{cap} is this site itself");
+            let message = format!("{cap} is this site, and a site cannot be paired with itself");
             return Err(Refusal::new(Class::Refused, codes::SAME_CLUSTER, message).field("peer"));
         }
         if let Some(other) = self.peers.values().find(|other| other.ca == peer.ca && other.list.cap != *cap) {
-            let message = format!("the CA of {cap} is pinned to {}", other.list.cap);
+            let message = format!("the CA of {cap} is already registered for the paired site {}", other.list.cap);
             return Err(Refusal::new(Class::Refused, codes::CA_IN_USE, message)
                 .field("ca")
                 .remedy(format!("if that site has a new name, run `landfall peer remove {}` first", other.list.cap)));
         }
         if self.peers.get(cap).is_some_and(|known| known.ca != peer.ca) {
-            let message = format!("{cap} is pinned to another CA");
+            let message = format!("{cap} is already paired, but with a different CA certificate");
             return Err(Refusal::new(Class::Refused, codes::CAP_IN_USE, message).field("peer").remedy(format!(
-                "if that site was founded again, run `landfall peer remove {cap}` at the site that it is paired \
-                 with"
+                "if {cap} was reinitialized, run `landfall peer remove {cap}` at the other site, then pair again"
             )));
         }
         let mut kept = Peer { confirmed_at: entry.at, line: self.paired_line(entry, peer)?, ..peer.clone() };
@@ -100,7 +99,7 @@ impl State {
     /// Forgets a peer and stops what is replicated from and to it.
     pub(super) fn unpair(&mut self, cap: &Fqdn) -> Answer {
         let Some(peer) = self.peers.take(cap) else {
-            let remedy = "`landfall peer list` shows the sites that this one is paired with";
+            let remedy = "run `landfall peer list` to see the paired sites";
             return Err(Refusal::not_found("peer", cap.as_str()).remedy(remedy));
         };
         self.retain_ca_of(&peer);

@@ -40,21 +40,22 @@ impl State {
         check_points(recovery_points)?;
         check_start(entry.at, starts_at)?;
         if self.cap() == Some(to) {
-            let message = format!("{to} is this site itself");
+            let message = format!("{to} is this site; choose a paired site as the replication target");
             return Err(Refusal::new(Class::Refused, codes::SAME_CLUSTER, message).field("to"));
         }
         if !self.peers.contains(to) {
             let message = format!("{to} is not paired with this site");
-            return Err(Refusal::new(Class::Refused, codes::UNKNOWN_PEER, message)
-                .field("to")
-                .remedy("pair the sites: `landfall peer invite` on one, `landfall peer accept CODE` on the other"));
+            return Err(Refusal::new(Class::Refused, codes::UNKNOWN_PEER, message).field("to").remedy(
+                "to pair the sites, run `landfall peer invite` at one and `landfall peer accept CODE` at the \
+                     other",
+            ));
         }
         if self.replicas.contains(&vm.id) {
             let message = format!("{} is a replica at this site", vm.name);
             return Err(Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, message).field("vm").remedy(
-                "if it runs here since a failover, run `landfall failover complete VM`, then `landfall failover \
-                 reverse VM`; otherwise bring it here first, by `landfall failover planned VM` at the primary's \
-                 site or by a migration",
+                "if the VM was failed over to this site, run `landfall failover complete VM`, then `landfall \
+                 failover reverse VM`; otherwise first migrate it here, or run `landfall failover planned VM` at \
+                 the primary site",
             ));
         }
         if let Some(primary) = self.primaries.get(&vm.id)
@@ -62,7 +63,7 @@ impl State {
         {
             let message = format!("{} already replicates to {}", vm.name, primary.to);
             return Err(Refusal::new(Class::Refused, codes::ALREADY_ENABLED, message).field("to").remedy(format!(
-                "run `landfall vm disable {}` first; that also ends its recovery points there",
+                "run `landfall vm disable {}` first; the VM then also loses its recovery points at that site",
                 vm.name
             )));
         }
@@ -208,11 +209,11 @@ impl State {
             return Ok(Outcome::SenderEpoch(primary.sender_epoch));
         }
         if primary.sender_epoch != epoch {
-            let message =
-                format!("the sender of {} is at epoch {}, not at {epoch}", primary.vm.name, primary.sender_epoch);
-            return Err(Refusal::new(Class::Refused, codes::STALE_EPOCH, message)
-                .field("epoch")
-                .remedy("the sender has changed meanwhile: try again"));
+            let message = format!(
+                "the host that replicates {} changed in the meantime (epoch {}, expected {epoch})",
+                primary.vm.name, primary.sender_epoch
+            );
+            return Err(Refusal::new(Class::Refused, codes::STALE_EPOCH, message).field("epoch").remedy("try again"));
         }
         let free = primary.sender.is_none() || down || planted::is(Bug::SenderTakenFromLiveNode);
         self.site.gone.take(&vm);

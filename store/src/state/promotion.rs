@@ -19,13 +19,13 @@ use super::{Entry, State};
 use crate::{codes, limits};
 
 /// What helps where a replica is moved or filled again: its primary, or the node that had it.
-pub const FILLED_BY: &str = "wait until it is complete; if its primary is gone, start the host that held the replica \
-                             before: it takes the replica back, with its recovery points";
+pub const FILLED_BY: &str = "wait for the copy to finish; if the primary site is lost, start the previous replica host, which then takes \
+     over the replica with its recovery points";
 
 /// What is to be done about a VM that is failed over: taking the failover back costs what the VM wrote since.
-pub const KEEP_OR_CANCEL: &str = "at the site where the VM runs: `landfall site failback VM` brings it home with what \
-                                  it wrote, and `landfall site adopt` keeps it there for good; to stop it and set \
-                                  aside what it wrote, run `landfall failover cancel VM`";
+pub const KEEP_OR_CANCEL: &str = "at the site where the VM runs, run `landfall site failback VM` to fail back with its changes, `landfall \
+     site adopt` to keep it there permanently, or `landfall failover cancel VM` to stop it and set its changes \
+     aside";
 
 /// What a promotion is made of.
 #[derive(Clone, Copy)]
@@ -129,11 +129,12 @@ impl State {
             Some(_) => Err(Refusal::new(
                 Class::Refused,
                 codes::FAILING_OVER,
-                format!("VM {vm} has a planned failover"),
+                format!("VM {vm} is in a planned failover"),
             )
             .field("vm")
             .remedy(format!(
-                "`landfall failover status {vm}` shows how far it is; `landfall failover cancel {vm}` takes it back"
+                "run `landfall failover status {vm}` to see the progress, or `landfall failover cancel {vm}` to \
+                 cancel the failover"
             ))),
         }
     }
@@ -145,18 +146,33 @@ impl State {
         let refuse =
             |code, why: String, remedy: &str| Err(Refusal::new(Class::Refused, code, why).field("vm").remedy(remedy));
         if replica.epoch != epoch {
-            let why = format!("the replica of {name} is at epoch {}, not at {epoch}", replica.epoch);
+            let why = format!(
+                "the replica of {name} was reassigned in the meantime (epoch {}, expected {epoch})",
+                replica.epoch
+            );
             return refuse(codes::STALE_EPOCH, why, ASSIGNED_AGAIN);
         }
         if !replica.acknowledged {
-            let why = format!("the replica of {name} has no complete point yet");
-            return refuse(codes::NO_POINT, why, "wait for the first copy: `landfall vm show VM` shows how far it is");
+            let why = format!("the replica of {name} has no complete recovery point yet");
+            return refuse(
+                codes::NO_POINT,
+                why,
+                "wait for the initial replication to finish; run `landfall vm show VM` to see the progress",
+            );
         }
         if replica.seeding.is_some() {
-            return refuse(codes::SEEDING, format!("the replica of {name} is being copied again"), FILLED_BY);
+            return refuse(
+                codes::SEEDING,
+                format!("the replica of {name} is being rebuilt from the primary site"),
+                FILLED_BY,
+            );
         }
         if replica.handover.is_some() {
-            return refuse(codes::MOVING, format!("the replica of {name} is being moved"), "wait until it has moved");
+            return refuse(
+                codes::MOVING,
+                format!("the replica of {name} is being moved to another host"),
+                "try again when the move has finished",
+            );
         }
         Ok(replica)
     }
@@ -181,7 +197,7 @@ impl State {
         }
         Err(Refusal::new(Class::Refused, codes::TEST_RUNNING, format!("a test failover of VM {vm} is already running"))
             .field("vm")
-            .remedy("end it first: `landfall failover test VM --stop`"))
+            .remedy("stop the test first with `landfall failover test VM --stop`"))
     }
 
     fn end_test(&mut self, vm: VmId, id: PromotionId) -> Answer {
@@ -230,7 +246,7 @@ impl State {
         self.promotions.get(&vm).filter(|promotion| promotion.id == id).ok_or_else(|| {
             Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no failover {id} of VM {vm}"))
                 .field("vm")
-                .remedy(format!("`landfall failover status {vm}` shows its failover"))
+                .remedy(format!("run `landfall failover status {vm}` to see the VM's current failover"))
         })
     }
 
@@ -247,7 +263,7 @@ impl State {
             PromotionState::Withdrawing | PromotionState::Abandoning => Err(Refusal::new(
                 Class::Refused,
                 codes::WITHDRAWN,
-                format!("the failover of VM {vm} is being taken back"),
+                format!("the failover of VM {vm} is being cancelled"),
             )),
         }
     }
@@ -275,18 +291,18 @@ impl State {
             )
             .field("vm")
             .remedy(
-                "wait until that is done; then `landfall failover planned VM` where it runs brings it \
-                             back",
+                "wait for the reversal to finish; then, to move the VM back, run `landfall failover planned VM` \
+                 at the site where it is running",
             )),
             PromotionState::Completed => Err(Refusal::new(
                 Class::Refused,
                 codes::COMPLETED,
-                format!("the failover of VM {vm} is complete: its other points are gone"),
+                format!("the failover of VM {vm} is complete and can no longer be cancelled"),
             )
             .field("vm")
             .remedy(
-                "to bring the VM back, run `landfall failover reverse VM`, then `landfall failover planned VM`, both \
-                 where it runs",
+                "to move the VM back, run `landfall failover reverse VM`, then `landfall failover planned VM`, \
+                 both at the site where it is running",
             )),
         }
     }
@@ -296,7 +312,7 @@ impl State {
             return Ok(Outcome::Done);
         };
         if !promotion.state.is_over() {
-            let message = format!("the failover of VM {vm} is not being taken back");
+            let message = format!("the failover of VM {vm} is not being cancelled");
             return Err(Refusal::new(Class::Refused, codes::NOT_WITHDRAWING, message).field("vm"));
         }
         self.drop_promotion(vm);
@@ -325,13 +341,13 @@ impl State {
         let primary = self.primaries.get(&vm).ok_or_else(|| {
             Refusal::not_found("replicated vm", &vm.to_string())
                 .field("vm")
-                .remedy("enable its replication first: `landfall vm enable VM --to CAP`")
+                .remedy("first enable its replication with `landfall vm enable VM --to CAP`")
         })?;
         if !self.vm(vm).is_sent() || self.site.inbound.contains(&vm) {
             let message = format!("{} is not being replicated now", primary.vm.name);
             return Err(Refusal::new(Class::Refused, codes::NOT_REPLICATING, message)
                 .field("vm")
-                .remedy(format!("`landfall vm show {vm}` shows why")));
+                .remedy(format!("run `landfall vm show {vm}` to see why")));
         }
         let state = DepartureState::Preparing;
         self.departures.put(vm, Departure { id, order: entry.position, state, started_at: entry.at });
@@ -342,7 +358,7 @@ impl State {
         self.departures.get(&vm).filter(|departure| departure.id == id).ok_or_else(|| {
             Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no planned failover {id} of VM {vm}"))
                 .field("vm")
-                .remedy(format!("`landfall failover status {vm}` shows its failover"))
+                .remedy(format!("run `landfall failover status {vm}` to see the VM's current failover"))
         })
     }
 
@@ -373,12 +389,12 @@ impl State {
             DepartureState::Departed(_) => Err(Refusal::new(
                 Class::Refused,
                 codes::DEPARTED,
-                format!("the other site has taken VM {vm} over"),
+                format!("the other site has already taken over VM {vm}"),
             )
             .field("vm")
             .remedy(
-                "at that site: to bring the VM back with all that it wrote, run `landfall failover reverse VM`, \
-                 then `landfall failover planned VM`; to set aside what it wrote, run `landfall failover cancel VM`",
+                "at that site: to move the VM back with all its changes, run `landfall failover reverse VM`, \
+                 then `landfall failover planned VM`; to set its changes aside, run `landfall failover cancel VM`",
             )),
         }
     }
@@ -386,10 +402,12 @@ impl State {
     fn departed(&mut self, vm: VmId, id: PromotionId) -> Answer {
         match self.require_departure(vm, id)?.state.released() {
             Some(point) => self.set_departure(vm, DepartureState::Departed(point)),
-            None => {
-                Err(Refusal::new(Class::Refused, codes::NOT_RELEASED, format!("VM {vm} was not handed over"))
-                    .field("vm"))
-            }
+            None => Err(Refusal::new(
+                Class::Refused,
+                codes::NOT_RELEASED,
+                format!("VM {vm} was not handed over to the other site"),
+            )
+            .field("vm")),
         }
     }
 
@@ -433,7 +451,7 @@ impl State {
         if self.hand_off_floors.contains(&(vm, from.clone())) {
             return Ok(());
         }
-        Self::room(self.hand_off_floors.len(), limits::HAND_OFF_FLOORS, "answered hand-overs")
+        Self::room(self.hand_off_floors.len(), limits::HAND_OFF_FLOORS, "records of planned failovers")
     }
 
     /// Whether a promotion runs at `member`, which is then not removed.

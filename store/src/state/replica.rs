@@ -88,8 +88,8 @@ impl State {
             replica.vm.name, replica.trust_group, permit.trust_group
         );
         Err(Refusal::new(Class::Refused, Code::WrongTrustGroup.word(), message).field("trust_group").remedy(format!(
-            "the replica belongs to {}: if the VM of {primary} is another one, give it a UUID of its own; if it has moved \
-             there, run `landfall vm disable {}` at {} first",
+            "the replica belongs to {}; if the VM at {primary} is a different VM, give it a new UUID; if it is \
+             the same VM, run `landfall vm disable {}` at {} first",
             replica.primary, replica.vm.id, replica.primary
         )))
     }
@@ -103,14 +103,14 @@ impl State {
         Self::check_trust(replica, primary, &self.permit(primary)?)?;
         // Read at the asking cluster, whose version may be older than this one.
         let (here, owner) = (self.named(), &replica.primary);
-        let message = format!("{here} keeps the replica of a VM with this UUID for {owner}: {}", replica.vm.name);
+        let message = format!("{here} already has a replica with this UUID from {owner}: {}", replica.vm.name);
         let knows = self.peers.get(primary).is_some_and(|peer| peer.list.level.0 >= feature::FIXED_PRIMARY);
         let moved = match knows {
-            true => "add `--take-over`: the replica and its recovery points stay".to_owned(),
+            true => "add `--take-over` to reuse the replica and its recovery points".to_owned(),
             false => format!("run `landfall vm disable {vm}` there first, or at {here} if {owner} is gone"),
         };
         Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message).field("vm").remedy(format!(
-            "if it is another VM, give the one at {primary} a UUID of its own; if it has moved from {owner}, {moved}"
+            "if the VM at {primary} is a different VM, give it a new UUID; if it was moved from {owner}, {moved}"
         )))
     }
 
@@ -130,15 +130,15 @@ impl State {
         // The refusals are read at the primary's cluster.
         let here = self.named();
         if self.primaries.contains(&id) {
-            let message = format!("{} is a primary of {here}", request.vm.name);
+            let message = format!("{here} is already the primary site of {}", request.vm.name);
             return Err(Refusal::new(Class::Refused, codes::IS_PRIMARY_HERE, message).field("vm").remedy(format!(
-                "if it was failed over, run `landfall failover complete {id}`, then `landfall failover reverse \
-                     {id}`, both where it runs; otherwise run `landfall vm disable {id}` at {here} first"
+                "if the VM was failed over, run `landfall failover complete {id}`, then `landfall failover \
+                 reverse {id}`, where it runs; otherwise run `landfall vm disable {id}` at {here} first"
             )));
         }
         self.refuse_promoted(id)?;
         if self.is_detached(id) {
-            let message = format!("{} belongs to {here} since a failover", request.vm.name);
+            let message = format!("{} was failed over and now belongs to {here}", request.vm.name);
             return Err(Refusal::new(Class::Refused, codes::OWN_VM, message).field("vm").remedy(format!(
                 "to replicate it in the other direction, run `landfall vm enable {id} --to {}` at {here}",
                 request.primary
@@ -183,10 +183,14 @@ impl State {
         Self::check_trust(replica, request.primary, &permit)?;
         let kept = replica.recovery_points;
         if replica.primary != *request.primary && request.recovery_points < kept {
-            let message = format!("the replica of {} keeps {kept} older recovery points", replica.vm.name);
+            let message = format!(
+                "the replica of {} keeps {kept} older recovery points, more than you requested",
+                replica.vm.name
+            );
             return Err(Refusal::new(Class::Refused, codes::FEWER_POINTS, message).field("recovery_points").remedy(
                 format!(
-                    "add `--recovery-points {kept}` so that they stay; `landfall vm set` can reduce them afterwards"
+                    "add `--recovery-points {kept}` to keep them; you can lower the number later with `landfall \
+                     vm set`"
                 ),
             ));
         }

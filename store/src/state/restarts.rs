@@ -77,20 +77,21 @@ impl State {
         if (to != promotion.holder || may_stay) && (replica.in_sync.contains(&to) || !is_planned) {
             return Ok(());
         }
-        let message = format!("{} has no second copy of {}", self.node_name(to), replica.vm.name);
+        let message = format!("{} has no up-to-date second copy of {}", self.node_name(to), replica.vm.name);
         Err(Refusal::new(Class::Refused, codes::NOT_IN_SYNC, message)
             .field("to")
-            .remedy(format!("`landfall vm show {vm}` shows the hosts that have one")))
+            .remedy(format!("run `landfall vm show {vm}` to see which hosts have a copy")))
     }
 
     pub(super) fn plan_restart(&mut self, vm: VmId, id: PromotionId, to: MemberId) -> Result<(), Refusal> {
         self.check_restart(vm, to, true)?;
         self.refuse_tested(vm)?;
         if self.site.run_of(vm).is_some() || !self.may_hand_over(vm, to) {
-            let message = format!("VM {vm} is still being started, or takes part in a site run");
+            let message =
+                format!("VM {vm} is still starting, or is part of a site failover, failback, drill or restore");
             return Err(Refusal::new(Class::Refused, codes::SITE_RUN, message)
                 .field("vm")
-                .remedy("`landfall site status` shows how far that is; then repeat the command"));
+                .remedy("repeat the command once `landfall site status` shows that the operation has finished"));
         }
         let id = self.planned_restart(vm).map_or(id, |earlier| earlier.id);
         self.site.planned_restarts.put(vm, PlannedRestart { id, to });

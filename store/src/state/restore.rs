@@ -48,8 +48,8 @@ impl SiteState {
     pub(super) fn refuse_restoring(&self, vm: VmId) -> Result<(), Refusal> {
         let Some((number, _, row)) = self.restore_of(vm) else { return Ok(()) };
         let remedy = format!(
-            "repeat this once it has ended; `landfall site status {number}` shows how far it is. If its host is lost for \
-             good, `landfall node remove` ends it"
+            "repeat this command once `landfall site status {number}` shows that the restore has finished. If \
+             its host is lost permanently, run `landfall node remove` to abort the restore"
         );
         Err(Refusal::new(Class::Refused, codes::SITE_RUN, format!("{} is being restored", row.name)).remedy(remedy))
     }
@@ -92,17 +92,25 @@ impl State {
             Err(Refusal::new(Class::Refused, code, format!("VM {vm} {why}")).field("vm").remedy(remedy))
         };
         if (self.site.run_of(vm).is_some() && self.failback_of(vm).is_none()) || self.rewinds_to(vm).is_some() {
-            return refused(codes::SITE_RUN, "takes part in a site run", "`landfall site status` shows it".to_owned());
+            return refused(
+                codes::SITE_RUN,
+                "is part of a running site failover, failback, drill or restore",
+                "try again once `landfall site status` shows that the operation has finished".to_owned(),
+            );
         }
         let Some(promotion) = self.promotions.get(&vm) else { return self.refuse_branched(vm) };
         self.may_start(vm, promotion.id)?;
         // The site that has handed it over would take the end of this failover for a cancel, and start the VM again.
         if promotion.order.is_some() && self.rewound_under(vm).is_none() {
             let remedy = format!(
-                "protect it first: `landfall failover reverse {vm} --wait`; if its home has no room for a replica, bring it \
-                 there with `landfall site failback {vm}`, and restore it there"
+                "run `landfall failover reverse {vm} --wait` first; if the home site has no disk space for a \
+                 replica, run `landfall site failback {vm}` and restore the VM at that site"
             );
-            return refused(codes::FAILED_OVER, "was handed over, and is not replicated back yet", remedy);
+            return refused(
+                codes::FAILED_OVER,
+                "was moved here by a planned failover and is not replicated back yet",
+                remedy,
+            );
         }
         Ok(())
     }
@@ -137,26 +145,37 @@ impl State {
             Err(Refusal::new(Class::Refused, code, format!("{} {why}", primary.vm.name)).field("vm").remedy(remedy))
         };
         if self.site.run_of(vm).is_some() && booting.is_none() {
-            return refused(codes::SITE_RUN, "takes part in a site run", "`landfall site status` shows it".to_owned());
+            return refused(
+                codes::SITE_RUN,
+                "is part of a running site failover, failback, drill or restore",
+                "try again once `landfall site status` shows that the operation has finished".to_owned(),
+            );
         }
         if self.site.half_restored.contains(&vm) || self.site.inbound.contains(&vm) {
-            let why = "has images that an earlier restore or failback has not completed";
-            return refused(codes::IMAGE_HALF_WRITTEN, why, "`landfall doctor` names the next step".to_owned());
+            let why = "has disk images that an earlier restore or failback left half written";
+            return refused(codes::IMAGE_HALF_WRITTEN, why, "run `landfall doctor` to see the next step".to_owned());
         }
         if primary.paused.is_some() && !choices.no_undo {
-            let why = "is paused, so its present state cannot be kept";
-            let skip =
-                if self.level >= feature::RECOVERY { "; or add --no-undo to restore without that state" } else { "" };
-            return refused(codes::NOT_REPLICATING, why, format!("resume it first: `landfall vm resume {vm}`{skip}"));
+            let why = "has its replication paused, so its current state cannot be saved before the restore";
+            let skip = if self.level >= feature::RECOVERY {
+                "; or add --no-undo to restore without saving that state"
+            } else {
+                ""
+            };
+            return refused(
+                codes::NOT_REPLICATING,
+                why,
+                format!("first resume replication with `landfall vm resume {vm}`{skip}"),
+            );
         }
         if !record.is_sent() {
             return refused(
                 codes::NOT_REPLICATING,
-                "is not being sent by any host",
-                format!("`landfall vm show {vm}` shows why"),
+                "is not being replicated by any host",
+                format!("run `landfall vm show {vm}` to see why"),
             );
         }
-        Self::room(self.site.restores().count(), limits::SITE_RUNS / 4, "restores at a time")
+        Self::room(self.site.restores().count(), limits::SITE_RUNS / 4, "concurrent restores")
     }
 
     /// The node `by` moves the restore `number` on from the step `from`.

@@ -78,7 +78,7 @@ impl State {
             Self::room(
                 labels.iter().filter(|label| label.text == PREVIOUS).count(),
                 SLOTS,
-                "points that restores have replaced",
+                "recovery points saved before restores",
             )?;
             labels.push(Label { point, text: PREVIOUS.to_owned(), until, undoes: true });
             self.site.labels.put(vm, labels);

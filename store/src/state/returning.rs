@@ -25,8 +25,11 @@ impl State {
             return blockers;
         }
         let Some(primary) = self.primaries.get(&vm) else {
-            let message = format!("VM {vm} is not a primary of {here}");
-            let remedy = format!("`landfall site failback {vm}` where it runs sends it here as a first copy");
+            let message = format!("{here} is not the primary site of VM {vm}");
+            let remedy = format!(
+                "run `landfall site failback {vm}` at the site where the VM is running to send its disks back in \
+                 full"
+            );
             blockers.push(refused(NO_PRIMARY, message, &remedy));
             return blockers;
         };
@@ -39,8 +42,9 @@ impl State {
         if primary.sender.is_none() {
             let message = format!("no host of {here} has the disks of {name}");
             let remedy = format!(
-                "start every host of {here} and its VM service, or remove those that are lost: `landfall node list` \
-                 there shows them. If its disks are gone, `landfall vm disable {vm}` there makes room for a first copy"
+                "start all hosts and VM services of {here}, or remove hosts that are lost (see `landfall node \
+                 list`). If the disks are gone, run `landfall vm disable {vm}` at that site to allow a new \
+                 initial replication"
             );
             blockers.push(refused(codes::NO_DISKS, message, &remedy));
         }
@@ -64,8 +68,12 @@ impl State {
             _ => format!("landfall failover reverse {vm} --wait"),
         };
         let remedy =
-            format!("run `{command}` at {here}; `landfall status` there then leads to the choice between them");
-        refused(codes::BRANCHED, format!("VM {vm} is failed over at {here} too, so it has two versions"), &remedy)
+            format!("run `{command}` at {here}, then `landfall status` at that site to see how to choose a version");
+        refused(
+            codes::BRANCHED,
+            format!("VM {vm} is also failed over at {here}, so each site has its own version (split brain)"),
+            &remedy,
+        )
     }
 
     /// Whether the right to run went over with the promotion `id`, or was given up for it.
@@ -76,15 +84,21 @@ impl State {
             }
             let here = self.named();
             let message = format!("another planned failover of {name} is under way");
-            let remedy =
-                format!("wait until that one ends, or take it back: `landfall failover cancel {vm}` at {here}");
+            let remedy = format!(
+                "wait for that failover to finish, or cancel it with `landfall failover cancel {vm}` at {here}"
+            );
             return Err(refused(codes::FAILING_OVER, message, &remedy));
         }
         match self.rivals.get(&vm).filter(|rival| rival.id == id) {
             Some(rival) if rival.yielded => Ok(()),
             Some(rival) if rival.keep == Some(Side::Here) => {
-                let message = format!("the branch of {name} at {} was chosen to be kept", self.named());
-                Err(refused(codes::KEPT_HERE, message, "do not reverse: replication continues in the old direction"))
+                let message =
+                    format!("the split brain of {name} was resolved by keeping the version at {}", self.named());
+                Err(refused(
+                    codes::KEPT_HERE,
+                    message,
+                    "no reversal is needed; replication continues in the original direction",
+                ))
             }
             _ => {
                 let message = format!("{} has not handed {name} over", self.named());
@@ -122,7 +136,7 @@ impl State {
             return Err(Refusal::new(
                 Class::Unreachable,
                 codes::SITE_RUN,
-                "a round of its failback is still being written",
+                "the failback is still writing changes to the VM's disks",
             ));
         }
         let holder = self.require_primary(vm)?.sender.ok_or_else(|| Refusal::not_found("node", "sender"))?;
@@ -161,7 +175,11 @@ impl State {
         holder: MemberId,
     ) -> Answer {
         if self.require_primary(vm)?.sender.is_some() {
-            return Err(refused(codes::STALE_EPOCH, format!("a host has VM {vm} again"), "repeat the command"));
+            return Err(refused(
+                codes::STALE_EPOCH,
+                format!("VM {vm} has reappeared on a host of its original site"),
+                "repeat the command",
+            ));
         }
         self.empty_return_blockers(vm, back.id, parent, from).into_iter().next().map_or(Ok(()), Err)?;
         self.require_taker(holder)?;

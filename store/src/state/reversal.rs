@@ -22,8 +22,8 @@ use crate::{codes, limits};
 /// What makes the other cluster's VM give way to the one that `from` runs; read at either.
 pub fn keep_what_runs_at(from: &Fqdn) -> String {
     format!(
-        "to keep the VM that runs at {from}, run `landfall failover resolve VM --keep here` there; the one at the \
-         other site is then stopped"
+        "to keep the VM that is running at {from} and stop the other copy, run `landfall failover resolve VM \
+         --keep here` at that site"
     )
 }
 
@@ -66,7 +66,7 @@ impl State {
             true => Err(refused(
                 codes::RETURNING,
                 format!("the disks that VM {vm} had before its failover are still being turned into a replica"),
-                "wait until that is done: `landfall failover status VM` shows how far it is",
+                "wait for the conversion to finish; run `landfall failover status VM` to see the progress",
             )),
         }
     }
@@ -77,8 +77,8 @@ impl State {
             None => Ok(()),
             Some(rival) => Err(refused(
                 codes::BRANCHED,
-                format!("{} runs its own version of VM {vm}", rival.from),
-                "decide which one is kept: `landfall failover resolve VM --keep here` or `--keep there`",
+                format!("{} is running its own version of VM {vm} (split brain)", rival.from),
+                "choose the version to keep with `landfall failover resolve VM --keep here` or `--keep there`",
             )),
         }
     }
@@ -169,8 +169,8 @@ impl State {
             return Ok(Outcome::Done);
         }
         if self.require_promotion(vm, id)?.state != PromotionState::Completed {
-            let message = format!("the failover of VM {vm} is not completed");
-            return Err(refused(codes::NOT_COMPLETED, message, "complete it first: `landfall failover complete VM`"));
+            let message = format!("the failover of VM {vm} has not been made final");
+            return Err(refused(codes::NOT_COMPLETED, message, "run `landfall failover complete VM` first"));
         }
         self.refuse_detaching()?;
         self.retain_old_copy(vm, None);
@@ -191,7 +191,7 @@ impl State {
     pub(super) fn refuse_detaching(&self) -> Result<(), Refusal> {
         let detached = self.lineages.keys().filter(|vm| self.replicated(**vm).is_none()).count();
         let most = if self.level >= feature::ORIGINS { limits::ORIGINS } else { limits::DETACHED };
-        Self::room(detached, most, "VMs of sites that were given up")
+        Self::room(detached, most, "VMs adopted from other sites")
     }
 
     /// Whether `vm` came here by a failover and is replicated neither way any more.
@@ -216,7 +216,7 @@ impl State {
         let other = self.lineage(vm) != rival.parent || self.lineage(vm) == Some(rival.id);
         let stale = (primary.to != rival.from && !is_third) || other || dropped;
         if stale {
-            let message = format!("{} is no longer the version from which the branch was made", primary.vm.name);
+            let message = format!("the two sites disagree about the failover history of {}", primary.vm.name);
             return Err(refused(codes::OTHER_PROMOTION, message, COMPARE_STATUS));
         }
         // The choice is made with the site that runs it.
@@ -235,7 +235,7 @@ impl State {
         self.rivals.get(&vm).filter(|rival| rival.id == id).ok_or_else(|| {
             Refusal::new(Class::NotFound, codes::NO_RIVAL, format!("there is no branch {id} of VM {vm}"))
                 .field("vm")
-                .remedy(format!("`landfall failover status {vm}` shows its branches"))
+                .remedy(format!("run `landfall failover status {vm}` to list the VM's branches (saved versions)"))
         })
     }
 
@@ -245,17 +245,19 @@ impl State {
         let is_overwritten = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
         if keep == Side::Here && is_overwritten && !self.site.takeovers.contains(&vm) {
             let message = format!(
-                "a failback has overwritten the old copy of VM {vm}; a branch at {} keeps what that held",
+                "a failback overwrote the old copy of VM {vm} at this site; the previous disks are saved as a \
+                 branch at {}",
                 rival.from
             );
             let remedy = format!(
-                "`landfall site failback` brings the VM home as it is now; `landfall failover status {vm}` there names the branch"
+                "run `landfall site failback` to fail back with the current data, or `landfall failover status \
+                 {vm}` at the other site to find the branch"
             );
             return Err(refused(codes::OLD_COPY_OVERWRITTEN, message, &remedy));
         }
         let settled = rival.yielded || rival.keep == Some(Side::Here);
         if settled && rival.keep != Some(keep) {
-            let message = format!("it is already decided which version of VM {vm} is kept");
+            let message = format!("the split brain of VM {vm} was already resolved in favour of the other version");
             return Err(refused(codes::RESOLVED, message, "see `landfall failover status VM`"));
         }
         if let Some(rival) = self.rivals.edit(&vm) {
@@ -267,7 +269,7 @@ impl State {
     /// P: the VM is off here and stays off: the right to run it is given up.
     pub(super) fn yielded(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if self.require_rival(vm, id)?.keep != Some(Side::There) {
-            let message = format!("it is not decided that this site gives VM {vm} up");
+            let message = format!("the split brain of VM {vm} has not been resolved in favour of the other site");
             return Err(refused(codes::NOT_RESOLVED, message, "run `landfall failover resolve VM --keep there` first"));
         }
         if let Some(rival) = self.rivals.edit(&vm) {
@@ -303,7 +305,8 @@ impl State {
             return Ok(Outcome::Done);
         };
         if promotion.order.is_some() {
-            let message = format!("VM {vm} was handed over to this site and is not a branch");
+            let message =
+                format!("VM {vm} was moved here by a planned failover, so there is no split brain to resolve");
             let remedy = "use `landfall failover cancel VM` or `landfall failover reverse VM` instead";
             return Err(refused(codes::NO_BRANCH, message, remedy));
         }
@@ -312,7 +315,7 @@ impl State {
             return Err(refused(
                 codes::REVERSING,
                 message,
-                "wait until that is done, then run `landfall failover planned VM`",
+                "wait for the reversal to finish, then run `landfall failover planned VM`",
             ));
         }
         if !decided_there {
@@ -340,13 +343,13 @@ impl State {
             PromotionState::Running if promotion.order.is_some() => None,
             PromotionState::Running => Some(refused(
                 codes::NOT_COMPLETED,
-                "the failover is not completed: its other points could still be chosen".to_owned(),
-                "complete it first: `landfall failover complete VM`",
+                "the failover is not completed, so a different recovery point could still be chosen".to_owned(),
+                "run `landfall failover complete VM` first",
             )),
             PromotionState::Withdrawing | PromotionState::Abandoning => Some(refused(
                 codes::WITHDRAWN,
-                "the failover is being taken back".to_owned(),
-                "wait until replication continues in the old direction",
+                "the failover is being cancelled".to_owned(),
+                "wait until replication resumes in the original direction",
             )),
         }
     }

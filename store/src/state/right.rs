@@ -66,10 +66,12 @@ impl State {
         if !self.is_right_unknown(vm) {
             return Ok(());
         }
-        let message = format!("since `cluster recover` it is unknown whether this site may run VM {vm}");
+        let message = format!(
+            "after `cluster recover`, this site does not know whether VM {vm} should run here or at the other site"
+        );
         Err(Refusal::new(Class::Refused, codes::RIGHT_UNKNOWN, message).field("vm").remedy(
-            "wait until the other site answers; if it is gone, decide: `landfall failover resolve VM --keep here` \
-             or `--keep there`",
+            "wait until the other site is reachable; if it is lost, choose a site with `landfall failover \
+             resolve VM --keep here` or `--keep there`",
         ))
     }
 
@@ -216,7 +218,7 @@ impl State {
             let message = format!("it is already known which site may run VM {vm}");
             return Err(Refusal::new(Class::Refused, codes::RIGHT_KNOWN, message)
                 .field("vm")
-                .remedy(format!("`landfall failover status {vm}` shows it")));
+                .remedy(format!("run `landfall failover status {vm}` to see which site")));
         };
         if self.primaries.contains(&vm) {
             if keep == Side::Here {
@@ -231,11 +233,10 @@ impl State {
                 return self.take_over(entry, vm, id, order, begin);
             }
             (Side::Here, false, _) => {
-                let message =
-                    format!("VM {vm} does not run here, and the other site has not reported that it gave it up");
+                let message = format!("VM {vm} does not run here, and the other site has not confirmed a handover");
                 return Err(Refusal::new(Class::Refused, codes::NOTHING_HERE, message).field("keep").remedy(
-                    "decide for the other site: `landfall failover resolve VM --keep there`; then, if that is gone, \
-                     run `landfall failover unplanned VM`",
+                    "run `landfall failover resolve VM --keep there`; then, if the other site is lost, run \
+                     `landfall failover unplanned VM` to start the VM here",
                 ));
             }
             (Side::There, true, _) => self.make_branch(vm, Some(PromotionState::Abandoning)),
@@ -263,7 +264,7 @@ impl State {
             let message = format!("there is no recovery point from which VM {vm} could start here");
             return Err(Refusal::new(Class::Refused, codes::NO_POINT, message)
                 .field("vm")
-                .remedy("decide for the other site: `landfall failover resolve VM --keep there`"));
+                .remedy("run `landfall failover resolve VM --keep there` to leave the VM at the other site"));
         };
         self.room_for_floor(vm, &from)?;
         let loss = Loss::default();

@@ -80,7 +80,11 @@ fn refused(code: &str, message: String, remedy: &str) -> Refusal {
 }
 
 pub(super) fn overtaken(run: u64) -> Refusal {
-    refused(codes::RUN_MOVED_ON, format!("site run {run} has advanced meanwhile"), "see `landfall site status`")
+    refused(
+        codes::RUN_MOVED_ON,
+        format!("site run {run} changed state while this request was being processed"),
+        "see `landfall site status`",
+    )
 }
 
 impl State {
@@ -113,8 +117,9 @@ impl State {
         if !matches!(step, FailoverStep::Depart { .. }) || !self.site.holds_release(vm) {
             return self.failover(entry, vm, step);
         }
-        let remedy = "`landfall site status` shows how far that is; `landfall site cancel` takes it back";
-        Err(refused(codes::SITE_RUN, format!("VM {vm} moves with its whole site"), remedy).field("vm"))
+        let remedy = "run `landfall site status` to see the progress, or `landfall site cancel` to cancel the move";
+        Err(refused(codes::SITE_RUN, format!("VM {vm} is already being moved together with its whole site"), remedy)
+            .field("vm"))
     }
 
     /// Why a run of this `goal` cannot begin with `peer`. A failover ends a drill, or a move that has not arrived.
@@ -135,10 +140,14 @@ impl State {
             return Ok(());
         }
         let remedy = match self.refuse_released(other) {
-            Ok(()) => "`landfall site status` shows how far it is; `landfall site cancel` takes it back",
-            Err(_) => "repeat this once it has ended; `landfall site status` shows how far it is",
+            Ok(()) => "run `landfall site status` to see its progress, or `landfall site cancel` to cancel it",
+            Err(_) => "repeat this command once `landfall site status` shows that it has ended",
         };
-        Err(refused(codes::SITE_RUN, format!("site run {number} with {peer} has not ended"), remedy))
+        Err(refused(
+            codes::SITE_RUN,
+            format!("another operation (site run {number} with {peer}) is still in progress"),
+            remedy,
+        ))
     }
 
     pub(super) fn begin_run(
@@ -242,8 +251,8 @@ impl State {
         let known = self.site.beginning.0.get(&part.peer).filter(|known| known.token == part.token);
         let mut vms = known.map(|known| known.vms.clone()).unwrap_or_default();
         let Some(repeated) = vms.len().checked_sub(before) else {
-            let message = format!("another run with {} is starting", part.peer);
-            return Err(refused(codes::SITE_RUN, message, "`landfall site status` shows it"));
+            let message = format!("another failover, failback or drill with {} is starting", part.peer);
+            return Err(refused(codes::SITE_RUN, message, "run `landfall site status` to see its progress"));
         };
         vms.extend(part.vms.iter().skip(repeated).cloned());
         let run = SiteRun { vms, ..part.clone() };
@@ -345,18 +354,31 @@ impl State {
                 || (RunStep::Released..=RunStep::Done).contains(&row.progress.step)
         };
         if run.goal == Goal::Restore && run.vms.iter().any(has_left) {
-            let remedy = "let it end; `landfall site status` then names the command that undoes it";
-            return Err(refused(codes::RELEASED, "the restore has begun to write the VM's images".to_owned(), remedy));
+            let remedy = "wait for the restore to finish, then run `landfall site status` to see how to undo it";
+            return Err(refused(
+                codes::RELEASED,
+                "the restore is already writing the VM's images and cannot be cancelled".to_owned(),
+                remedy,
+            ));
         }
         if run.goal == Goal::Rewind && run.vms.iter().any(has_left) {
-            let remedy = "let it end; what the VM had written then stays as a branch";
-            return Err(refused(codes::RELEASED, "the restore has begun to stop the VM".to_owned(), remedy));
+            let remedy = "wait for the restore to finish; the VM's previous disks are saved as a branch";
+            return Err(refused(
+                codes::RELEASED,
+                "the restore is already stopping the VM and cannot be cancelled".to_owned(),
+                remedy,
+            ));
         }
         if !run.goal.has_two_halves() || run.moves_in() || !run.taking_part().any(has_left) {
             return Ok(());
         }
-        let remedy = "let it end; `landfall site failover SITE` at the VMs' new site then moves them back without loss";
-        Err(refused(codes::RELEASED, "the VMs are already handed over".to_owned(), remedy))
+        let remedy = "wait for the move to finish, then run `landfall site failover SITE` at the VMs' new site to move \
+             them back without data loss";
+        Err(refused(
+            codes::RELEASED,
+            "the VMs are already handed over, so the move cannot be cancelled".to_owned(),
+            remedy,
+        ))
     }
 
     pub(super) fn cancel_run(&mut self, entry: Entry, number: u64, why: Option<&Refusal>) -> Result<(), Refusal> {
@@ -372,8 +394,12 @@ impl State {
         // A failover is taken back VM by VM, also after its end.
         let other = self.site.active_with(&run.peer).filter(|(other, _)| *other != number);
         if let Some((other, _)) = other {
-            let remedy = "cancel that one first: `landfall site cancel`";
-            return Err(refused(codes::SITE_RUN, format!("site run {other} has not ended"), remedy));
+            let remedy = "cancel that operation first with `landfall site cancel`";
+            return Err(refused(
+                codes::SITE_RUN,
+                format!("another operation (site run {other}) is still in progress"),
+                remedy,
+            ));
         }
         if let Some(run) = self.site.runs.edit(&number) {
             (run.cancelled, run.ended_at) = (true, None);

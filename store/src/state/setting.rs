@@ -65,7 +65,7 @@ impl State {
         let present = &self.settings;
         if expect.is_some_and(|expected| expected != present.revision) && !planted::is(Bug::ExpectedRevisionIgnored) {
             let seen = expect.unwrap_or_default();
-            let message = format!("the settings are at revision {}, not at {seen}", present.revision);
+            let message = format!("the settings have changed and are at revision {}, not at {seen}", present.revision);
             return Err(Refusal::new(Class::Refused, codes::REVISION_CONFLICT, message).field("expect").remedy(
                 format!(
                     "check `landfall settings show`, then repeat the command with --expect {}",

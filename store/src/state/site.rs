@@ -261,7 +261,7 @@ impl State {
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),
             SiteChange::EndPause(_, vm) => return self.end_timed_pause(entry, *vm),
-            _ => return Err(Refusal::invalid("change", "", "upgrade this host")),
+            _ => return Err(Refusal::invalid("change", "", "upgrade Landfall on this host")),
         }
         Ok(Outcome::Done)
     }

@@ -68,8 +68,10 @@ pub fn refuse_takeover(state: &State, vm: VmId) -> Result<(), Refusal> {
     let taken_over = takeover_here(state, vm).filter(|_| !is_given_up && !planted::is(Bug::TakeoverIsOldCopy));
     let Some(primary) = taken_over.and(state.primaries.get(&vm)) else { return Ok(()) };
     let here = state.named();
-    let message =
-        format!("{} has two versions, because {here} started it while {} was unreachable", primary.vm.name, primary.to);
+    let message = format!(
+        "{} has two versions (split brain), because {here} started it while {} was unreachable",
+        primary.vm.name, primary.to
+    );
     Err(Refusal::new(Class::Refused, codes::TAKEN_OVER, message).field(&vm.to_string()).remedy(format!(
 "to keep the version at {here}, run `landfall failover resolve {vm} --keep here --wait` at {here}. To keep the other \
          one, give --keep there instead, and repeat this command")))

@@ -27,8 +27,9 @@ impl State {
         if let TicketKind::Join { replaces: Some(node), .. } = &ticket.kind
             && self.member_named(node).is_none()
         {
-            return Err(Refusal::not_found("node", node.as_str())
-                .remedy("a token without --replaces admits a host with a new name"));
+            return Err(
+                Refusal::not_found("node", node.as_str()).remedy("omit --replaces to add a host with a new name")
+            );
         }
         let live = self.tickets.values().filter(|kept| kept.expires_at > entry.at);
         Self::room(live.count(), limits::TICKETS, "tickets")?;
@@ -43,7 +44,10 @@ impl State {
     pub(super) fn revoke_ticket(&mut self, id: u64) -> Answer {
         match self.tickets.take(&id) {
             Some(_) => Ok(Outcome::Done),
-            None => Err(Refusal::not_found("ticket", &id.to_string()).remedy("`landfall token list` shows the IDs")),
+            None => {
+                Err(Refusal::not_found("ticket", &id.to_string())
+                    .remedy("run `landfall token list` to see the token IDs"))
+            }
         }
     }
 
@@ -66,8 +70,8 @@ impl State {
     ) -> Result<&Ticket, Refusal> {
         let refuse = |code, message: &str| {
             Refusal::new(Class::Refused, code, message).field("token").remedy(match purpose {
-                Purpose::Join => "make a new one with `landfall token create`",
-                Purpose::Pair => "make a new one with `landfall peer invite`",
+                Purpose::Join => "create a new token with `landfall token create`",
+                Purpose::Pair => "create a new pairing code with `landfall peer invite`",
             })
         };
         let known = self.tickets.get(&id).filter(|ticket| ticket.kind.pairs() == (purpose == Purpose::Pair));
