@@ -54,7 +54,7 @@ pub(crate) async fn without_trial(
 ) -> Result<Verdict, Refusal> {
     let mut verdict = Verdict::of_check(service.can_run_with(vm, &candidate.command, &candidate.terms).await)?;
     if verdict.obstacle.is_none() && candidate.freshness == Freshness::Now {
-        verdict.notes.push(untried(vm, "its VM service tries no VM on request"));
+        verdict.notes.push(untried(vm, "the host's VM service does not support preflight checks on demand"));
     }
     Ok(verdict)
 }
@@ -64,8 +64,10 @@ pub fn untried(vm: VmId, why: &str) -> Note {
     Note {
         vm,
         code: codes::NOT_TRIED.to_owned(),
-        message: format!("it is not known whether the VM starts, because this host could not try it: {why}"),
-        remedy: format!("repair that; or test the VM yourself: `landfall failover test {vm}`"),
+        message: format!(
+            "it is not known whether the VM would start, because this host could not run the preflight check ({why})"
+        ),
+        remedy: format!("fix that error, or run `landfall failover test {vm}` to test the VM yourself"),
     }
 }
 
@@ -73,9 +75,9 @@ pub fn untried(vm: VmId, why: &str) -> Note {
 pub fn refusal(verdict: &Verdict) -> Option<Refusal> {
     verdict.obstacle.clone().or_else(|| {
         let (first, others) = verdict.missing.split_first()?;
-        let more =
-            if others.is_empty() { String::new() } else { format!(", and {} more things are missing", others.len()) };
-        let message = format!("{}{more}: only an unplanned failover starts the VM without that", first.message);
+        let more = if others.is_empty() { String::new() } else { format!(" (and {} more missing)", others.len()) };
+        let message =
+            format!("{}{more}. Until this is fixed, only an unplanned failover can start the VM", first.message);
         Some(Refusal::new(Class::Refused, codes::MISSING_AT_REPLICA, message).field("vm").remedy(first.remedy.clone()))
     })
 }

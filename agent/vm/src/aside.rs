@@ -57,8 +57,10 @@ pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {
     aside(work).await.unwrap_or_else(|BrokeOff| {
-        Err(Refusal::new(Class::Failed, codes::INTERNAL, "the VM service failed with an internal error")
-            .remedy("read vm-service.log in the .landfall folder of the VM path"))
+        Err(Refusal::new(Class::Failed, codes::INTERNAL, "the VM service failed with an internal error").remedy(
+            "for details, read .landfall/vm-service.log under the directory that is configured as \
+                 vm_service.path",
+        ))
     })
 }
 

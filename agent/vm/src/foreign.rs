@@ -171,7 +171,7 @@ fn parse_lock(line: &str) -> Option<(FileId, i32, bool)> {
 pub(crate) fn unusable(image: &Path, why: &str) -> Refusal {
     Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, format!("image {}: {why}", image.display()))
         .field("disk.path")
-        .remedy("put a readable raw or qcow2 image there, or correct the path in vm.toml")
+        .remedy("put a readable raw or qcow2 image at that path, or correct the path in vm.toml")
 }
 
 /// Somebody else holds the lock on an image.
@@ -189,7 +189,7 @@ pub(crate) fn written(image: &Path, holder: &str) -> Refusal {
         format!("image {} is open for writing in {holder}", image.display()),
     )
     .field("disk.path")
-    .remedy("stop the process that writes: only VMs of this VM service can be read while they run")
+    .remedy("stop that process; Landfall can read a running VM only if this VM service started it")
 }
 
 #[cfg(test)]

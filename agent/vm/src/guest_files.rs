@@ -21,10 +21,10 @@ const LISTING_MAX: usize = 48 << 10;
 /// The most bytes that are kept of what `guestfish` prints.
 const OUTPUT_MAX: u64 = 32 << 20;
 
-const UNPACK: &str = "Owners, access lists, attributes and labels are in it. As root, `tar -xpf FILE --acls --selinux \
-                      --xattrs --xattrs-include='*' --numeric-owner` restores them.";
-const CONTENT_ONLY: &str =
-    "The copy has only the file's content. To get its owner, access list, attributes and label too, copy its folder.";
+const UNPACK: &str = "The archive includes owners, ACLs, extended attributes and SELinux labels. To restore them, run `tar -xpf \
+     FILE --acls --selinux --xattrs --xattrs-include='*' --numeric-owner` as root.";
+const CONTENT_ONLY: &str = "Only the file's content was copied. To keep its owner, ACL, extended attributes and SELinux label, copy its \
+     directory instead.";
 
 /// Lists or copies a file. Dropping this ends `guestfish`.
 pub(crate) async fn read(asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
@@ -36,7 +36,7 @@ pub(crate) async fn read(asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
     if let Some(there) = places.iter().flat_map(|(_, places)| places).find(|place| place.symlink_metadata().is_ok()) {
         let message = format!("{} already exists", quoted(&there.to_string_lossy()));
         let refusal = Refusal::new(Class::Refused, codes::FILE_EXISTS, message).field("dir");
-        return Err(refusal.remedy("copy into another folder, or move the file away"));
+        return Err(refusal.remedy("copy to another directory, or move the existing file away"));
     }
     let mut fish = mounted(asked).await?;
     let unreadable = |said: String| not_found(&path, &said);
@@ -46,7 +46,7 @@ pub(crate) async fn read(asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
     };
     fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
     let work = tempfile::Builder::new().prefix(".landfall-").tempdir_in(folder);
-    let work = work.map_err(|error| fault("create a folder in", folder, &error))?;
+    let work = work.map_err(|error| fault("create a directory in", folder, &error))?;
     let copy = work.path().join("copy");
     let to = literal(&copy.to_string_lossy());
     let (place, command, note) = match fish.ask(&format!("is-dir {from}")).await.map_err(unreadable)? == "true" {
@@ -91,7 +91,7 @@ fn guest_path(text: &str) -> Result<String, Refusal> {
         _ => text.to_owned(),
     };
     if !path.starts_with('/') || path.len() > 4096 || path.contains(char::is_control) {
-        return Err(Refusal::invalid("path", text, "give the whole path in the guest, such as /etc/fstab"));
+        return Err(Refusal::invalid("path", text, "specify an absolute path in the guest, such as /etc/fstab"));
     }
     Ok(path)
 }
@@ -118,10 +118,13 @@ fn not_found(path: &str, said: &str) -> Refusal {
     Refusal::new(
         Class::NotFound,
         codes::NO_SUCH_FILE,
-        format!("{} cannot be read in this point: {why:.300}", quoted(path)),
+        format!("cannot read {} from this recovery point: {why:.300}", quoted(path)),
     )
     .field("path")
-    .remedy("list its folder with `landfall point files VM FOLDER`, or choose another point with --point")
+    .remedy(
+        "list the parent directory with `landfall point files VM FOLDER`, or choose another recovery point with \
+         --point",
+    )
 }
 
 /// A `guestfish` with the guest's file systems.
@@ -130,30 +133,35 @@ async fn mounted(asked: &FilesQuestion) -> Result<Guestfish, Refusal> {
     let mount = asked.file_system.as_ref().map(|device| format!("run\nmount-ro {} /", literal(device)));
     let Err(said) = fish.ask(&mount.unwrap_or_default()).await else { return Ok(fish) };
     let listed = Guestfish::start(&asked.disks, false)?.ask("run\nlist-filesystems").await.map_err(|failure| {
-        let message = format!("guestfish does not start: {:.500}", failure.trim().replace('\n', " "));
-        Refusal::new(Class::Failed, codes::GUESTFISH_FAILED, message).remedy("`libguestfs-test-tool` shows why")
+        let message = format!("guestfish failed to start: {:.500}", failure.trim().replace('\n', " "));
+        Refusal::new(Class::Failed, codes::GUESTFISH_FAILED, message)
+            .remedy("run `libguestfs-test-tool` on the replica host to find the cause")
     })?;
     Err(unmountable(&said, &listed))
 }
 
 fn unmountable(said: &str, listed: &str) -> Refusal {
-    const EXPORT: &str = "`landfall point export` writes the whole disks to files";
+    const EXPORT: &str = "run `landfall point export` to export the whole disks";
     let found: Vec<&str> =
         listed.lines().filter(|line| !line.ends_with(": unknown") && !line.ends_with(": swap")).collect();
     let has_ntfs = found.iter().any(|line| line.ends_with(": ntfs"));
     if has_ntfs && ["unsupported filesystem type", "unknown filesystem type"].iter().any(|words| said.contains(words)) {
-        let message = "the guestfish of this host does not read NTFS; RHEL builds it without NTFS";
+        let message = "guestfish on this host cannot read NTFS (RHEL builds it without NTFS support)";
         return Refusal::new(Class::Refused, codes::NTFS_UNSUPPORTED, message)
-            .remedy(format!("{EXPORT}; attach them to a VM"));
+            .remedy(format!("{EXPORT}, then attach them to a VM"));
     }
     let remedy = match (found.is_empty(), has_ntfs) {
-        (true, _) => format!("the disks have no file system that can be read; {EXPORT}"),
+        (true, _) => format!("no readable file system was found; {EXPORT}"),
         (_, true) => {
-            format!("name one with --file-system: {:.1000}. RHEL's guestfish refuses NTFS: {EXPORT}", found.join(", "))
+            format!(
+                "choose a file system with --file-system (found {:.1000}). On RHEL, where guestfish cannot read \
+                 NTFS, {EXPORT}",
+                found.join(", ")
+            )
         }
-        _ => format!("name one with --file-system: {:.1000}", found.join(", ")),
+        _ => format!("choose a file system with --file-system (found {:.1000})", found.join(", ")),
     };
-    let message = format!("the guest's files cannot be mounted: {:.300}", said.lines().next().unwrap_or_default());
+    let message = format!("cannot mount the guest's file systems: {:.300}", said.lines().next().unwrap_or_default());
     Refusal::new(Class::NotFound, codes::NO_FILE_SYSTEM, message).field("file_system").remedy(remedy)
 }
 

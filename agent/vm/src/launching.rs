@@ -71,20 +71,20 @@ pub fn is_libvirt(command: &[String]) -> bool {
 
 /// The refusal of a node whose VMs are folders.
 pub(crate) fn needs_libvirt(node: &NodeName) -> Refusal {
-    let message = format!("the VM runs in libvirt, and host {node} starts VMs from their folders");
+    let message = format!("the VM runs in libvirt, but host {node} is configured for directory-based VMs");
     Refusal::new(Class::Refused, codes::OTHER_VM_SERVICE, message).field("vm_service.kind").remedy(
-        "set kind = \"libvirt\" under [vm_service] in the file of each host of this site, which needs libvirt and \
-         QEMU; or keep the VM where it is",
+        "install libvirt and QEMU on each host of this site and set kind = \"libvirt\" under [vm_service] in its \
+         configuration file, or leave the VM where it is",
     )
 }
 
 /// The refusal of a node whose VMs run in libvirt.
 pub(crate) fn needs_folders(command: &[String]) -> Refusal {
     let program = command.first().map_or("", String::as_str);
-    let message = format!("the VM is started by the command {}, and this host runs VMs in libvirt", quoted(program));
+    let message = format!("the VM is started by the command {}, but this host runs only libvirt VMs", quoted(program));
     Refusal::new(Class::Refused, codes::OTHER_VM_SERVICE, message).field("vm_service.kind").remedy(
-        "import the VM into libvirt at its own site, or set kind = \"directory\" under [vm_service] in the file of each \
-         host of this site",
+        "import the VM into libvirt at its primary site, or set kind = \"directory\" under [vm_service] in the \
+         configuration file of each host of this site",
     )
 }
 
@@ -93,10 +93,11 @@ pub(crate) fn no_description(command: &[String]) -> Refusal {
     if Starter::of(command) != Starter::Libvirt {
         return needs_folders(command);
     }
-    let message = format!("the recovery point has no disk {MACHINE_DISK}, which describes the VM to libvirt");
+    let message =
+        format!("the recovery point lacks the VM's libvirt definition, which is replicated as disk {MACHINE_DISK}");
     Refusal::new(Class::Refused, codes::NO_DESCRIPTION, message)
         .field("point")
-        .remedy("choose a point that has it, and do not exclude that disk from replication")
+        .remedy("choose a recovery point that includes that disk, and do not exclude the disk from replication")
 }
 
 #[cfg(test)]

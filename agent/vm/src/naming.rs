@@ -94,12 +94,12 @@ pub fn note(launch: &Launch) -> Option<String> {
     let targets: Vec<String> = unnamed(launch).iter().map(ToString::to_string).collect();
     let (disks, images) = match targets.len() {
         0 => return None,
-        1 => ("disk", "its image"),
-        _ => ("disks", "their images"),
+        1 => ("disk", "that image"),
+        _ => ("disks", "those images"),
     };
     Some(format!(
-        "the VM's command does not name the image of {disks} {}: a failover starts it without {images}, unless the \
-         command finds them by itself; put the path of each disk into the command",
+        "the VM's command does not name the image of {disks} {}, so a failover starts the VM without {images} \
+         unless the command finds them itself; add the path of each disk to the command",
         targets.join(", ")
     ))
 }

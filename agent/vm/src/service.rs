@@ -81,14 +81,14 @@ pub trait VmService: Send + Sync + 'static {
     /// stay, and from now on it is started by being found, like any. Repeating it is harmless.
     async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
         let _ = vm;
-        Err(not_supported("make a failed-over VM its own", "VmService::adopt"))
+        Err(not_supported("make a failed-over VM a primary", "VmService::adopt"))
     }
 
     /// Forgets a VM of this node that is off, because it runs elsewhere since the promotion `id`. Its images stay, and
     /// its description under another name. Repeating it is harmless.
     async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
         let _ = (vm, id);
-        Err(not_supported("set a VM aside", "VmService::retire"))
+        Err(not_supported("unregister the old copy of a VM", "VmService::retire"))
     }
 
     /// Whether the program of `command` can be started for `vm` on this node, where a path that is relative leads from
@@ -179,7 +179,7 @@ pub trait VmService: Send + Sync + 'static {
 
     /// `None` if the VM does not run here. A service needs this only if its views are [direct](crate::instant::View::direct).
     async fn disk_waits(&self, _vm: VmId) -> Result<Option<crate::instant::DiskWaits>, Refusal> {
-        Err(not_supported("say how long a guest waits", "VmService::disk_waits"))
+        Err(not_supported("report a guest's disk latency", "VmService::disk_waits"))
     }
 
     /// For estimates. `None` if the VM does not run here, or if this service does not count.
@@ -225,14 +225,14 @@ pub trait VmService: Send + Sync + 'static {
     /// Runs one of the node's steps.
     async fn run_step(&self, call: &StepCall) -> Result<StepOutcome, Refusal> {
         let _ = call;
-        Err(not_supported("run steps", "VmService::run_step"))
+        Err(not_supported("run hook scripts", "VmService::run_step"))
     }
 
     /// Keeps every VM from starting with the old images of `vm`, durably, in place of those that were reserved before.
     /// Refused if another VM uses one, or if `vm` could not run from them here.
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
         let _ = (vm, reservation);
-        Err(not_supported("give a VM its own images back", "VmService::reserve_images"))
+        Err(not_supported("fail a VM back to its original images", "VmService::reserve_images"))
     }
 
     /// Serves an [indirect](landfall_replica::image::indirect) disk of a VM that is off or has left. As long as that has had
@@ -250,7 +250,7 @@ pub trait VmService: Send + Sync + 'static {
 
     /// Gives a disk of a VM that is off this `image` file instead of its own, which stays as it is.
     async fn replace_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
-        let message = format!("this VM service cannot give disk {} of VM {vm} another image", image.target);
+        let message = format!("this VM service cannot replace the image of disk {} of VM {vm}", image.target);
         Err(Refusal::new(Class::Refused, crate::codes::NOT_SUPPORTED, message))
     }
 

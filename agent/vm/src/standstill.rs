@@ -112,8 +112,12 @@ impl Standstill {
         if thawed.held {
             return Ok(thawed);
         }
-        Err(Refusal::new(Class::Failed, codes::NOT_ONE_INSTANT, "the VM did not stay frozen until its disks were read")
-            .remedy("this is retried automatically"))
+        Err(Refusal::new(
+            Class::Failed,
+            codes::NOT_ONE_INSTANT,
+            "the point-in-time view of the VM's disks ended before they were fully read",
+        )
+        .remedy("Landfall retries automatically"))
     }
 
     async fn thaw(mut self, marks: Option<(Mark, Option<Mark>)>) -> Result<Thawed, Refusal> {

@@ -46,13 +46,16 @@ pub fn list(folder: &Path) -> Vec<StepFile> {
     let mut names: Vec<String> = match fs::read_dir(folder) {
         Ok(entries) => entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect(),
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        Err(error) => return unusable(format!("cannot be read: {error}"), "make it a folder that root can read"),
+        Err(error) => return unusable(format!("cannot be read: {error}"), "make it a directory that root can read"),
     };
     names.retain(|name| !name.starts_with('.') && !LEFTOVERS.iter().any(|end| name.ends_with(end)));
     names.sort();
     let steps: Vec<StepFile> = names.into_iter().filter_map(|name| inspect(folder, name)).collect();
     if steps.len() > StepOutcome::STEPS_MAX {
-        return unusable(format!("has {} steps", steps.len()), &format!("keep at most {}", StepOutcome::STEPS_MAX));
+        return unusable(
+            format!("contains {} hook scripts", steps.len()),
+            &format!("keep at most {}", StepOutcome::STEPS_MAX),
+        );
     }
     steps
 }
@@ -75,19 +78,24 @@ fn inspect(folder: &Path, name: String) -> Option<StepFile> {
         Ok(content) => {
             let first = content.split(|byte| *byte == b'\n').next().unwrap_or_default();
             let fault = if !is_executable {
-                Some(unusable(format!("{shown} is not executable"), &format!("`chmod +x {shown}`")))
+                Some(unusable(format!("{shown} is not executable"), &format!("run `chmod +x {shown}`")))
             } else if first.starts_with(b"#!") && first.ends_with(b"\r") {
-                Some(unusable(format!("{shown} has the line ends of Windows"), &format!("`sed -i 's/\\r$//' {shown}`")))
+                Some(unusable(
+                    format!("{shown} has Windows (CRLF) line endings"),
+                    &format!("run `sed -i 's/\\r$//' {shown}`"),
+                ))
             } else {
                 open_to_others(&file).map(|open| {
                     let open = quoted(&open.to_string_lossy());
-                    let message = format!("{open} can be changed by another user than root");
-                    unusable(message, &format!("`chown root {open}; chmod go-w {open}`"))
+                    let message = format!("{open} is writable by a user other than root");
+                    unusable(message, &format!("run `chown root {open}; chmod go-w {open}`"))
                 })
             };
             (blake3::hash(&content).into(), fault)
         }
-        Err(error) => ([0; 32], Some(unusable(format!("{shown} cannot be read: {error}"), "mend it, or remove it"))),
+        Err(error) => {
+            ([0; 32], Some(unusable(format!("{shown} cannot be read: {error}"), "repair or remove the hook script")))
+        }
     };
     Some(StepFile { name, hash, fault })
 }
@@ -149,11 +157,11 @@ impl Steps {
     async fn start_and_wait(&self, call: &StepCall, output: &mut Vec<u8>) -> Result<i32, String> {
         let folder = self.folder.clone();
         let steps = crate::aside::aside(move || list(&folder)).await.unwrap_or_default();
-        let step = steps.into_iter().find(|step| step.name == call.name).ok_or("it is gone")?;
+        let step = steps.into_iter().find(|step| step.name == call.name).ok_or("the script no longer exists")?;
         if let Some(Refusal { message, remedy, .. }) = step.fault {
             return Err(format!("{message}: {}", remedy.unwrap_or_default()));
         }
-        let failed = |error: std::io::Error| format!("it cannot be run: {error}");
+        let failed = |error: std::io::Error| format!("the script cannot be run: {error}");
         let (mut child, mut printed) = self.start(call).map_err(failed)?;
         let mut group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
         let input = child.stdin.take();
@@ -174,7 +182,7 @@ impl Steps {
         };
         let status = tokio::select! {
             status = child.wait() => status.map_err(failed)?,
-            () = sleep(call.limit) => return Err(format!("it was ended after {} s", call.limit.as_secs())),
+            () = sleep(call.limit) => return Err(format!("the script timed out after {} s", call.limit.as_secs())),
             never = talk => never,
         };
         group.0 = None;
@@ -182,7 +190,7 @@ impl Steps {
         if let Ok(length) = rustix::io::read(&printed, &mut buffer[..]) {
             keep(&buffer[..length]);
         }
-        status.code().ok_or_else(|| format!("it was ended ({status})"))
+        status.code().ok_or_else(|| format!("the script was killed ({status})"))
     }
 
     fn start(&self, call: &StepCall) -> std::io::Result<(tokio::process::Child, pipe::Receiver)> {

@@ -10,8 +10,8 @@ use crate::codes;
 /// The domain that `text` describes.
 pub(crate) fn read(text: &str) -> Result<Document<'_>, Refusal> {
     let refused = |why: String| {
-        Refusal::new(Class::Failed, codes::DOMAIN_UNREADABLE, format!("the VM's description cannot be read: {why}"))
-            .remedy("see whether libvirt takes it: `virsh dumpxml VM > vm.xml; virt-xml-validate vm.xml domain`")
+        Refusal::new(Class::Failed, codes::DOMAIN_UNREADABLE, format!("the VM's XML definition cannot be read: {why}"))
+            .remedy("validate the definition with `virsh dumpxml VM > vm.xml; virt-xml-validate vm.xml domain`")
     };
     let document = Document::parse(text).map_err(|error| refused(error.to_string()))?;
     if document.root_element().has_tag_name("domain") {

@@ -52,7 +52,7 @@ impl Socket {
         if !status.is_success() {
             return Err(self.refusal(status, &bytes));
         }
-        serde_json::from_slice(&bytes).map_err(|error| self.silent(&format!("an answer that cannot be read: {error}")))
+        serde_json::from_slice(&bytes).map_err(|error| self.silent(&format!("invalid response ({error})")))
     }
 
     fn encoded(&self, body: Option<&impl Serialize>) -> Result<Bytes, Refusal> {
@@ -94,7 +94,7 @@ impl Socket {
     fn refusal(&self, status: StatusCode, body: &[u8]) -> Refusal {
         match serde_json::from_slice::<ErrorBody>(body) {
             Ok(body) => body.refusal(status.as_u16()),
-            Err(_) => self.silent(&format!("an answer of status {status}")),
+            Err(_) => self.silent(&format!("unexpected HTTP status {status}")),
         }
     }
 
@@ -121,8 +121,8 @@ impl Socket {
 
     /// The refusal for a missing or unreadable answer.
     pub(super) fn silent(&self, why: &str) -> Refusal {
-        let message = format!("the {} at {} did not answer correctly: {why}", self.who, self.path.display());
+        let message = format!("the request to the {} at {} failed: {why}", self.who, self.path.display());
         Refusal::new(Class::Unreachable, self.code, message)
-            .remedy(format!("check that the {} of this host runs", self.who))
+            .remedy(format!("check that the {} is running on this host", self.who))
     }
 }

@@ -74,7 +74,7 @@ impl Link {
             }
             // Said once, not at every attempt.
             if told.as_ref().is_none_or(|last| last.code != refusal.code) {
-                tracing::warn!(err = %refusal, "the stream of settings is interrupted");
+                tracing::warn!(err = %refusal, "lost the settings stream from the agent; reconnecting");
                 told = Some(refusal);
             }
             sleep(wait).await;
@@ -116,8 +116,8 @@ impl Link {
                 self.agent.applied(view.revision).await?;
             }
         }
-        Err(Refusal::new(Class::Unreachable, codes::AGENT_UNREACHABLE, "the agent closed the stream of settings")
-            .remedy("no action is needed: the stream is opened again automatically"))
+        Err(Refusal::new(Class::Unreachable, codes::AGENT_UNREACHABLE, "the agent closed the settings stream")
+            .remedy("no action is needed; the VM service reconnects automatically"))
     }
 
     async fn report_status(&self) {
@@ -134,9 +134,10 @@ impl Link {
             let result = self.agent.report(&status).await;
             told = result.is_ok().then(|| (Instant::now(), status));
             match &result {
-                Err(refusal) if reached => tracing::warn!(err = %refusal, "the agent does not accept the status at \
-                present"),
-                Ok(()) if !reached => tracing::info!("the agent accepts the status again"),
+                Err(refusal) if reached => {
+                    tracing::warn!(err = %refusal, "cannot report status to the agent; retrying")
+                }
+                Ok(()) if !reached => tracing::info!("status reports reach the agent again"),
                 _ => {}
             }
             reached = result.is_ok();
@@ -174,11 +175,11 @@ fn advance(draft: Option<&mut SettingsView>, change: &Change) -> Result<(), Refu
         Refusal::new(
             Class::Failed,
             codes::SETTINGS_MISFIT,
-            format!("the change of {} cannot be applied: {why}", change.key),
+            format!("cannot apply the change to setting {}: {why}", change.key),
         )
         .remedy("no action is needed: all settings are requested again automatically")
     };
-    let Some(view) = draft else { return Err(misfit("no settings were received before it".to_owned())) };
+    let Some(view) = draft else { return Err(misfit("the initial settings have not been received".to_owned())) };
     if change.revision < view.revision {
         return Err(misfit(format!("revision {} after {}", change.revision, view.revision)));
     }

@@ -64,10 +64,10 @@ async fn run_kind(
         return Err(Refusal::new(
             Class::Usage,
             codes::NO_VM_SERVICE,
-            format!("host {} has no [vm_service]", config.node),
+            format!("the configuration file of host {} has no [vm_service] section", config.node),
         )
         .field("vm_service")
-        .remedy("a witness runs no VM: run the VM service on another host"));
+        .remedy("run the VM service on another host, because a witness cannot run VMs"));
     };
     let (node, path, storage) = (config.node.clone(), vm_service.path.clone(), config.storage.clone());
     match &vm_service.kind {
@@ -119,16 +119,16 @@ async fn attached(
     let steps = file.as_deref().and_then(Steps::of);
     let agent = Arc::new(Following::new(config, file));
     let link = Link::new(service.clone(), agent.clone());
-    tracing::info!(node = %config.node, path = %path.display(), "VM service runs");
+    tracing::info!(node = %config.node, path = %path.display(), "VM service started");
     tokio::select! {
         served = serve_with(service, steps, listener, std::future::pending()) => return served,
         () = link.run() => {}
         () = stop => {}
         () = displaced => {
-            tracing::warn!(path = %path.display(), "the VM path now leads to another folder: the VM service starts over there");
+            tracing::warn!(path = %path.display(), "vm_service.path now points to a different directory; restarting the VM service");
         }
         () = agent.changed() => {
-            tracing::warn!("the host's file has changed: the VM service ends, and the agent starts it anew");
+            tracing::warn!("the configuration file changed; the VM service is stopping, and the agent will restart it");
         }
     }
     Ok(())

@@ -70,8 +70,12 @@ fn explained(refusal: Refusal) -> Refusal {
     if !is_older(&refusal) {
         return refusal;
     }
-    Refusal::new(Class::Refused, codes::OLDER_VERSION, "this host's VM service still runs an older version")
-        .remedy("restart it, which does not affect running VMs: `systemctl restart landfall-vms`")
+    Refusal::new(
+        Class::Refused,
+        codes::OLDER_VERSION,
+        "the VM service on this host is still running an older version of Landfall",
+    )
+    .remedy("run `systemctl restart landfall-vms`; running VMs are not affected")
 }
 
 fn millis(hold: Duration) -> u64 {

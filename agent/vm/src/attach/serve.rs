@@ -44,10 +44,10 @@ pub fn listen(socket: &Path) -> Result<UnixListener, Refusal> {
     let failed = |error: io::Error| {
         // What the kernel says of a path that does not fit its address.
         let remedy = match error.kind() {
-            io::ErrorKind::InvalidInput => "use a shorter path: that of a Unix socket has at most 107 bytes",
-            _ => "make its folder writable",
+            io::ErrorKind::InvalidInput => "use a shorter path; Unix socket paths are limited to 107 bytes",
+            _ => "make the socket's directory writable",
         };
-        Refusal::new(Class::Failed, codes::CANNOT_LISTEN, format!("{}: {error}", socket.display()))
+        Refusal::new(Class::Failed, codes::CANNOT_LISTEN, format!("cannot listen on {}: {error}", socket.display()))
             .field("socket")
             .remedy(remedy)
     };
@@ -86,8 +86,13 @@ pub(super) async fn serve_with(
     let router = router().route(wire::STEP, post(run_step)).layer(DefaultBodyLimit::max(wire::BODY_MAX));
     let gate = Gate { listener, permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)) };
     let served = axum::serve(gate, router.with_state(service)).with_graceful_shutdown(stop).await;
-    served
-        .map_err(|error| Refusal::new(Class::Failed, codes::CANNOT_LISTEN, format!("the VM service's socket: {error}")))
+    served.map_err(|error| {
+        Refusal::new(
+            Class::Failed,
+            codes::CANNOT_LISTEN,
+            format!("the VM service cannot listen on its socket: {error}"),
+        )
+    })
 }
 
 fn router() -> Router<Arc<dyn VmService>> {
@@ -152,7 +157,7 @@ impl<T: Serialize> IntoResponse for Answer<T> {
 
 fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
     serde_json::from_slice(bytes).map_err(|error| {
-        Refusal::new(Class::Usage, codes::INVALID_BODY, format!("the body is not valid for this route: {error}"))
+        Refusal::new(Class::Usage, codes::INVALID_BODY, format!("invalid request body: {error}"))
             .field("body")
             .remedy("use an agent and a VM service of the same version")
     })

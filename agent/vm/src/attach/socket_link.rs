@@ -70,8 +70,7 @@ impl Reading {
     async fn next(&mut self) -> Result<Option<FeedEvent>, Refusal> {
         while let Some(event) = self.events.next(SILENCE_MAX).await.map_err(|fault| self.socket.failed(&fault))? {
             let decoded = FeedEvent::decode(&event.name, &event.data);
-            let decoded =
-                decoded.map_err(|error| self.socket.silent(&format!("an event that cannot be read: {error}")))?;
+            let decoded = decoded.map_err(|error| self.socket.silent(&format!("invalid event ({error})")))?;
             if decoded.is_some() {
                 return Ok(decoded);
             }

@@ -76,7 +76,7 @@ impl Spawn {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(self.failed(&format!("process {pid} does not answer within {} s", ANSWER_WAIT.as_secs())))
+        Err(self.failed(&format!("process {pid} did not respond within {} s", ANSWER_WAIT.as_secs())))
     }
 
     /// Refused where the service runs and only its folder is hidden. One on which no VM depends ends by itself.
@@ -113,10 +113,10 @@ impl Spawn {
     }
 
     fn failed(&self, why: &str) -> Refusal {
-        let message = format!("the VM service of {} does not start: {why}", self.path.display());
+        let message = format!("the VM service for {} failed to start: {why}", self.path.display());
         Refusal::new(Class::Failed, codes::VM_SERVICE_UNREACHABLE, message).remedy(
-            "read vm-service.log in the .landfall folder of the VM path, or run `landfall vm-service --config FILE` to \
-             see the error",
+            "read .landfall/vm-service.log in that directory, or run `landfall vm-service --config FILE` to see \
+             the error",
         )
     }
 }

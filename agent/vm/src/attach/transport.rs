@@ -33,7 +33,7 @@ pub enum Fault {
     #[error("{0}")]
     Broken(String),
     /// An answer or an event is longer than so many bytes.
-    #[error("more than the limit of {0} bytes")]
+    #[error("the response exceeds the limit of {0} bytes")]
     TooLarge(usize),
     /// Nothing came for so long.
     #[error("no answer within {} ms", .0.as_millis())]

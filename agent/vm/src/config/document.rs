@@ -51,7 +51,7 @@ impl<'t> Reader<'t> {
             let line = reader.line(error.span().map_or(0, |span| span.start));
             let told = reader.broken_lines.contains(&line);
             reader.broken_lines.push(line);
-            let syntax = |why: &str| Refusal::new(Class::Usage, codes::SYNTAX, format!("not TOML: {why}"));
+            let syntax = |why: &str| Refusal::new(Class::Usage, codes::SYNTAX, format!("invalid TOML: {why}"));
             match lookalike(text.lines().nth(line - 1).unwrap_or_default()) {
                 Some(_) if told => {}
                 Some((why, remedy)) => reader.record(line, syntax(&why).remedy(remedy)),
@@ -127,7 +127,7 @@ impl<'r, 't> Section<'r, 't> {
     pub(crate) fn text(&self, key: &'static str) -> Option<String> {
         match self.value(key)? {
             DeValue::String(text) => Some(text.clone().into_owned()),
-            other => self.wrong_type(key, other, "a text in quotes"),
+            other => self.wrong_type(key, other, "a quoted string"),
         }
     }
 
@@ -172,11 +172,11 @@ impl<'r, 't> Section<'r, 't> {
     pub(crate) fn texts(&self, key: &'static str) -> Option<Vec<String>> {
         let list = match self.value(key)? {
             DeValue::Array(list) => list,
-            other => return self.wrong_type(key, other, "a list of texts"),
+            other => return self.wrong_type(key, other, "a list of strings"),
         };
         let texts: Option<Vec<String>> = list.iter().map(|item| Some(item.get_ref().as_str()?.to_owned())).collect();
         if texts.is_none() {
-            self.fault(key, "every part must be a text", "write it as [\"one\", \"two\"]");
+            self.fault(key, "every list item must be a string", "write it as [\"one\", \"two\"]");
         }
         texts
     }
@@ -188,7 +188,7 @@ impl<'r, 't> Section<'r, 't> {
             let key: &str = key.get_ref();
             match value.get_ref() {
                 DeValue::String(text) => pairs.push((key.to_owned(), text.clone().into_owned())),
-                other => _ = self.wrong_type::<()>(key, other, "a text in quotes"),
+                other => _ = self.wrong_type::<()>(key, other, "a quoted string"),
             }
         }
         pairs
@@ -202,7 +202,11 @@ impl<'r, 't> Section<'r, 't> {
         if path.is_absolute() && plain && !text.contains('\0') {
             return Some(path.components().collect());
         }
-        self.fault(key, &format!("{} is not an absolute path", quoted(&text)), "begin with / and use no . or .. parts");
+        self.fault(
+            key,
+            &format!("{} is not an absolute path", quoted(&text)),
+            "use a path that starts with / and has no . or .. components",
+        );
         None
     }
 

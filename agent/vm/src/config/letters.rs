@@ -24,7 +24,10 @@ pub(super) fn lookalike(line: &str) -> Option<(String, &'static str)> {
             '"' | '\'' => rest = rest.split_once(letter).map_or(rest, |(_, after)| after),
             '“' | '”' | '„' | '‟' | '‘' | '’' | '‚' | '‛' | '«' | '»' | '″' | '′' | '＂' | '＇' | '`' | '´' =>
             {
-                return Some((format!("{letter} is not a quote of TOML"), "write straight quotes, such as \"text\""));
+                return Some((
+                    format!("{letter} is not a valid quotation mark"),
+                    "write straight quotes, such as \"text\"",
+                ));
             }
             '‐' | '‑' | '–' | '—' | '−' => {
                 return Some((format!("{letter} is not a plain hyphen"), "write - instead"));

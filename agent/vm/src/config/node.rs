@@ -108,11 +108,11 @@ impl NodeFile {
             let refusal = Refusal::new(Class::Usage, codes::UNREADABLE_FILE, why).field("config").remedy(remedy);
             Faults::new(file, vec![Fault { line: 1, refusal }])
         };
-        let unreadable = |why: String| refused(why, "give the path of a readable TOML file");
+        let unreadable = |why: String| refused(why, "specify the path of a readable TOML file");
         let size = std::fs::metadata(file).map_err(|error| unreadable(error.to_string()))?.len();
         if size > FILE_MAX {
             return Err(unreadable(format!(
-                "{size} bytes are more than the limit of {FILE_MAX} for a configuration file"
+                "the configuration file is {size} bytes, which exceeds the limit of {FILE_MAX}"
             )));
         }
         let bytes = std::fs::read(file).map_err(|error| unreadable(error.to_string()))?;
@@ -126,7 +126,11 @@ impl NodeFile {
             let (config, metrics) = (resolve(top), address(top, "metrics"));
             let (outside, tcp_listen) = (top.parsed::<HostPort>("outside"), address(top, "tcp_listen"));
             if let Some(outside) = outside.as_ref().filter(|outside| outside.port() == u16::MAX) {
-                top.fault("outside", &format!("there is no next port for data after '{outside}'"), "use a lower port");
+                top.fault(
+                    "outside",
+                    &format!("data uses the next port number, but there is no port above '{outside}'"),
+                    "use a lower port",
+                );
             }
             let qemu_monitor = top.boolean("qemu_monitor").unwrap_or(true);
             let steps = top.absolute("steps").or_else(|| std::path::absolute(file.with_file_name("steps.d")).ok());
@@ -143,15 +147,15 @@ fn work_dir(top: &Section<'_, '_>, config: Option<&NodeConfig>) -> Option<PathBu
     let vms = config.vm_service.iter().map(|service| ("vm_service.path", &service.path));
     for (what, path) in storage.chain(vms).chain([("data_dir", &config.data_dir)]) {
         if folder.starts_with(path) {
-            let problem = format!("{} lies within {what} {}", folder.display(), path.display());
-            top.fault("work_dir", &problem, "use a separate folder, which may be on the same file system");
+            let problem = format!("{} is inside {what} {}", folder.display(), path.display());
+            top.fault("work_dir", &problem, "use a separate directory, which may be on the same file system");
         }
     }
     Some(folder)
 }
 
 fn resolve(top: &Section<'_, '_>) -> Option<NodeConfig> {
-    let node = required(top, "node", "give the host's short name, such as node = \"r1\"", |key| top.parsed(key));
+    let node = required(top, "node", "set the host's short name, such as node = \"r1\"", |key| top.parsed(key));
     let fqdn = top.parsed("fqdn");
     let data_dir = required(top, "data_dir", "use data_dir = \"/var/lib/landfall\"", |key| top.absolute(key));
     let addresses = addresses(top);
@@ -162,7 +166,11 @@ fn resolve(top: &Section<'_, '_>) -> Option<NodeConfig> {
     let witness = top.boolean("witness").unwrap_or(false);
     let cap_interface = top.parsed("cap_interface");
     if witness && top.has("cap_interface") {
-        top.fault("cap_interface", "a witness never owns the CAP", "remove cap_interface, or set witness = false");
+        top.fault(
+            "cap_interface",
+            "a witness never owns the site's client access point (CAP)",
+            "remove cap_interface, or set witness = false",
+        );
     }
     let vm_service = VmServiceConfig::read(top, witness);
     let storage = storage(top, witness, vm_service.as_ref());
@@ -170,8 +178,8 @@ fn resolve(top: &Section<'_, '_>) -> Option<NodeConfig> {
         let folders = storage.iter().map(|storage| ("a storage path", &storage.path));
         for (what, path) in folders.chain(vm_service.iter().map(|service| ("vm_service.path", &service.path))) {
             if data_dir.starts_with(path) {
-                let problem = format!("{} lies within {what} {}", data_dir.display(), path.display());
-                top.fault("data_dir", &problem, "use a separate folder for the agent's state");
+                let problem = format!("{} is inside {what} {}", data_dir.display(), path.display());
+                top.fault("data_dir", &problem, "use a separate directory for the agent's state");
             }
         }
     }
@@ -225,7 +233,7 @@ fn address(top: &Section<'_, '_>, key: &'static str) -> Option<SocketAddr> {
 fn dialable(top: &Section<'_, '_>, key: &'static str) -> Option<SocketAddr> {
     let address = address(top, key)?;
     if address.ip().is_unspecified() || address.ip().is_multicast() {
-        let problem = format!("'{address}' is not an address to which others can connect");
+        let problem = format!("'{address}' is not an address that other hosts can connect to");
         top.fault(key, &problem, "use the address at which other hosts and primaries reach this host");
         return None;
     }
@@ -245,8 +253,8 @@ fn addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, SocketAdd
         (None, None) => {
             top.fault(
                 "listen",
-                &format!("there is no next port for data after '{listen}'"),
-                "give data_listen, or a lower port",
+                &format!("data uses the next port number, but there is no port above '{listen}'"),
+                "set data_listen, or use a lower port",
             );
             return None;
         }
@@ -259,7 +267,10 @@ fn addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, SocketAdd
         Some(advertise) => advertise,
         None if top.has("advertise") => return None,
         None if listen.ip().is_unspecified() => {
-            let remedy = format!("listen '{listen}' stands for all addresses: set the one to which others connect");
+            let remedy = format!(
+                "set advertise to the address that other hosts connect to, because listen '{listen}' means all \
+                 addresses"
+            );
             top.missing("advertise", &remedy);
             return None;
         }
@@ -279,8 +290,12 @@ fn addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, SocketAdd
 pub(super) fn check_socket(section: &Section<'_, '_>, key: &str, socket: &Path) {
     let length = socket.as_os_str().len();
     if length > SOCKET_PATH_MAX {
-        let problem = format!("the socket {} has {length} bytes in its path", socket.display());
-        section.fault(key, &problem, &format!("a Unix socket path can have {SOCKET_PATH_MAX}: use a shorter path"));
+        let problem = format!("the socket path {} is {length} bytes long", socket.display());
+        section.fault(
+            key,
+            &problem,
+            &format!("use a shorter path; Unix socket paths are limited to {SOCKET_PATH_MAX} bytes"),
+        );
     }
 }
 
@@ -288,7 +303,7 @@ fn storage(top: &Section<'_, '_>, witness: bool, vms: Option<&VmServiceConfig>) 
     let sections = top.sections("storage");
     if witness {
         if !sections.is_empty() {
-            top.fault("storage", "a witness stores no replica", "remove [[storage]], or set witness = false");
+            top.fault("storage", "a witness cannot store replicas", "remove [[storage]], or set witness = false");
         }
         return Vec::new();
     }
@@ -302,12 +317,13 @@ fn storage(top: &Section<'_, '_>, witness: bool, vms: Option<&VmServiceConfig>) 
             section.fault(
                 "shared",
                 "true is not supported yet",
-                "use false: two copies on two hosts replace shared storage",
+                "use false; instead of shared storage, Landfall can keep two copies on two hosts",
             );
         }
-        let name = required(section, "name", "name it, such as name = \"default\"", |key| section.parsed(key));
-        let path =
-            required(section, "path", "give its folder, such as path = \"/srv/replicas\"", |key| section.absolute(key));
+        let name = required(section, "name", "set a name, such as name = \"default\"", |key| section.parsed(key));
+        let path = required(section, "path", "set the storage directory, such as path = \"/srv/replicas\"", |key| {
+            section.absolute(key)
+        });
         section.finish();
         if let Some(path) = &path {
             check_apart(section, path, vms, &found);
@@ -318,7 +334,7 @@ fn storage(top: &Section<'_, '_>, witness: bool, vms: Option<&VmServiceConfig>) 
                 section.fault(
                     "name",
                     &format!("'{name}' is also the name of the storage on line {line}"),
-                    "give each its own name",
+                    "give each [[storage]] a unique name",
                 );
             }
             None => found.push((StorageConfig { name, path }, section.line_of("name"))),
@@ -338,11 +354,11 @@ fn check_apart(
     for (what, other) in others.chain(vms.map(|vms| ("vm_service.path".to_owned(), &vms.path))) {
         let relation = match (path.starts_with(other), other.starts_with(path)) {
             (true, true) => "is also",
-            (true, false) => "lies within",
+            (true, false) => "is inside",
             (false, true) => "contains",
             (false, false) => continue,
         };
         let problem = format!("{} {relation} {what} {}", path.display(), other.display());
-        section.fault("path", &problem, "use two folders of which neither is inside the other");
+        section.fault("path", &problem, "use separate directories that are not nested");
     }
 }

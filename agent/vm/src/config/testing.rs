@@ -89,7 +89,7 @@ impl Testing {
             parts.push(format!("change sets are due every {} ms", interval.as_millis()));
         }
         if let Some(interval) = self.point_interval {
-            parts.push(format!("change sets stay as points every {} ms", interval.as_millis()));
+            parts.push(format!("a recovery point is kept every {} ms", interval.as_millis()));
         }
         if self.drop_moved_notices {
             parts.push("notices of moved replicas are dropped".to_owned());
@@ -103,7 +103,7 @@ impl Testing {
         parts.extend(self.minute.map(|minute| format!("a minute of waiting lasts {} ms", minute.as_millis())));
         parts.extend(self.day.map(|day| format!("a day lasts {} ms", day.as_millis())));
         if let Some(lease) = self.lease {
-            parts.push(format!("a site founded here has a lease of {} ms", lease.as_millis()));
+            parts.push(format!("a site created on this host has a lease of {} ms", lease.as_millis()));
         }
         if self.gossip != Pace::default() {
             let Pace { round, phi } = self.gossip;

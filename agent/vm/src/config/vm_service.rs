@@ -50,7 +50,7 @@ impl VmServiceConfig {
         let section = top.section("vm_service");
         if witness {
             if section.is_some() {
-                top.fault("vm_service", "a witness runs no VM", "remove [vm_service], or set witness = false");
+                top.fault("vm_service", "a witness cannot run VMs", "remove [vm_service], or set witness = false");
             }
             return None;
         }
@@ -72,7 +72,7 @@ impl VmServiceConfig {
             }
             None => None,
         };
-        let remedy = "give the folder of the VM service, such as path = \"/var/lib/landfall/vms\"";
+        let remedy = "set the directory of the VM service, such as path = \"/var/lib/landfall/vms\"";
         let path = required(&section, "path", remedy, |key| section.absolute(key));
         if let Some(path) = &path {
             check_socket(&section, "path", &service_socket(path));
@@ -92,7 +92,7 @@ fn libvirt(section: &Section<'_, '_>) -> Option<LibvirtConfig> {
         .iter()
         .any(|ours| uri.strip_prefix(ours).is_some_and(|rest| rest.is_empty() || rest.starts_with('?')));
     if !is_ours || uri.chars().any(char::is_control) {
-        let remedy = "use qemu:///system, which stands for the daemon of this host, or remove uri";
+        let remedy = "use qemu:///system (the local libvirt daemon), or remove uri";
         section.fault("uri", &format!("{} is not allowed", quoted(&uri)), remedy);
         return None;
     }
@@ -108,8 +108,8 @@ fn names(section: &Section<'_, '_>) -> BTreeMap<String, String> {
     for (theirs, ours) in &pairs {
         let is_name = |name: &str| (1..=NETWORK_NAME_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
         if let Some(wrong) = [theirs, ours].into_iter().find(|name| !is_name(name)) {
-            let remedy =
-                "write \"the primary's network or bridge\" = \"the one of this host\", such as br0 = \"br-dr\"";
+            let remedy = "write \"network or bridge at the primary\" = \"network or bridge on this host\", such as br0 = \
+                 \"br-dr\"";
             section.fault(theirs, &format!("{} is not a valid network name", quoted(wrong)), remedy);
         }
     }

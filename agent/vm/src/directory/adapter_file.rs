@@ -25,9 +25,9 @@ pub(super) fn adapters(top: &Section<'_, '_>) -> Vec<Adapter> {
     let mut adapters: Vec<Adapter> = Vec::new();
     for section in &sections {
         for (key, remedy) in [
-            ("name", "name it, such as name = \"eth0\""),
+            ("name", "set a name, such as name = \"eth0\""),
             ("kind", "use synthetic or legacy"),
-            ("mac", "give its hardware address, such as 52:54:00:aa:bb:01"),
+            ("mac", "set the MAC address, such as 52:54:00:aa:bb:01"),
         ] {
             if !section.has(key) {
                 section.missing(key, remedy);
@@ -39,7 +39,7 @@ pub(super) fn adapters(top: &Section<'_, '_>) -> Vec<Adapter> {
             let taken = adapters.iter().any(|other| other.name == *name);
             if !good || taken {
                 let why = if taken { "is also used by another adapter" } else { "is not allowed" };
-                let remedy = format!("give each its own name of 1 to {ADAPTER_NAME_MAX} characters");
+                let remedy = format!("give each adapter a unique name of 1 to {ADAPTER_NAME_MAX} characters");
                 section.fault("name", &format!("{} {why}", quoted(name)), &remedy);
             }
             good && !taken
@@ -55,7 +55,7 @@ pub(super) fn adapters(top: &Section<'_, '_>) -> Vec<Adapter> {
         let mac = section.text("mac").and_then(|text| {
             let mac = hardware_address(&text);
             if mac.is_none() {
-                let problem = format!("{} is not a hardware address", quoted(&text));
+                let problem = format!("{} is not a MAC address", quoted(&text));
                 section.fault("mac", &problem, "use six pairs of hex digits, such as 52:54:00:aa:bb:01");
             }
             mac

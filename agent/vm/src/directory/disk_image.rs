@@ -118,7 +118,9 @@ fn begin(file: &File, path: &Path) -> Result<Vec<u8>, Refusal> {
 fn raw_size(length: u64) -> Result<u64, String> {
     match length {
         0 => Err("empty".to_owned()),
-        odd if !odd.is_multiple_of(SECTOR) => Err(format!("truncated: {odd} bytes are not whole sectors of {SECTOR}")),
+        odd if !odd.is_multiple_of(SECTOR) => {
+            Err(format!("truncated ({odd} bytes is not a multiple of the sector size, {SECTOR})"))
+        }
         whole => Ok(whole),
     }
 }
@@ -132,7 +134,7 @@ fn qcow2_size(path: &Path) -> Result<u64, Refusal> {
             .remedy(remedy)
     };
     let (layers, _) = qcow2::chain(path).map_err(unfit)?;
-    layers.first().map(|top| top.bytes).ok_or_else(|| unusable(path, "no qcow2 image"))
+    layers.first().map(|top| top.bytes).ok_or_else(|| unusable(path, "not a qcow2 image"))
 }
 
 /// Refuses the image of another hypervisor until vm.toml declares it: a guest may have written that onto a raw disk.
@@ -146,10 +148,11 @@ fn refuse_others(path: &Path, file: &File, begin: &[u8], length: u64) -> Result<
         format = Some("vpc");
     }
     let Some(format) = format else { return Ok(()) };
-    let message = format!("image {} looks like the format {format}, but vm.toml does not declare that", path.display());
+    let message =
+        format!("image {} appears to be in {format} format, but vm.toml does not declare that format", path.display());
     Err(Refusal::new(Class::Refused, codes::IMAGE_UNUSABLE, message).field("disk.path").remedy(format!(
-        "add format = \"{format}\" to this [[disk]] in vm.toml, or format = \"raw\" if the guest itself has written that \
-         onto a raw disk; or {}",
+        "add format = \"{format}\" to this [[disk]] in vm.toml (or format = \"raw\" if the guest wrote that \
+         header to a raw disk); or {}",
         conversion(path, format)
     )))
 }

@@ -43,7 +43,7 @@ fn read_once(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf,
         let Some(vm) = read(&folder) else { continue };
         if !known.contains(&folder) {
             if room == 0 {
-                tracing::error!(folder = %folder.display(), most = FOLDERS_MAX, "the limit of VM folders is exceeded");
+                tracing::error!(folder = %folder.display(), most = FOLDERS_MAX, "skipping a VM directory, because the limit on their number is reached");
                 continue;
             }
             room -= 1;

@@ -77,8 +77,8 @@ impl Mark {
 
     fn set(&self) -> Result<(), Refusal> {
         File::create(&self.0).map(drop).map_err(|error| {
-            let message = format!("the VM is not frozen, because {} cannot be created: {error}", self.0.display());
-            let remedy = "free space on the disk of the VM path, and make the folder writable for the VM service";
+            let message = format!("cannot freeze the VM, because {} cannot be created: {error}", self.0.display());
+            let remedy = "check that the directory has free space and is writable by the VM service";
             Refusal::new(Class::Failed, codes::NOT_FROZEN, message).field("vm_service.path").remedy(remedy)
         })
     }
@@ -156,7 +156,7 @@ impl Freeze {
                 "the freeze timed out before its images were ready",
             )
             .field("hold_ms")
-            .remedy("request a longer freeze; the VM continues"));
+            .remedy("request a longer freeze; the VM has resumed"));
         }
         state.instant = Some(instant);
         Ok(())
@@ -265,5 +265,5 @@ impl Freezes {
 pub(super) fn frozen(vm: &Vm) -> Refusal {
     Refusal::new(Class::Failed, codes::VM_FROZEN, format!("VM {} is frozen", vm.shown().vm.name))
         .field("vm")
-        .remedy("wait until it is thawed; a freeze ends automatically")
+        .remedy("wait and try again; the VM is thawed automatically")
 }

@@ -103,7 +103,7 @@ impl Session {
     /// Lets the VM go on. Harmless where it does already.
     pub(super) fn go_on(&self) {
         if let Err(error) = self.signal(Signal::CONT) {
-            tracing::error!(session = self.pid, %error, "a stopped VM cannot be continued");
+            tracing::error!(session = self.pid, %error, "cannot resume a paused VM");
         }
     }
 
@@ -111,10 +111,13 @@ impl Session {
         Refusal::new(
             Class::Failed,
             codes::NOT_FROZEN,
-            format!("the VM's processes (session {}) cannot be stopped: {why}", self.pid),
+            format!("cannot pause the VM's processes (session {}) to read its disks: {why}", self.pid),
         )
         .field("vm")
-        .remedy("check the VM's disks for I/O that hangs; the VM continues, and the next replication cycle tries again")
+        .remedy(
+            "check the VM's disks for hung I/O; the VM keeps running, and Landfall retries in the next \
+             replication cycle",
+        )
     }
 }
 
@@ -162,10 +165,10 @@ impl Group {
             Refusal::new(
                 Class::Failed,
                 codes::STOP_FAILED,
-                format!("the VM (session {}) cannot be ended: {why}", self.session.pid),
+                format!("cannot stop the VM's processes (session {}): {why}", self.session.pid),
             )
             .field("vm")
-            .remedy("check for a process that waits for a hung disk, then try again")
+            .remedy("check for a process that is blocked on a hung disk, then try again")
         };
         for (signal, wait) in [(Signal::TERM, grace), (Signal::KILL, KILL_WAIT)] {
             let began = clock.now();

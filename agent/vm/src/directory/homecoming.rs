@@ -41,7 +41,14 @@ impl Inner {
             (is_free && VmFile::parse(&folder, &text).0.id == Some(vm)).then(|| (folder.join(&name), text))
         });
         found.ok_or_else(|| {
-            Refusal::new(Class::Refused, codes::NOT_RETIRED, format!("no unused folder on this host has {name}"))
+            Refusal::new(
+                Class::Refused,
+                codes::NOT_RETIRED,
+                format!(
+                    "cannot find the VM's previous directory, because no unused VM directory on this host contains \
+                 {name}"
+                ),
+            )
         })
     }
 
@@ -107,7 +114,8 @@ impl Inner {
             return Ok(());
         };
         let message = format!("{HALF_WRITTEN}: {}", quoted(&path.to_string_lossy()));
-        Err(Refusal::new(Class::Refused, codes::IMAGE_RESERVED, message).remedy("`landfall doctor` shows what to do"))
+        Err(Refusal::new(Class::Refused, codes::IMAGE_RESERVED, message)
+            .remedy("run `landfall doctor` to see how to recover"))
     }
 
     /// Registers what a failover starts in the VM's own folder.

@@ -35,9 +35,13 @@ pub(super) fn take(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refusal> {
     let mut core = freeze.vm.core.lock();
     let processes = freeze.vm.refresh(inner, &mut core)?;
     if core.file.role == VmRole::Replica {
-        return Err(Refusal::new(Class::Refused, codes::VM_IS_REPLICA, format!("VM {} is a replica here", core.id))
-            .field("vm")
-            .remedy("read its recovery points instead: `landfall point export`"));
+        return Err(Refusal::new(
+            Class::Refused,
+            codes::VM_IS_REPLICA,
+            format!("VM {} is a replica on this host", core.id),
+        )
+        .field("vm")
+        .remedy("run `landfall point export` to read one of its recovery points instead"));
     }
     if let Some(fault) = core.fault() {
         return Err(fault);

@@ -69,9 +69,13 @@ impl Launcher {
     /// Starts `job`, its processes marked with `token`. On refusal nothing runs.
     pub(super) fn start(&self, job: &Job, token: &str) -> Result<Group, Refusal> {
         let failed = |why: String| {
-            Refusal::new(Class::Failed, codes::START_FAILED, format!("{}: {why}", job.folder.display()))
-                .field("command")
-                .remedy("check command in vm.toml and stderr.log beside it")
+            Refusal::new(
+                Class::Failed,
+                codes::START_FAILED,
+                format!("cannot start the VM in {}: {why}", job.folder.display()),
+            )
+            .field("command")
+            .remedy("check the command setting in vm.toml, and read stderr.log in the same directory")
         };
         let text = serde_json::to_string(job).map_err(|error| failed(error.to_string()))?;
         let mut child = Command::new(&self.program)
@@ -98,7 +102,7 @@ impl Launcher {
         let pid = child.id() as i32;
         match Process::read(pid) {
             Some(process) => Ok(Group::started(Session { pid, start: process.start }, child)),
-            None => Err(failed("it ended immediately".to_owned())),
+            None => Err(failed("the command exited immediately".to_owned())),
         }
     }
 }
@@ -126,12 +130,12 @@ pub fn launch() -> ExitCode {
     let report = fcntl_dupfd_cloexec(std::io::stderr(), 0);
     let refusal = match std::env::var(JOB_VARIABLE).ok().and_then(|text| serde_json::from_str::<Job>(&text).ok()) {
         Some(job) => become_command(&job),
-        None => Refusal::new(Class::Usage, codes::NOT_BY_HAND, "this command is only for the VM service")
+        None => Refusal::new(Class::Usage, codes::NOT_BY_HAND, "this command is for internal use by the VM service")
             .remedy("use `landfall vm-service`"),
     };
     match (report, serde_json::to_string(&refusal)) {
         (Ok(report), Ok(text)) => _ = File::from(report).write_all(text.as_bytes()),
-        _ => tracing::error!(%refusal, "the VM service cannot be notified why a VM does not start"),
+        _ => tracing::error!(%refusal, "cannot report a VM's start failure to the VM service"),
     }
     ExitCode::FAILURE
 }
@@ -142,7 +146,7 @@ fn become_command(job: &Job) -> Refusal {
             format!("cannot run {} in {}: {what}: {error}", quoted(&job.command.join(" ")), job.folder.display());
         Refusal::new(Class::Failed, codes::START_FAILED, message)
             .field("command")
-            .remedy("check command in vm.toml: a path with a slash is relative to the VM's folder")
+            .remedy("check the command setting in vm.toml; a path with a slash is relative to the VM's directory")
     };
     if let Err(error) = rustix::process::setsid() {
         return failed("a new session cannot be created", &error);

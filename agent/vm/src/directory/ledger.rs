@@ -91,8 +91,7 @@ impl Ledger {
             Some(Ok(content)) if content.version == VERSION => content,
             Some(_) => {
                 let aside = file.with_extension("json.unreadable");
-                tracing::error!(file = %file.display(), aside = %aside.display(), "the ledger of VMs is unreadable \
-                and was set aside");
+                tracing::error!(file = %file.display(), aside = %aside.display(), "the VM state file is unreadable and was renamed; all VMs are treated as newly found");
                 std::fs::rename(&file, &aside).map_err(|error| unusable(&file, &error))?;
                 Content::fresh(boot, wall)
             }
@@ -184,7 +183,7 @@ impl Ledger {
             return Err(Refusal::new(
                 Class::Failed,
                 codes::TOO_MANY,
-                format!("{LOCKED_MAX} VMs are locked, which is the limit"),
+                format!("{LOCKED_MAX} VMs are already blocked from starting, which is the limit"),
             ));
         }
         let change = |content: &mut Content, lock: bool| match lock {

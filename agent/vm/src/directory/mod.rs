@@ -220,9 +220,9 @@ async fn scan_forever(inner: Arc<Inner>) {
         // Said once, not every second.
         match &refusal {
             Some(refusal) if told.as_ref() != Some(refusal) => {
-                tracing::error!(err = %refusal, "the VM folders cannot be read");
+                tracing::error!(err = %refusal, "cannot read the VM directories");
             }
-            None if told.is_some() => tracing::info!("the VM folders can be read again"),
+            None if told.is_some() => tracing::info!("the VM directories are readable again"),
             _ => {}
         }
         told.clone_from(&refusal);
@@ -247,12 +247,12 @@ impl VmService for Directory {
         let (at, refusal) = self.inner.scanned.lock().clone();
         let silent = now.since(at);
         let slow = (silent > SCAN_SLOW + self.inner.options.scan_every)
-            .then(|| format!("the VM folders have not been read for {} s", silent.as_secs()));
+            .then(|| format!("the scan of the VM directories has been stuck for {} s", silent.as_secs()));
         match fault.or(slow) {
             _ if refusal.is_some() => refusal.map_or(Ok(()), Err),
             Some(why) => Err(Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, why)
                 .field("vm_service.path")
-                .remedy("check the disk of the VM path")),
+                .remedy("check the storage that holds vm_service.path")),
             None => Ok(()),
         }
     }
@@ -398,7 +398,7 @@ impl VmService for Directory {
         let (late, late_inner) = (freeze.clone(), inner.clone());
         let timer = tokio::spawn(async move {
             tokio::time::sleep(hold).await;
-            tracing::warn!(freeze = late.id.0, "a freeze was not thawed in time and ends automatically");
+            tracing::warn!(freeze = late.id.0, "a VM was not thawed in time; thawing it automatically");
             late.end(&*late_inner.options.clock);
         });
         freeze.timed_by(timer.abort_handle());

@@ -51,25 +51,25 @@ pub(super) fn check(node: &NodeName, folder: &Path, command: &[String], search: 
     Err(match closed {
         Some((place, why)) => {
             refused(format!("the VM's program {} on host {node} {why}", quoted(&place.to_string_lossy())))
-                .remedy(format!("make it a program that the VM service can execute: `chmod a+x {}`", place.display()))
+                .remedy(format!("run `chmod a+x {}` so that the VM service can execute it", place.display()))
         }
         None if !named => refused(format!("the VM's program {} is not in the PATH of host {node}", quoted(program)))
             .remedy("install it on this host, or give its full path in the VM's vm.toml"),
         None if program.starts_with('/') => {
-            refused(format!("the VM's program {} is not on host {node}", quoted(program))).remedy(
+            refused(format!("the VM's program {} does not exist on host {node}", quoted(program))).remedy(
                 "install it on this host, or change command in the VM's vm.toml to a program that both sites have",
             )
         }
         None => {
             let place = place(folder, program);
             refused(format!(
-                "the VM's program {} is not on host {node}: there is no {}",
+                "the VM's program {} is not on host {node} (there is no {})",
                 quoted(program),
                 place.display()
             ))
             .remedy(format!(
-                "copy it to {} on this host, or give the full path of a program that both sites have in the VM's \
-                     vm.toml",
+                "copy the program to {} on this host, or set command in vm.toml to the full path of a program \
+                 that both sites have",
                 folder.display()
             ))
         }

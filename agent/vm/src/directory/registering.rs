@@ -27,10 +27,14 @@ impl Inner {
         let id = registration.vm.id;
         let same = self.vms().into_iter().filter(|vm| vm.id == id);
         if let Some(primary) = same.map(|vm| vm.shown()).find(|vm| vm.role == VmRole::Primary) {
-            let message = format!("VM {id} ({}) is a primary on this host", primary.vm.name);
+            let message = format!(
+                "cannot register the replica, because a primary VM with the same UUID, {id} ({}), exists on this \
+                 host",
+                primary.vm.name
+            );
             return Err(Refusal::new(Class::Refused, codes::VM_EXISTS, message).field("vm").remedy(
-                "do not remove its folder, which has its disks. Find out which of the two VMs is a copy, and give the \
-                 copy a new uuid",
+                "find out which of the two VMs is a clone, and give the clone a new uuid in its vm.toml. Do not \
+                 delete the VM's directory, which holds its disks",
             ));
         }
         let at_home = self.vms().into_iter().filter(|vm| vm.id == id && vm.shown().role == VmRole::FailedOver);
@@ -67,7 +71,7 @@ impl Inner {
             VmRole::Replica | VmRole::Test => Err(Refusal::new(
                 Class::Refused,
                 codes::NOT_FAILED_OVER,
-                format!("VM {id} has no failover on this host"),
+                format!("VM {id} is not failed over to this host"),
             )
             .field("vm")),
         }
@@ -80,9 +84,9 @@ impl Inner {
         let Some(vm) = self.vms().into_iter().find(own) else { return Ok(()) };
         let core = vm.core.lock();
         if core.group.is_some() {
-            return Err(Refusal::new(Class::Refused, codes::VM_RUNS, format!("VM {id} runs on this host"))
+            return Err(Refusal::new(Class::Refused, codes::VM_RUNS, format!("VM {id} is running on this host"))
                 .field("vm")
-                .remedy("stop it"));
+                .remedy("shut the VM down first"));
         }
         let failed = |error: std::io::Error| unreadable(&core.folder.display().to_string(), &error);
         let file = core.folder.join(vm_file::VM_FILE);

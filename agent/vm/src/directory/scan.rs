@@ -188,13 +188,13 @@ impl Inner {
             }
             let new = new.clone();
             if let Some(found) = folders.remove(&new) {
-                tracing::info!(vm = %core.id, from = %old.display(), to = %new.display(), "VM folder renamed");
+                tracing::info!(vm = %core.id, from = %old.display(), to = %new.display(), "VM directory renamed");
                 core.folder.clone_from(&new);
                 redefine(&mut core, found);
                 if let Some(mut entry) = self.ledger.get(core.id) {
                     entry.folder.clone_from(&new);
                     if let Err(refusal) = self.ledger.set(core.id, Some(entry)) {
-                        tracing::warn!(vm = %core.id, err = %refusal, "the list of VMs in the .landfall folder of the VM path cannot be written");
+                        tracing::warn!(vm = %core.id, err = %refusal, "cannot write .landfall/vms.json under vm_service.path");
                     }
                 }
                 drop(core);
@@ -243,8 +243,7 @@ impl Inner {
         spawn_blocking(move || match vm.retire(&inner) {
             Ok(()) => _ = inner.catalog.lock().remove(&folder),
             Err(refusal) => {
-                tracing::error!(folder = %folder.display(), err = %refusal, "the VM's folder is missing, but the VM \
-                still runs");
+                tracing::error!(folder = %folder.display(), err = %refusal, "the VM's directory is missing, but the VM could not be stopped");
                 vm.retiring.store(false, Ordering::Release);
             }
         });
@@ -258,7 +257,7 @@ impl Inner {
             let here: BTreeSet<VmId> = inner.vms().iter().map(|vm| vm.id).collect();
             for (id, entry) in inner.ledger.all().into_iter().filter(|(id, _)| !here.contains(id)) {
                 if let Err(refusal) = inner.judge(id, &entry) {
-                    tracing::error!(vm = %id, err = %refusal, "a VM whose folder is missing may still run");
+                    tracing::error!(vm = %id, err = %refusal, "a VM whose directory is missing may still be running");
                 }
             }
             Ok(())
@@ -279,7 +278,7 @@ impl Inner {
         };
         let Some(fault) = fault else {
             if let Some(mut group) = group {
-                tracing::warn!(vm = %id, folder = %entry.folder.display(), "ended a VM whose folder was removed");
+                tracing::warn!(vm = %id, folder = %entry.folder.display(), "stopping a VM whose directory was removed");
                 group.end(&*self.options.clock, END_GRACE)?;
             }
             return self.ledger.set(id, None);
@@ -289,10 +288,10 @@ impl Inner {
             return Ok(());
         }
         if self.catalog.lock().contains_key(&folder) {
-            tracing::warn!(vm = %id, folder = %folder.display(), "a VM still runs, but its folder now describes another VM");
+            tracing::warn!(vm = %id, folder = %folder.display(), "a VM is still running, but its directory now defines a different VM");
             return Ok(());
         }
-        tracing::warn!(vm = %id, err = %fault, "a VM runs, but has no vm.toml");
+        tracing::warn!(vm = %id, err = %fault, "a VM is running, but its vm.toml is missing");
         let found = Found { file: VmFile::unknown(), fault: Some(fault), place: None };
         let vm = Vm::found(self, id, &folder, found);
         self.catalog.lock().insert(folder, vm);
@@ -310,8 +309,8 @@ fn redefine(core: &mut Core, found: Found) {
 }
 
 fn file_missing(folder: &Path) -> Refusal {
-    let message = format!("{} is missing, but its VM runs", folder.join(VM_FILE).display());
+    let message = format!("{} is missing, but the VM that it defines is still running", folder.join(VM_FILE).display());
     Refusal::new(Class::Failed, codes::FILE_MISSING, message)
         .field(VM_FILE)
-        .remedy("restore the file, or move the folder away to stop the VM")
+        .remedy("restore the file, or move the directory away to stop the VM")
 }

@@ -39,7 +39,7 @@ pub(super) fn ask(session: Session, clock: &dyn Clock) {
     });
     for (pid, socket) in monitors {
         if let Err(error) = power_down(&socket) {
-            tracing::warn!(socket = %socket.display(), %error, "a guest cannot be asked to shut down");
+            tracing::warn!(socket = %socket.display(), %error, "cannot send the shutdown request to a guest");
             continue;
         }
         let mut asked = clock.now();

@@ -179,7 +179,7 @@ impl Vm {
         if Code::of(&refusal) == Some(Code::ImageLocked) {
             return Some(refusal);
         }
-        tracing::warn!(vm = %core.id, err = %refusal, "a VM was found, but it does not start");
+        tracing::warn!(vm = %core.id, err = %refusal, "a newly found VM failed to start");
         core.desired = DesiredState::Ended;
         None
     }
@@ -194,7 +194,7 @@ impl Vm {
         if core.file.role == VmRole::Replica {
             return Err(refused(
                 codes::VM_IS_REPLICA,
-                "is a replica on this host",
+                "is a replica on this host, so it cannot be started directly",
                 "use `landfall failover test`, `planned` or `unplanned` to run it",
             ));
         }
@@ -202,14 +202,14 @@ impl Vm {
             return Ok(());
         }
         if inner.ledger.is_locked(core.id) {
-            let remedy = "another site has the right to run it: see `landfall failover status`";
-            return Err(refused(codes::VM_LOCKED, "is locked on this host", remedy));
+            let remedy = "the VM may be running at the other site; see `landfall failover status`";
+            return Err(refused(codes::VM_LOCKED, "is blocked from starting on this host", remedy));
         }
         if let Some(fault) = core.fault() {
             return Err(fault);
         }
         if core.file.command.is_empty() {
-            return Err(refused(codes::NO_COMMAND, "has no command", "add command = [...] to its vm.toml"));
+            return Err(refused(codes::NO_COMMAND, "has no start command", "add command = [...] to its vm.toml"));
         }
         if inner.freezes.of(self).is_some() {
             return Err(freeze::frozen(self));
@@ -258,7 +258,7 @@ impl Vm {
         if core.twin.is_none() && inner.ledger.get(core.id).is_some_and(|entry| entry.folder == core.folder) {
             inner.ledger.set(core.id, None)?;
         }
-        tracing::info!(vm = %core.id, folder = %core.folder.display(), "a VM's folder was removed");
+        tracing::info!(vm = %core.id, folder = %core.folder.display(), "a VM's directory was removed");
         Ok(())
     }
 
@@ -295,7 +295,7 @@ impl Vm {
                 core.group = Some(group);
                 // The mark alone finds its processes again; the session only does so faster.
                 if let Err(refusal) = core.remember(inner, Some(token)) {
-                    tracing::warn!(vm = %core.id, err = %refusal, "the list of VMs in the .landfall folder of the VM path cannot be written");
+                    tracing::warn!(vm = %core.id, err = %refusal, "cannot write .landfall/vms.json under vm_service.path");
                 }
                 Ok(())
             }
@@ -330,10 +330,10 @@ impl Vm {
         let waiting = self.checked_at.lock().map(|since| now.since(since)).filter(|age| *age > CHECK_SLOW);
         if let Some(age) = waiting {
             let mut shown = self.shown.lock();
-            let message = format!("VM {}: its images have not answered for {} s", shown.vm.name, age.as_secs());
+            let message = format!("the disk images of VM {} have not responded for {} s", shown.vm.name, age.as_secs());
             let fault = Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, message)
                 .field("disk.path")
-                .remedy("check the disk that has the images");
+                .remedy("check the storage that holds the images");
             Arc::make_mut(&mut shown).fault.get_or_insert(fault);
         }
     }

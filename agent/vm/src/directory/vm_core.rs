@@ -72,8 +72,9 @@ impl Core {
     /// Why this VM cannot be used whatever its images are.
     pub(super) fn fault(&self) -> Option<Refusal> {
         if let Some(twin) = &self.twin {
-            let message = format!("VM {} is in {} and in {}", self.id, self.folder.display(), twin.display());
-            let remedy = "give the copy a new uuid; do not change the VM that runs or is replicated";
+            let message =
+                format!("VM {} is defined twice, in {} and in {}", self.id, self.folder.display(), twin.display());
+            let remedy = "give the copy a new uuid in its vm.toml; do not change the VM that is running or replicated";
             return Some(Refusal::new(Class::Refused, codes::DUPLICATE_VM, message).field("uuid").remedy(remedy));
         }
         self.file_fault.clone()
@@ -94,7 +95,7 @@ impl Core {
     pub(super) fn detect_end(&mut self, inner: &Inner, processes: &Processes) -> bool {
         let ended = self.group.as_mut().is_some_and(|group| group.has_ended(processes));
         if ended {
-            tracing::info!(vm = %self.id, "VM has ended");
+            tracing::info!(vm = %self.id, "VM stopped");
             self.group = None;
             self.desired = DesiredState::Ended;
             self.renumber(inner);
@@ -105,7 +106,7 @@ impl Core {
 
     fn remember_ended(&self, inner: &Inner) {
         if let Err(refusal) = self.remember(inner, None) {
-            tracing::warn!(vm = %self.id, err = %refusal, "the list of VMs in the .landfall folder of the VM path cannot be written");
+            tracing::warn!(vm = %self.id, err = %refusal, "cannot write .landfall/vms.json under vm_service.path");
         }
     }
 
@@ -191,7 +192,7 @@ impl Core {
                 let aside = std::fs::copy(&path, path.with_extension("log.1"));
                 let cut = aside.and_then(|_| File::options().write(true).open(&path)?.set_len(0));
                 if let Err(error) = cut {
-                    tracing::warn!(file = %path.display(), %error, "a VM's old output cannot be renamed");
+                    tracing::warn!(file = %path.display(), %error, "cannot rotate a VM's log file");
                 }
             }
         }

@@ -120,8 +120,7 @@ impl VmFile {
 /// Reads and checks the `vm.toml` at `file`; every fault is told at once.
 pub fn check(file: &Path) -> Result<(), Faults> {
     let folder = file.parent().unwrap_or(Path::new(""));
-    let missing =
-        || VmFile::unreadable(folder, "there is no such file", "give the path of a VM's folder or its vm.toml");
+    let missing = || VmFile::unreadable(folder, "there is no such file", "specify a VM's directory or its vm.toml");
     let (_, faults) = VmFile::load(folder).ok_or_else(missing)?;
     faults.map_or(Ok(()), Err)
 }
@@ -132,7 +131,7 @@ pub fn faults(folder: &Path, text: &str) -> Option<Refusal> {
 }
 
 fn read(folder: &Path, top: &Section<'_, '_>) -> VmFile {
-    for (key, remedy) in [("uuid", "give the VM a UUID of its own"), ("name", "give the VM a name")] {
+    for (key, remedy) in [("uuid", "give the VM a unique UUID"), ("name", "give the VM a name")] {
         if !top.has(key) {
             top.missing(key, remedy);
         }
@@ -156,10 +155,10 @@ fn read(folder: &Path, top: &Section<'_, '_>) -> VmFile {
     for (key, given) in [("primary", primary.is_some()), ("epoch", epoch.is_some())] {
         match role {
             VmRole::Primary if given => {
-                top.fault(key, "only a replica can have this", "remove it, or set role = \"replica\"")
+                top.fault(key, "only a replica can have this key", "remove the key, or set role = \"replica\"")
             }
             VmRole::Replica | VmRole::Test | VmRole::FailedOver if !top.has(key) => {
-                top.missing(key, "a replica is registered by the agent: remove its folder")
+                top.missing(key, "remove this directory; only the agent can register a replica")
             }
             _ => {}
         }
@@ -173,12 +172,16 @@ fn command(top: &Section<'_, '_>, role: VmRole) -> Vec<String> {
     let Some(command) = top.texts("command") else { return Vec::new() };
     let first_is_empty = command.first().is_none_or(String::is_empty);
     if first_is_empty || command.len() > COMMAND_MAX || command.iter().any(|part| part.contains('\0')) {
-        let remedy = format!("give a program and at most {} arguments, or leave it out", COMMAND_MAX - 1);
+        let remedy = format!("specify a program and at most {} arguments, or omit the key", COMMAND_MAX - 1);
         top.fault("command", "not a command", &remedy);
         return Vec::new();
     }
     if role == VmRole::Replica {
-        top.fault("command", "a replica is not started", "remove it: a failover writes the command");
+        top.fault(
+            "command",
+            "not allowed for a replica",
+            "remove the key; Landfall sets the command during a failover",
+        );
         return Vec::new();
     }
     command
@@ -195,7 +198,8 @@ fn disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFile> {
     }
     let mut found: Vec<(DiskFile, usize)> = Vec::new();
     for section in &sections {
-        for (key, remedy) in [("target", "name the disk, such as target = \"vda\""), ("path", "give the image's file")]
+        for (key, remedy) in
+            [("target", "name the disk, such as target = \"vda\""), ("path", "set path to the image file")]
         {
             if !section.has(key) {
                 section.missing(key, remedy);
@@ -205,7 +209,7 @@ fn disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFile> {
         let path = section.text("path").filter(|path| {
             let good = !path.is_empty() && !path.contains('\0');
             if !good {
-                section.fault("path", &format!("{} is not a path", quoted(path)), "give the image's file");
+                section.fault("path", &format!("{} is not a path", quoted(path)), "set path to the image file");
             }
             good
         });
@@ -214,9 +218,9 @@ fn disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFile> {
         let readonly = section.boolean("readonly").unwrap_or_else(|| path.as_deref().is_some_and(is_medium));
         match role {
             VmRole::Primary | VmRole::Test | VmRole::FailedOver if section.has("bytes") => {
-                section.fault("bytes", "only a replica can have this", "remove it")
+                section.fault("bytes", "only a replica can have this key", "remove the key")
             }
-            VmRole::Replica if !section.has("bytes") => section.missing("bytes", "give the disk's size"),
+            VmRole::Replica if !section.has("bytes") => section.missing("bytes", "set the disk's size in bytes"),
             _ => {}
         }
         section.finish();
@@ -226,7 +230,7 @@ fn disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFile> {
             section.fault(
                 "target",
                 &format!("'{}' is also the disk on line {line}", disk.target),
-                "name each disk once",
+                "give each disk a unique target",
             );
         } else if let Some((other, line)) = found.iter().find(|(other, _)| other.path == disk.path)
             && role != VmRole::Replica
@@ -250,11 +254,11 @@ fn format(section: &Section<'_, '_>, role: VmRole, path: Option<&str>) -> Option
     };
     let found = ImageFormat::of_word(&word);
     match role {
-        VmRole::Replica => section.fault("format", "a replica's files have their own", "remove it"),
+        VmRole::Replica => section.fault("format", "not allowed for a replica", "remove the key"),
         _ if found.is_none() => section.fault(
             "format",
             &format!("{} is not allowed", quoted(&word)),
-            "use raw, qcow2, vmdk, vhdx, vhd, vdi or qed; `qemu-img convert -O qcow2` converts other images",
+            "use raw, qcow2, vmdk, vhdx, vhd, vdi or qed; convert other images with `qemu-img convert -O qcow2`",
         ),
         _ => {}
     }
@@ -276,18 +280,22 @@ pub(super) fn of_name(path: &Path) -> Option<ImageFormat> {
 fn seed(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Option<PathBuf> {
     let section = top.section("seed")?;
     if !section.has("path") {
-        section.missing("path", "give the image's file");
+        section.missing("path", "set path to the image file");
     }
     let path = section.text("path").filter(|path| {
         let good = !path.is_empty() && !path.contains('\0');
         if !good {
-            section.fault("path", &format!("{} is not a path", quoted(path)), "give the image's file");
+            section.fault("path", &format!("{} is not a path", quoted(path)), "set path to the image file");
         }
         good
     });
     section.finish();
     if role == VmRole::Replica {
-        top.fault("seed", "a replica is not started", "remove it: a failover makes the image");
+        top.fault(
+            "seed",
+            "not allowed for a replica",
+            "remove the section; Landfall creates the image during a failover",
+        );
         return None;
     }
     path.map(|path| folder.join(path))

@@ -12,9 +12,9 @@ use crate::service::{ImageFormat, Registration, Startup, StartupImage};
 pub(super) fn replica(registration: &Registration) -> Result<String, Refusal> {
     let Registration { vm, primary, epoch, folder, run } = registration;
     let VmSpec { id, name, disks, adapters, launch: _ } = vm;
-    let folder = folder
-        .to_str()
-        .ok_or_else(|| Refusal::invalid("folder", &folder.to_string_lossy(), "use a storage path of valid UTF-8"))?;
+    let folder = folder.to_str().ok_or_else(|| {
+        Refusal::invalid("folder", &folder.to_string_lossy(), "use a storage path that is valid UTF-8")
+    })?;
     let (what, role) = match run {
         None => ("a replica. It is started by a failover, never by hand.", "replica"),
         Some(run) if run.test => ("a test failover. It is removed when the test ends.", "test"),
@@ -64,18 +64,18 @@ fn runnable(
     }
     for image in &run.images {
         let StartupImage { target, path } = image;
-        let path = path
-            .to_str()
-            .ok_or_else(|| Refusal::invalid("path", &path.to_string_lossy(), "use a storage path of valid UTF-8"))?;
+        let path = path.to_str().ok_or_else(|| {
+            Refusal::invalid("path", &path.to_string_lossy(), "use a storage path that is valid UTF-8")
+        })?;
         text += &format!("[[disk]]\ntarget = {}\npath = {}\n", literal(target.as_str()), literal(path));
         if let Some(format) = format(image) {
             text += &format!("format = \"{}\"\n", format.word());
         }
     }
     if let Some(seed) = &run.seed {
-        let path = seed
-            .to_str()
-            .ok_or_else(|| Refusal::invalid("seed", &seed.to_string_lossy(), "use a storage path of valid UTF-8"))?;
+        let path = seed.to_str().ok_or_else(|| {
+            Refusal::invalid("seed", &seed.to_string_lossy(), "use a storage path that is valid UTF-8")
+        })?;
         text += &format!("[seed]\npath = {}\n", literal(path));
     }
     Ok(text)

@@ -183,9 +183,10 @@ fn label(number: u64, disks: usize, slots: u64) -> Label {
 }
 
 fn torn(disk: usize, slot: u64, why: &str) -> Refusal {
-    Refusal::new(Class::Failed, codes::NO_INSTANT, format!("disk {disk}, slot {slot}: {why}"))
-        .field("disks")
-        .remedy("the disks were not read at one instant, or belong to another guest: restore a listed point")
+    Refusal::new(Class::Failed, codes::NO_INSTANT, format!("disk {disk}, slot {slot}: {why}")).field("disks").remedy(
+        "the disks are not from the same point in time, or belong to another guest; restore a listed \
+             recovery point",
+    )
 }
 
 fn failed(path: &Path, error: &io::Error) -> Refusal {

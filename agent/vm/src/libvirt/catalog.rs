@@ -278,7 +278,7 @@ async fn read(host: &Host, vms: &[VmId]) -> Result<BTreeMap<VmId, Domain>, Refus
             }
             match host.domain(&xml).await {
                 Ok(domain) => _ = domains.insert(domain.id, domain),
-                Err(refusal) => tracing::error!(%refusal, "a VM of libvirt's is left out"),
+                Err(refusal) => tracing::error!(%refusal, "skipping a VM whose libvirt definition cannot be read"),
             }
         }
     }
@@ -312,7 +312,9 @@ async fn refresh(host: &Arc<Host>, before: Option<Arc<Entry>>, domain: Domain, r
     if machine.iter().any(|machine| !machine.path.exists()) {
         match write_machine(host, domain.id).await {
             Ok(written) => machine = written,
-            Err(refusal) => tracing::warn!(vm = %domain.name, %refusal, "a VM's description is not written"),
+            Err(refusal) => {
+                tracing::warn!(vm = %domain.name, %refusal, "cannot save a VM's definition for replication")
+            }
         }
     }
     Ok(Entry { domain, run, images, machine, looking })

@@ -67,16 +67,12 @@ impl Domain {
     /// Reads what `virsh dumpxml` prints.
     pub(super) fn parse(xml: &str) -> Result<Self, Refusal> {
         let unreadable = |why: String| {
-            Refusal::new(
-                Class::Failed,
-                codes::UNREADABLE_DOMAIN,
-                format!("libvirt's description of a VM is unreadable: {why}"),
-            )
-            .remedy("see what `virsh dumpxml VM` prints")
+            Refusal::new(Class::Failed, codes::UNREADABLE_DOMAIN, format!("a VM's libvirt XML is unreadable: {why}"))
+                .remedy("check the output of `virsh dumpxml VM`")
         };
         let document = Document::parse(xml).map_err(|error| unreadable(error.to_string()))?;
         let root = document.root_element();
-        let uuid = text(root, "uuid").ok_or_else(|| unreadable("it has no uuid".to_owned()))?;
+        let uuid = text(root, "uuid").ok_or_else(|| unreadable("<uuid> is missing".to_owned()))?;
         let devices = root.children().filter(|node| node.has_tag_name("devices"));
         let devices: Vec<Node<'_, '_>> = devices.flat_map(|node| node.children()).filter(Node::is_element).collect();
         let of_kind = |kind: &'static str| devices.iter().copied().filter(move |node| node.has_tag_name(kind));

@@ -33,7 +33,10 @@ fn check_hooks() -> Result<(), Refusal> {
     let hooks = Path::new("/etc/libvirt/hooks/qemu.d");
     let nearest = hooks.ancestors().find(|folder| folder.exists()).unwrap_or(hooks);
     access(nearest, Access::WRITE_OK).map_err(|error| {
-        let message = format!("the hook that locks VMs cannot be written below {}: {error}", nearest.display());
+        let message = format!(
+            "cannot install the libvirt hook that stops a VM from running at both sites under {}: {error}",
+            nearest.display()
+        );
         Refusal::new(Class::Refused, codes::LOCK_WITHOUT_EFFECT, message)
             .remedy("run this command and the VM service as root")
     })
@@ -46,7 +49,7 @@ pub(super) fn reload_daemon() {
         let is_daemon =
             |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|found| found.trim() == name);
         if let Some(pid) = pid.filter(is_daemon).and_then(Pid::from_raw) {
-            tracing::info!("{name} is reloaded, so that it finds the hook that locks VMs");
+            tracing::info!("reloading {name} so that it picks up Landfall's hook");
             _ = kill_process(pid, Signal::HUP);
         }
     }
@@ -88,8 +91,10 @@ fn too_old(what: &str, found: &str, least: (u32, u32)) -> Result<(), Refusal> {
     if version(found) >= least {
         return Ok(());
     }
-    let message =
-        format!("{what} {found} is too old to read running VMs: {}.{} is the oldest that can", least.0, least.1);
+    let message = format!(
+        "{what} {found} is too old to replicate running VMs; version {}.{} or newer is required",
+        least.0, least.1
+    );
     Err(Refusal::new(Class::Refused, codes::LIBVIRT_TOO_OLD, message)
         .remedy("upgrade this host's distribution, or use kind = \"directory\" in [vm_service]"))
 }

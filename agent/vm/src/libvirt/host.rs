@@ -129,10 +129,10 @@ impl Host {
         domain.marks.extend(defined);
         if let Some(kind) = field(job, "Job type:").filter(|kind| *kind != "None") {
             let operation = field(job, "Operation:").unwrap_or(kind).to_lowercase();
-            let message = format!("VM {} is busy: libvirt runs another job for it ({operation})", domain.name);
-            return Err(Refusal::new(Class::Failed, codes::VM_BUSY, message)
-                .field("vm")
-                .remedy(format!("it is tried again when that has ended; `virsh domjobinfo {id}` shows it")));
+            let message = format!("VM {} is busy with another libvirt job ({operation})", domain.name);
+            return Err(Refusal::new(Class::Failed, codes::VM_BUSY, message).field("vm").remedy(format!(
+                "Landfall retries when that job has ended; run `virsh domjobinfo {id}` to see its progress"
+            )));
         }
         Ok(DomainState {
             domain,
@@ -150,8 +150,9 @@ impl Host {
         if now.disks == seen.disks {
             return Ok(());
         }
-        let message = format!("VM {} is busy: its disks were changed at this moment", seen.name);
-        Err(Refusal::new(Class::Failed, codes::VM_BUSY, message).field("vm").remedy("it is tried again"))
+        let message =
+            format!("the disk configuration of VM {} changed just as Landfall started to read the disks", seen.name);
+        Err(Refusal::new(Class::Failed, codes::VM_BUSY, message).field("vm").remedy("Landfall retries automatically"))
     }
 
     /// The VM that `xml` describes, with the paths of its disks.
@@ -219,9 +220,9 @@ impl Host {
                 found
             }
             Ok(Err(_)) | Err(_) => {
-                let message = format!("the images of VM {} do not answer", domain.name);
+                let message = format!("the disk images of VM {} are not responding", domain.name);
                 let refusal = Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, message).field("disk");
-                vec![Err(refusal.remedy("check the storage that has the images"))]
+                vec![Err(refusal.remedy("check the storage that holds the images"))]
             }
         }
     }
@@ -234,7 +235,7 @@ impl Host {
         let write = move || {
             fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(text.as_bytes())
         };
-        let written = aside(write).await.unwrap_or_else(|_| Err(std::io::Error::other("broken off")));
+        let written = aside(write).await.unwrap_or_else(|_| Err(std::io::Error::other("the write was interrupted")));
         written.map_err(|error| unreadable(&file.path(), &error))?;
         Ok(file)
     }
@@ -280,6 +281,6 @@ pub(super) fn field<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
 }
 
 fn unclear(vm: VmId) -> Refusal {
-    Refusal::new(Class::Failed, codes::LIBVIRT, format!("libvirt's answers about VM {vm} are not understood"))
-        .remedy("see what `virsh dominfo VM` prints")
+    Refusal::new(Class::Failed, codes::LIBVIRT, format!("libvirt returned an unexpected response for VM {vm}"))
+        .remedy("check the output of `virsh dominfo VM`")
 }

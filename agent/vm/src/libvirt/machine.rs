@@ -58,12 +58,12 @@ impl Description {
         let disk = domain.all("devices/disk").into_iter().find(|disk| disk.child("mirror").is_some())?;
         let target = disk.of_child("target", "dev")?;
         let (state, first) = match disk.of_child("mirror", "ready") {
-            Some(_) => ("is ready, and waits to be ended", "end it"),
-            None => ("is under way", "once it is ready, end it"),
+            Some(_) => ("is ready and waiting to be completed", "complete the job"),
+            None => ("is running", "once it is ready, complete the job"),
         };
-        let message = format!("the VM is busy: a block job of its disk {target} {state}");
+        let message = format!("the VM cannot be replicated while a block job on disk {target} {state}");
         let remedy =
-            format!("{first}: `virsh blockjob {vm} {target} --pivot`, or with --abort to keep the present image");
+            format!("{first} with `virsh blockjob {vm} {target} --pivot`, or use --abort to keep the current image");
         Some(Refusal::new(landfall_proto::Class::Failed, codes::VM_BUSY, message).field("vm").remedy(remedy))
     }
 
@@ -97,8 +97,8 @@ impl Host {
         Some(Note {
             vm,
             code: BOOT_FILES.to_owned(),
-            message: format!("its recovery points include these files: {carried}"),
-            remedy: "the other site needs Landfall 0.2.0 on all its hosts to use them".to_owned(),
+            message: format!("the VM's recovery points include these files from the host: {carried}"),
+            remedy: "no action is needed if the other site runs Landfall 0.2.0 or newer on all its hosts".to_owned(),
         })
     }
 

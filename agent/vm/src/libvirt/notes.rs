@@ -21,13 +21,15 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
     let note =
         |code: &str, message: String, remedy: String| Note { vm: domain.id, code: code.to_owned(), message, remedy };
     let bound = domain.bound.iter().map(|device| {
-        let message = format!("{device} stays behind: a failed-over VM starts without it");
-        note(codes::STAYS_BEHIND, message, "add what the VM needs in its place after a failover".to_owned())
+        let message = format!("{device} is not replicated, so the VM starts without it after a failover");
+        note(codes::STAYS_BEHIND, message, "if the VM needs it, attach a replacement after a failover".to_owned())
     });
     let absent = domain.host_devices.iter().filter(|_| !domain.marks.is_empty()).filter_map(|device| {
-        let message =
-            format!("this host lacks the VM's device {}: a failback starts the VM without it", device.absent()?);
-        let remedy = format!("connect it, or take it out of the definition: `virsh edit {}`", domain.id);
+        let message = format!(
+            "this host lacks the VM's device {}, so a failback would start the VM without it",
+            device.absent()?
+        );
+        let remedy = format!("connect the device, or remove it from the definition with `virsh edit {}`", domain.id);
         Some(note(codes::DEVICE_LEFT_OUT, message, remedy))
     });
     let found = || known.images.iter().flatten();
@@ -38,20 +40,20 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
     let resting = found().filter(|found| found.modified.is_none() && domain.run.is_none() && !domain.marks.is_empty());
     let resting = resting.filter(|found| found.in_memory && !stored_in(&found.image.path).is_file()).map(|found| {
         let message = format!(
-            "the VM is off, and disk {} {} is found at the VM's next start, by the weekly check, or before a planned \
-             failover",
+            "the VM is off, so disk {} {} are detected only at the VM's next start, by the weekly check, or \
+             before a planned failover",
             quoted(found.image.target.as_str()),
             match network_name(&found.image.path) {
-                Some(_) => "is not read again: what another program writes",
-                None => "is read again only if this host writes to it: what another host writes",
+                Some(_) => "is not read again. Writes by other programs",
+                None => "is read again only if this host writes to it. Writes by another host",
             }
         );
         note(codes::VOLUME_AT_REST, message, format!("after such a write, run `landfall vm resync {}`", domain.id))
     });
     let generation = (domain.lacks_generation && !domain.marks.is_empty()).then(|| {
-        let message = "it has no <genid>, so Windows does not learn that a failover or a restore has set it back: a domain \
-                       controller then damages its directory";
-        note(codes::NO_GENERATION_ID, message.to_owned(), format!("add <genid/> with `virsh edit {}`, and start it anew", domain.id))
+        let message = "the VM has no <genid>, so Windows cannot detect that a failover or a restore rolled it back. On a \
+             domain controller, this can corrupt Active Directory";
+        note(codes::NO_GENERATION_ID, message.to_owned(), format!("add <genid/> with `virsh edit {}`, then shut the VM down and start it again", domain.id))
     });
     let snapshots = of_snapshots(known).chain(ending_snapshots(known));
     bound.chain(absent).chain(generation).chain(snapshots).chain(whole).chain(resting).collect()
@@ -64,9 +66,13 @@ fn ending_snapshots(known: &Entry) -> Option<Note> {
     with_snapshots.any(|found| is_of_a_failover(&found.image.path.to_string_lossy())).then(|| Note {
         vm,
         code: codes::SNAPSHOTS_END_WITH_MOVE.to_owned(),
-        message: "a move, a failback or a restore from this site ends the snapshots that were taken since its failover"
+        message: "snapshots taken since the VM's failover will be lost in a planned failover, a failback or a restore \
+             from this site"
             .to_owned(),
-        remedy: format!("`virsh snapshot-list {vm}` shows them. They do not affect the VM's present data"),
+        remedy: format!(
+            "run `virsh snapshot-list {vm}` to check whether you still need them. The VM's current data is not \
+             affected"
+        ),
     })
 }
 
@@ -82,14 +88,17 @@ fn of_snapshots(known: &Entry) -> impl Iterator<Item = Note> {
         let is_left = domain.run.is_none() && found.stored().iter().any(|(_, is_complete)| !is_complete);
         if !(is_stored && (found.tracked || is_left)) {
             let message = format!(
-                "{has}, so Landfall stores no bitmap in it: unless excluded, it is read whole after each start, migration and revert"
+                "{has}, so Landfall stores no bitmap in it to track changes. Unless excluded, it is read in full \
+                 after each start, migration and revert"
             );
-            let remedy = "deleting its last snapshot ends that".to_owned();
+            let remedy = "delete all of the disk's internal snapshots to avoid the full reads".to_owned();
             let cost = Note { vm, code: codes::READ_FOR_SNAPSHOTS.to_owned(), message, remedy };
             return (found.in_memory && !domain.marks.is_empty()).then_some(cost);
         }
-        let message =
-            format!("{has}: QEMU refuses to revert to them while it has Landfall's bitmaps, and leaves the VM off");
+        let message = format!(
+            "{has}. While the image holds Landfall's dirty bitmaps, reverting to a snapshot fails and leaves \
+                 the VM off"
+        );
         let is_out_of_reach = domain.run.is_none() && found.modified.is_none();
         let first = if is_out_of_reach { "start the VM, and " } else { "" };
         let remedy = format!("before you revert, {first}run `landfall vm pause {vm} --drop-bitmaps --for 1h`");

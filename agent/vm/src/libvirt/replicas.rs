@@ -71,9 +71,9 @@ const LOCKS: &str = "locked";
 const SHUTDOWN: Duration = Duration::from_secs(15);
 
 /// The remedy if libvirt cannot open as many files as a disk has.
-const TOO_MANY_FILES: &str = "this libvirt cannot open a disk with so many recovery points. Landfall joins their files if \
-    the storage has free room and every host of this site has version 0.4.0. Or end this test or failover, and \
-    choose an older point with --point";
+const TOO_MANY_FILES: &str = "this libvirt cannot open a backing chain with so many recovery points. Landfall merges their files if the \
+     storage has free space and every host of this site runs version 0.4.0 or newer. Otherwise, cancel this test \
+     or failover, and choose an older recovery point with --point";
 /// How often it is asked whether it is off.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the hook is looked at. If libvirt may no longer run it, no VM of this host starts.
@@ -128,10 +128,13 @@ impl Replicas {
         let id = registration.vm.id;
         let found = self.domains.find(id).await?;
         if let Some(Domain { name, role: None, .. }) = &found {
-            let message = format!("VM {id} ({name}) is a primary on this host");
+            let message = format!(
+                "cannot register the replica, because a primary VM with the same UUID, {id} ({name}), exists on \
+                 this host"
+            );
             return Err(Refusal::new(Class::Refused, codes::VM_EXISTS, message).field("vm").remedy(format!(
-                "do not remove its disks. Find out which of the two VMs is a copy, and give the copy a new UUID: `virsh \
-                 dumpxml {id}` shows the one of this host"
+                "find out which of the two VMs is a clone (run `virsh dumpxml {id}` to see the one on this \
+                 host), and give the clone a new UUID. Do not delete the VM's disks"
             )));
         }
         match &registration.run {
@@ -183,14 +186,18 @@ impl Replicas {
         };
         if found.role.as_ref().is_some_and(|role| role.part == VmRole::Replica) {
             let remedy = "use `landfall failover test`, `planned` or `unplanned` to run it";
-            return refused(codes::VM_IS_REPLICA, "is a replica on this host", remedy);
+            return refused(
+                codes::VM_IS_REPLICA,
+                "is a replica on this host, so it cannot be started directly",
+                remedy,
+            );
         }
         if self.domains.is_running(vm).await? {
             return Ok(());
         }
         if self.hook.is_locked(vm) {
-            let remedy = "another site has the right to run it: see `landfall failover status`";
-            return refused(codes::VM_LOCKED, "is locked on this host", remedy);
+            let remedy = "the VM may be running at the other site; see `landfall failover status`";
+            return refused(codes::VM_LOCKED, "is blocked from starting on this host", remedy);
         }
         let id = vm.to_string();
         let _allocating = self.huge_pages.redeem(vm).await;
@@ -246,10 +253,10 @@ impl Replicas {
         let found = self.domains.found(vm).await?;
         let Some(role) = &found.role else { return Ok(()) };
         if role.part != VmRole::FailedOver {
-            let message = format!("VM {vm} has no failover on this host");
+            let message = format!("VM {vm} is not failed over to this host");
             return Err(Refusal::new(Class::Refused, codes::NOT_FAILED_OVER, message)
                 .field("vm")
-                .remedy("`landfall failover status` shows where it is failed over"));
+                .remedy("run `landfall failover status` to see where it is failed over"));
         }
         // Before the role goes, after which this is not done again.
         self.restore_snapshots(&found).await?;

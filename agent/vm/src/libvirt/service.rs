@@ -209,8 +209,13 @@ impl VmService for Libvirt {
     async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
         if *self.inner.catalog.polls().borrow() == 0 {
             // An empty list would say that the VMs are gone.
-            let unknown =
-                || Refusal::new(Class::Unreachable, codes::LIBVIRT_SILENT, "libvirt has not listed its VMs yet");
+            let unknown = || {
+                Refusal::new(
+                    Class::Unreachable,
+                    codes::LIBVIRT_SILENT,
+                    "the VM service is still waiting for libvirt to list this host's VMs",
+                )
+            };
             return Err(self.inner.fault.lock().clone().unwrap_or_else(unknown));
         }
         self.inner.catalog.all().iter().map(|known| known.report()).collect()
@@ -281,7 +286,7 @@ impl VmService for Libvirt {
             return Ok(());
         }
         self.probe().await?;
-        Err(Refusal::new(Class::Failed, codes::VM_FROZEN, "libvirt has yet to end Landfall's backup job"))
+        Err(Refusal::new(Class::Failed, codes::VM_FROZEN, "Landfall's backup job on the VM is still being stopped"))
     }
 
     async fn disk_waits(&self, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {

@@ -81,9 +81,10 @@ async fn until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
         // Then the guest is not known to be at fault.
         refused.map_or(Ok(()), Err)?;
         let message = format!("VM {name} did not shut down within {} s", SHUTDOWN.as_secs());
-        Err(Refusal::new(Class::Failed, codes::VM_DOES_NOT_STOP, message)
-            .field("vm")
-            .remedy(format!("shut it down from within, or turn it off as a power cut would: `virsh destroy {vm}`")))
+        Err(Refusal::new(Class::Failed, codes::VM_DOES_NOT_STOP, message).field("vm").remedy(format!(
+            "shut the VM down from inside the guest, or run `virsh destroy {vm}` to force it off (like a \
+                 power cut)"
+        )))
     })
 }
 
@@ -117,7 +118,7 @@ pub(super) async fn end_hung_exit(virsh: &Virsh, vm: VmId) {
     let id = vm.to_string();
     if virsh.run(ASK, &["domstate", &id]).await.is_ok_and(|state| state.trim() == "in shutdown") {
         let failure = virsh.run(CHANGE, &["destroy", &id]).await.err();
-        tracing::warn!(%vm, ?failure, "QEMU hangs although its guest has powered off, and is ended");
+        tracing::warn!(%vm, ?failure, "killing a QEMU process that hung after its guest powered off");
     }
 }
 
@@ -180,32 +181,32 @@ fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
     let (code, message, remedy) = if field(information, "Persistent:") == Some("no") {
         (
             codes::VM_TRANSIENT,
-            "the VM is transient: libvirt forgets it when a planned failover shuts it down",
+            "the VM is transient, so its definition would be lost when a planned failover shuts it down",
             format!(
-                "before a planned failover, have the program that started it stop managing it, and define it: \
-                 `virsh dumpxml --security-info {vm} | virsh define /dev/stdin`"
+                "before a planned failover, release the VM from the program that started it, and make it \
+                 persistent with `virsh dumpxml --security-info {vm} | virsh define /dev/stdin`"
             ),
         )
     } else if field(information, "Managed save:") == Some("yes") {
         (
             codes::VM_SAVED,
-            "the VM is saved: a planned failover would lose what it has in its memory",
+            "the VM is saved (managed save), and a planned failover would lose its saved memory state",
             format!(
-                "before a planned failover, run `virsh start {vm}`, or discard that memory: `virsh \
-                managedsave-remove {vm}`"
+                "before a planned failover, run `virsh start {vm}`, or discard the saved state with `virsh \
+                 managedsave-remove {vm}`"
             ),
         )
     } else if state == MIGRATED {
         (
             MIGRATED_AWAY,
             "the VM has migrated to another host",
-            format!("remove what it has left here: `virsh undefine {vm}`"),
+            format!("run `virsh undefine {vm}` on this host to remove the leftover definition"),
         )
     } else if state == "paused (I/O error)" {
         (
             codes::VM_CANNOT_WRITE,
-            "the VM is paused because it cannot write to a disk: a planned failover cannot shut it down",
-            format!("repair the storage of the disk that `virsh domblkerror {vm}` names, then run `virsh resume {vm}`"),
+            "the VM is paused because it cannot write to a disk, so a planned failover cannot shut it down",
+            format!("run `virsh domblkerror {vm}` to find the disk, repair its storage, then run `virsh resume {vm}`"),
         )
     } else {
         return None;
@@ -223,13 +224,13 @@ fn of_disks(vm: VmId, live: &str, next: &str) -> Vec<Note> {
         vm,
         code: codes::DISK_NOT_DEFINED.to_owned(),
         message: format!(
-            "disk {} is attached, but is not in the VM's saved definition: it would be gone when a planned failover \
-             shuts the VM down",
+            "disk {} is attached, but is not in the VM's persistent definition, so it would be detached when a \
+             planned failover shuts the VM down",
             quoted(&disk.target)
         ),
         remedy: format!(
-            "before a planned failover, copy that disk from `virsh dumpxml {vm}` into `virsh edit {vm}`; or shut \
-             the VM down and wait for a recovery point without that disk"
+            "before a planned failover, copy the <disk> element from `virsh dumpxml {vm}` into `virsh edit \
+             {vm}`; or shut the VM down and wait for a recovery point without that disk"
         ),
     })
     .collect()

@@ -197,7 +197,7 @@ async fn give_way_to_pacemaker(inner: Arc<Inner>) {
         let mut open = inner.instants.of_vms_that_are_off();
         open.retain(|_, vm| inner.pacemaker.has(*vm));
         if !open.is_empty() && stops_storage().await {
-            tracing::info!("Pacemaker is stopping a resource: VMs that are off are read later");
+            tracing::info!("Pacemaker is stopping a resource; postponing reads of VMs that are off");
             join_all(open.into_keys().map(|id| inner.instants.thaw(id, None))).await;
         }
     }

@@ -48,7 +48,7 @@ pub(crate) fn read(path: &Path, most: u64) -> io::Result<Option<Vec<u8>>> {
     let mut bytes = Vec::new();
     file.take(most + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > most {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("more than {most} bytes")));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("the file is larger than {most} bytes")));
     }
     Ok(Some(bytes))
 }

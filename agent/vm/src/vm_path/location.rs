@@ -51,7 +51,9 @@ impl Location {
         let hung = found.since.map(|since| clock.now().since(since)).filter(|age| *age > PROBE_SLOW);
         let path = self.config.path.display();
         let fault = match hung {
-            Some(age) => Some(format!("{path}: a write has been waiting for {} s; check its disk", age.as_secs())),
+            Some(age) => {
+                Some(format!("a write to {path} has been stuck for {} s; check the underlying disk", age.as_secs()))
+            }
             None if !found.probed => Some(format!("{path}: not checked yet")),
             None => found.fault.clone(),
         };

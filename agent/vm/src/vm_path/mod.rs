@@ -26,12 +26,12 @@ pub fn service_socket(path: &Path) -> PathBuf {
 pub(crate) fn unreadable(what: &str, error: &std::io::Error) -> Refusal {
     Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, format!("{what}: {error}"))
         .field("vm_service.path")
-        .remedy("make it readable and writable for the VM service")
+        .remedy("make that path readable and writable by the VM service")
 }
 
 /// A file in the VM path that cannot be written.
 pub(crate) fn unusable(file: &Path, error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, format!("{}: {error}", file.display()))
         .field("vm_service.path")
-        .remedy("free space on this disk, and make the folder writable for the VM service")
+        .remedy("check that the directory has free space and is writable by the VM service")
 }

@@ -51,7 +51,7 @@ impl Claim {
         let failed = |error: std::io::Error| {
             Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, format!("{}: {error}", name.display()))
                 .field("vm_service.path")
-                .remedy("make the folder writable for the VM service")
+                .remedy("make the directory writable by the VM service")
         };
         let mut file =
             File::options().read(true).write(true).create(true).truncate(false).open(&name).map_err(failed)?;
@@ -66,10 +66,10 @@ impl Claim {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::VM_PATH_TAKEN,
-                format!("{} belongs to {who}", path.display()),
+                format!("{} is in use by {who}", path.display()),
             )
             .field("vm_service.path")
-            .remedy("set a different VM path for each host, or stop that VM service"));
+            .remedy("set a different vm_service.path for each host, or stop that VM service"));
         }
         if let Some(owner) = owner
             && owner.node != *node
@@ -82,7 +82,8 @@ impl Claim {
             );
             return Err(Refusal::new(Class::Refused, codes::VM_PATH_TAKEN, what).field("vm_service.path").remedy(
                 format!(
-                    "set a different VM path for each host; if that host is removed for good, delete {}",
+                    "set a different vm_service.path for each host; if the other host was removed permanently, \
+                     delete {}",
                     name.display()
                 ),
             ));

@@ -36,7 +36,7 @@ fn unusable(file: &Path, error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, codes::SETTINGS_NOT_APPLIED, format!("{}: {error}", file.display()))
         .field("vm_service.path")
         .remedy(
-            "free space on this disk, and make the folder writable; the agent then sends the settings again \
+            "check that the directory has free space and is writable; the agent then resends the settings \
              automatically",
         )
 }

@@ -15,7 +15,7 @@ use crate::foreign::FileId;
 use crate::vm_path::owner::hidden_keeper;
 
 /// Why a folder is not seen where another one is.
-pub(crate) const ANOTHER: &str = "another file system or folder is mounted or linked there";
+pub(crate) const ANOTHER: &str = "another file system or directory is mounted or linked at that path";
 
 /// The VM path as it was taken over.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl Home {
             Ok(_) => ANOTHER.to_owned(),
             Err(error) => error.to_string(),
         };
-        Err(hidden(&self.path, "the folder of the VMs", &why).field("vm_service.path"))
+        Err(hidden(&self.path, "the VM directory", &why).field("vm_service.path"))
     }
 
     /// Whether the path shows another folder.
@@ -52,9 +52,9 @@ impl Home {
 /// Whoever would serve that one, too, would tell the agent that the running VMs are gone.
 pub(crate) fn refuse_second(path: &Path) -> Result<(), Refusal> {
     let Some(pid) = hidden_keeper(path) else { return Ok(()) };
-    let mut refusal = hidden(path, "the folder of the VMs", ANOTHER).field("vm_service.path");
+    let mut refusal = hidden(path, "the VM directory", ANOTHER).field("vm_service.path");
     if let Some(remedy) = &mut refusal.remedy {
-        *remedy += &format!("; if the VMs have moved for good, end their VM service, process {pid}");
+        *remedy += &format!("; if the VMs have moved permanently, stop their old VM service (process {pid})");
     }
     Err(refusal)
 }
@@ -103,13 +103,13 @@ fn is_mount(folder: &Path) -> bool {
 
 /// A VM whose `folder` is not seen is as it was last described.
 pub(crate) fn unseen(folder: &Path, why: &str) -> Refusal {
-    hidden(folder, "the VM's folder", why).field("vm")
+    hidden(folder, "the VM's directory", why).field("vm")
 }
 
 fn hidden(folder: &Path, what: &str, why: &str) -> Refusal {
     let message = format!("{what} {} is not accessible: {why}; its VMs keep running", folder.display());
     Refusal::new(Class::Failed, codes::FOLDER_HIDDEN, message).remedy(format!(
-        "mount the file system with {what} again, or unmount what covers it (`findmnt --target {}` shows it)",
+        "remount the file system that holds {what}, or unmount whatever hides it; check with `findmnt --target {}`",
         folder.display()
     ))
 }

@@ -90,8 +90,7 @@ impl Disks {
             Some(Ok(kept)) => kept,
             Some(Err(error)) => {
                 let aside = file.with_extension("json.unreadable");
-                tracing::error!(file = %file.display(), aside = %aside.display(), %error, "the formats of the disks are \
-                unreadable and were set aside");
+                tracing::error!(file = %file.display(), aside = %aside.display(), %error, "the record of disk formats is unreadable and was renamed; formats will be detected again");
                 std::fs::rename(&file, &aside).map_err(|error| unusable(&file, &error))?;
                 ByVm::new()
             }
@@ -177,12 +176,12 @@ impl Disks {
     ) -> Result<(), Refusal> {
         let before = kept.get(&vm).cloned();
         if before.is_none() && kept.len() >= VMS_MAX {
-            return Err(too_many(&format!("the disks of {VMS_MAX} VMs are remembered")));
+            return Err(too_many(&format!("disk formats are recorded for {VMS_MAX} VMs")));
         }
         let disks = kept.entry(vm).or_default();
         change(disks);
         let saved = match disks.len() > DISKS_MAX {
-            true => Err(too_many(&format!("{DISKS_MAX} disks of VM {vm} are remembered"))),
+            true => Err(too_many(&format!("formats are recorded for {DISKS_MAX} disks of VM {vm}"))),
             false => serde_json::to_vec(kept)
                 .map_err(std::io::Error::from)
                 .and_then(|bytes| durable::replace(&self.file, &bytes))
@@ -208,25 +207,29 @@ fn format_by(recorded: &KnownImage, length: u64, seems: ImageFormat) -> Option<I
 fn differs(disk: &DiskFile, recorded: &KnownImage, seems: ImageFormat) -> Refusal {
     let (was, seems) = (recorded.format.word(), seems.word());
     let (path, target) = (disk.path.display(), &disk.target);
-    let message = format!("image {path} of disk '{target}' is replicated as {was}, but is {seems} by its content");
+    let message = format!("image {path} of disk '{target}' is replicated as {was}, but now appears to be {seems}");
     Refusal::new(Class::Refused, codes::FORMAT_UNCLEAR, message).field("disk.format").remedy(format!(
-        "if you have converted it, add format = \"{seems}\" to this [[disk]] in vm.toml; if it is still {was}, add format \
-         = \"{was}\""
+        "if you converted the image, add format = \"{seems}\" to this [[disk]] in vm.toml; if it is still {was}, \
+         add format = \"{was}\""
     ))
 }
 
 fn too_many(why: &str) -> Refusal {
     Refusal::new(Class::Failed, codes::TOO_MANY, format!("{why}, which is the limit"))
         .field("disk")
-        .remedy("stop the VM service, remove disks.json from the .landfall folder of the VM path, and start it again")
+        .remedy("stop the VM service, delete .landfall/disks.json under vm_service.path, and start the service again")
 }
 
 fn unclear(disk: &DiskFile, known: Option<Known>) -> Refusal {
     let was = known.map_or(ImageFormat::Raw, |known| known.format).word();
-    let message = format!("image {} of disk '{}' was {was} and looks different now", disk.path.display(), disk.target);
+    let message = format!(
+        "image {} of disk '{}' was {was}, but its format appears to have changed",
+        disk.path.display(),
+        disk.target
+    );
     Refusal::new(Class::Refused, codes::FORMAT_UNCLEAR, message).field("disk.format").remedy(
-        "say in vm.toml what it is: add format = \"qcow2\" to this [[disk]] if you have made it a qcow2 image, else \
-         format = \"raw\"",
+        "add format = \"qcow2\" to this [[disk]] in vm.toml if you converted the image to qcow2, or format = \
+         \"raw\" otherwise",
     )
 }
 

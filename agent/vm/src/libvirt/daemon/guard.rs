@@ -173,9 +173,11 @@ impl Guard {
             }
             Err(error) => {
                 all.remove(open);
-                let message = format!("no VM can be read, because the guard of the VM service does not start: {error}");
+                let message = format!(
+                    "cannot read any VM's disks, because the VM service failed to start its cleanup process: {error}"
+                );
                 Err(Refusal::new(Class::Failed, codes::NO_GUARD, message)
-                    .remedy("see whether this host can start more processes: `ulimit -u`, `free -m`"))
+                    .remedy("check this host's process limit and free memory with `ulimit -u` and `free -m`"))
             }
         }
     }
@@ -225,7 +227,9 @@ impl Guard {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()?;
-        let Some(mut pipe) = child.stdin.take() else { return Err(std::io::Error::other("it has no input")) };
+        let Some(mut pipe) = child.stdin.take() else {
+            return Err(std::io::Error::other("the process has no standard input"));
+        };
         for open in all {
             pipe.write_all(format!("open {open}\n").as_bytes())?;
         }
@@ -236,14 +240,14 @@ impl Guard {
 /// Runs as a guard until the pipe at the standard input has ended and nothing is left open. `arguments` has libvirt's URI.
 pub fn guard(arguments: &[OsString]) -> ExitCode {
     let [uri] = arguments else {
-        eprintln!("landfall vm-guard is started by the VM service, never by hand");
+        eprintln!("landfall vm-guard is for internal use by the VM service; do not run it manually");
         return ExitCode::from(Class::Usage.exit_code());
     };
     let virsh = Virsh::new(uri.to_string_lossy());
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("the guard of the VM service cannot start: {error}");
+            eprintln!("the cleanup process of the VM service failed to start: {error}");
             return ExitCode::FAILURE;
         }
     };
@@ -265,7 +269,7 @@ async fn end_all(virsh: &Virsh, all: BTreeSet<Armed>) {
     let ends = all.iter().map(|open| async move {
         end(virsh, open).await;
         // Nobody may read this any more, and the others are still to be ended.
-        _ = writeln!(std::io::stderr(), "the VM service is gone: ended {open}");
+        _ = writeln!(std::io::stderr(), "the VM service exited; cleaned up {open}");
     });
     futures_util::future::join_all(ends).await;
 }
@@ -383,7 +387,8 @@ pub(in crate::libvirt) async fn end_leftover(virsh: &Virsh) -> Result<Vec<PathBu
     }
     for vm in listed(virsh, &["list", "--all", "--with-checkpoint", "--uuid"]).await? {
         if let Err(failure) = withdraw(virsh, vm, "").await {
-            tracing::warn!(%vm, %failure, "libvirt checkpoints from before the VM service's restart stay until the VM's next cycle");
+            tracing::warn!(%vm, %failure, "cannot remove libvirt checkpoints left from before the VM service restarted; retrying in the \
+                 VM's next replication cycle");
         }
     }
     Ok(used)

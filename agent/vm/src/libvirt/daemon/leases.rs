@@ -17,7 +17,7 @@ pub(super) async fn left_open(mut lines: mpsc::Receiver<String>, end: impl Async
     let expire = async |open: Armed| {
         let Some(lease) = open.lease() else { return };
         sleep(lease).await;
-        _ = writeln!(std::io::stderr(), "the VM service has not ended {open} in time: its guard does");
+        _ = writeln!(std::io::stderr(), "the VM service did not release {open} in time; cleaning it up");
         end(open).await;
     };
     let mut all = BTreeMap::<Armed, AbortHandle>::new();
@@ -38,7 +38,7 @@ pub(super) async fn left_open(mut lines: mpsc::Receiver<String>, end: impl Async
             }
             (codes::ENDED, Some(open)) => all.remove(&open),
             _ => {
-                eprintln!("the guard of the VM service does not understand {line:?}");
+                eprintln!("the cleanup process of the VM service received an invalid line: {line:?}");
                 None
             }
         };

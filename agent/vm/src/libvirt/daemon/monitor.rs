@@ -14,7 +14,8 @@ pub(in crate::libvirt) async fn run(
 ) -> Result<Value, Failure> {
     let question = json!({ "execute": command, "arguments": arguments }).to_string();
     let answer = virsh.run(CHANGE, &["qemu-monitor-command", &vm.to_string(), &question]).await?;
-    returned(&answer).map_err(|why| Failure { trouble: Trouble::Other, said: format!("QEMU refuses {command}: {why}") })
+    returned(&answer)
+        .map_err(|why| Failure { trouble: Trouble::Other, said: format!("QEMU command {command} failed: {why}") })
 }
 
 /// Runs all `actions` at one moment, or none.
@@ -28,6 +29,6 @@ fn returned(answer: &str) -> Result<Value, String> {
     let mut answer: Value = serde_json::from_str(answer).map_err(|error| error.to_string())?;
     match answer.get_mut("return") {
         Some(value) => Ok(value.take()),
-        None => Err(answer["error"]["desc"].as_str().unwrap_or("it gives no reason").to_owned()),
+        None => Err(answer["error"]["desc"].as_str().unwrap_or("no reason given").to_owned()),
     }
 }

@@ -137,12 +137,13 @@ impl From<Failure> for Refusal {
             Trouble::Missing => (
                 Class::Failed,
                 codes::VIRSH_MISSING,
-                "install it: `apt install libvirt-clients` on Debian and Ubuntu, `dnf install libvirt-client` on RHEL",
+                "install virsh with `apt install libvirt-clients` on Debian and Ubuntu, or `dnf install \
+                 libvirt-client` on RHEL",
             ),
             Trouble::NoDaemon => (
                 Class::Unreachable,
                 codes::LIBVIRT_UNREACHABLE,
-                "start libvirt's daemon on this host: `systemctl start libvirtd` (or `virtqemud`)",
+                "start libvirt on this host with `systemctl start libvirtd` (or `virtqemud`)",
             ),
             Trouble::Denied => (
                 Class::Refused,
@@ -152,20 +153,22 @@ impl From<Failure> for Refusal {
             Trouble::Busy => (
                 Class::Failed,
                 codes::VM_BUSY,
-                "it is tried again when the other job has ended; `virsh domjobinfo VM` shows it",
+                "Landfall retries when the other job has ended; run `virsh domjobinfo VM` to see the job",
             ),
-            Trouble::NoDomain => (Class::NotFound, codes::NOT_FOUND, "`virsh list --all` shows the VMs of this host"),
+            Trouble::NoDomain => {
+                (Class::NotFound, codes::NOT_FOUND, "run `virsh list --all` to list the VMs on this host")
+            }
             Trouble::Silent => {
-                (Class::Unreachable, codes::LIBVIRT_SILENT, "see what libvirt does: `journalctl -u libvirtd`")
+                (Class::Unreachable, codes::LIBVIRT_SILENT, "check libvirt's log with `journalctl -u libvirtd`")
             }
             // libvirt restores a job that it had half begun when it crashed, and has no way to end it.
             _ if Phrase::JobHalfBegun.is_in(&said) => (
                 Class::Failed,
                 codes::LIBVIRT,
-                "if this lasts, libvirt has crashed while a job of this VM began: shut the VM down, run `systemctl \
-                 restart libvirtd` (or `virtqemud`), and start the VM",
+                "if this persists, libvirt has crashed while starting a backup job. Shut the VM down, run \
+                 `systemctl restart libvirtd` (or `virtqemud`), and start the VM",
             ),
-            _ => (Class::Failed, codes::LIBVIRT, "libvirt's log says more: `journalctl -u libvirtd`"),
+            _ => (Class::Failed, codes::LIBVIRT, "check libvirt's log with `journalctl -u libvirtd`"),
         };
         Self::new(class, code, said).remedy(remedy)
     }
@@ -310,7 +313,7 @@ impl Virsh {
             self.call_once(commands).await
         };
         timeout(deadline, call).await.unwrap_or_else(|_| {
-            let said = format!("libvirt gave no answer within {} s", deadline.as_secs());
+            let said = format!("no answer from libvirt within {} s", deadline.as_secs());
             Err(Failure { trouble: Trouble::Silent, said })
         })
     }
@@ -339,7 +342,7 @@ fn failure(errors: &str) -> Failure {
     let lines =
         errors.lines().map(|line| line.trim().trim_start_matches("error:").trim()).filter(|line| !line.is_empty());
     let said = lines.collect::<Vec<&str>>().join(": ");
-    let said = if said.is_empty() { "virsh failed and did not say why".to_owned() } else { said };
+    let said = if said.is_empty() { "virsh failed without an error message".to_owned() } else { said };
     Failure { trouble: Trouble::of(&said), said }
 }
 

@@ -123,8 +123,13 @@ impl Helper {
             Err(why) => {
                 let message = format!("{} cannot be opened: {}", quoted(&path.to_string_lossy()), why.message);
                 let remedy = match why.code.as_str() {
-                    codes::LIBVIRT_SILENT => "check that its storage answers, and that this host is not overloaded",
-                    _ => "check that its storage answers, and that `virsh secret-list` has its secret on this host",
+                    codes::LIBVIRT_SILENT => {
+                        "check that the disk's storage is responding and that this host is not overloaded"
+                    }
+                    _ => {
+                        "check that the disk's storage is responding and that `virsh secret-list` on this host \
+                         shows the disk's secret"
+                    }
                 };
                 Err(Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, message)
                     .field(&format!("disk.{target}"))

@@ -103,16 +103,20 @@ fn refuse_kind(disk: &Disk) -> Result<(), Refusal> {
     if disk.is_lun {
         return Err(refused(
             codes::DISK_IS_LUN,
-            "passes SCSI commands on to a device, which no snapshot covers".to_owned(),
+            "is a SCSI passthrough LUN, which Landfall cannot snapshot".to_owned(),
         )
         .remedy(format!("use <disk device='disk'>, or {}", exclude(disk))));
     }
     if disk.shareable {
-        return Err(refused(codes::DISK_SHARED, "is shared with other VMs".to_owned()).remedy(exclude(disk)));
+        return Err(refused(codes::DISK_SHARED, "is shared with other VMs, so it cannot be replicated".to_owned())
+            .remedy(exclude(disk)));
     }
     if disk.transient {
-        return Err(refused(codes::DISK_TRANSIENT, "forgets what was written when the VM stops".to_owned())
-            .remedy(format!("remove <transient/> from it, or {}", exclude(disk))));
+        return Err(refused(
+            codes::DISK_TRANSIENT,
+            "is transient (its changes are discarded when the VM stops)".to_owned(),
+        )
+        .remedy(format!("remove <transient/> from the disk's XML, or {}", exclude(disk))));
     }
     Ok(())
 }
@@ -121,11 +125,11 @@ fn refuse_kind(disk: &Disk) -> Result<(), Refusal> {
 pub(super) fn refuse_indirect(disk: &Disk, uses_monitor: bool) -> Result<(), Refusal> {
     refuse_kind(disk)?;
     let (why, remedy) = match (disk.read_only, uses_monitor) {
-        (true, _) => ("is read-only, and only QEMU can open it", exclude(disk)),
+        (true, _) => ("cannot be replicated, because it is read-only and only QEMU can open it", exclude(disk)),
         (_, false) => (
-            "can be read only through QEMU's monitor",
+            "can be read only through the QEMU monitor, which is disabled in Landfall",
             format!(
-                "remove `qemu_monitor = false` from this host's file and restart its VM service, or {}",
+                "remove `qemu_monitor = false` from this host's configuration file and restart the VM service, or {}",
                 exclude(disk)
             ),
         ),
@@ -157,15 +161,15 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
     let format = match ImageFormat::of_word(&disk.format).filter(|format| !format.is_foreign()) {
         Some(format) => format,
         None => {
-            return Err(refused(codes::DISK_FORMAT, format!("has the format {}", quoted(&disk.format)))
+            return Err(refused(codes::DISK_FORMAT, format!("has the unsupported format {}", quoted(&disk.format)))
                 .remedy(qcow2::conversion(path, &disk.format).replace("and its vm.toml ", "") + " (`virsh edit VM`)"));
         }
     };
     let unusable = |error: io::Error| {
         let remedy = match error.kind() {
             io::ErrorKind::PermissionDenied => {
-                "let root read and write the image. On NFS, export it to this host with no_root_squash: libvirt reaches \
-                 images as QEMU's user, Landfall as root"
+                "give root read and write access to the image. On NFS, export it to this host with \
+                 no_root_squash, because Landfall opens images as root, not as the QEMU user"
             }
             _ => {
                 "make the image available on this host, or correct its path with `virsh edit VM`. \
@@ -181,14 +185,14 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
             let mut header = [0; HEADER];
             file.read_exact(&mut header).map_err(unusable)?;
             if header[..4] != MAGIC {
-                return Err(unusable(io::Error::other("it is not a qcow2 image, though the VM's XML says so")));
+                return Err(unusable(io::Error::other("not a qcow2 image, although the VM's XML declares qcow2")));
             }
             let word = |at: usize| header[at..at + 4].iter().fold(0, |word: u64, byte| (word << 8) | u64::from(*byte));
             if word(4) < 3 {
                 let command = format!("qemu-img amend -f qcow2 -o compat=1.1 {}", shell(path));
                 return Err(refused(
                     codes::IMAGE_TOO_OLD,
-                    "has a qcow2 image of version 2, which keeps no bitmaps".to_owned(),
+                    "is a qcow2 version 2 image, which cannot store dirty bitmaps".to_owned(),
                 )
                 .remedy(format!("stop the VM and run `{command}`")));
             }
@@ -199,9 +203,9 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
     if encrypted {
         return Err(refused(
             codes::DISK_ENCRYPTED,
-            "is encrypted, and the VM's definition names no secret for it".to_owned(),
+            "is encrypted, but the VM's definition specifies no secret for it".to_owned(),
         )
-        .remedy(format!("add its <encryption> with `virsh edit VM`, or {}", exclude(disk))));
+        .remedy(format!("add the disk's <encryption> element with `virsh edit VM`, or {}", exclude(disk))));
     }
     let image = Image { target, path: path.to_owned(), format, bytes };
     let modified = file.metadata().ok().filter(Metadata::is_file).and_then(|file| file.modified().ok());
@@ -224,12 +228,12 @@ pub(in crate::libvirt) fn path(disk: &Disk) -> Result<PathBuf, Refusal> {
         Source::File(path) | Source::Block(path) => within(path.clone()),
         Source::Network { protocol, name } => within(indirect::of_network(protocol, name)),
         Source::Volume { pool, volume } => {
-            let why = format!("is the volume {} of the pool {}, which is not there", quoted(volume), quoted(pool));
-            Err(refusal(disk, codes::IMAGE_UNUSABLE, &why).remedy("start its pool: `virsh pool-start POOL`"))
+            let why = format!("uses volume {} in pool {}, which is not available", quoted(volume), quoted(pool));
+            Err(refusal(disk, codes::IMAGE_UNUSABLE, &why).remedy("run `virsh pool-start POOL` to start the pool"))
         }
         Source::Elsewhere(kind) => {
-            let why = format!("is on storage of the kind {}", quoted(kind));
-            let remedy = format!("move it to a file or block device, or {}", exclude(disk));
+            let why = format!("uses the unsupported storage type {}", quoted(kind));
+            let remedy = format!("move the disk to a file or block device, or {}", exclude(disk));
             Err(refusal(disk, Code::NotSupported.word(), &why).remedy(remedy))
         }
     }
@@ -243,11 +247,12 @@ pub(in crate::libvirt) fn refuse_long_chain(found: &DiskImage, version: Option<(
     }
     let target = &found.image.target;
     let message = format!(
-        "disk '{target}' has {CHAIN_AT_LIMIT} files: libvirt would kill the VM if it restarted while Landfall reads it"
+        "disk '{target}' has a backing chain of {CHAIN_AT_LIMIT} files. Landfall does not read it, because a \
+         libvirt restart during the read would kill the VM"
     );
-    Err(Refusal::new(Class::Refused, codes::CHAIN_TOO_LONG, message).field(&format!("disk.{target}")).remedy(format!(
-        "join some of its files, for example by deleting a snapshot, or with `virsh blockpull VM {target} --wait`"
-    )))
+    Err(Refusal::new(Class::Refused, codes::CHAIN_TOO_LONG, message)
+        .field(&format!("disk.{target}"))
+        .remedy(format!("shorten the chain by deleting a snapshot, or run `virsh blockpull VM {target} --wait`")))
 }
 
 /// What keeps `domain` from being replicated, given what was found of its disks.
@@ -256,7 +261,7 @@ pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refu
     // The first one gives the code, and this one is waited for.
     faults.sort_by_key(|fault| Code::of(fault) != Some(Code::NotMeasured));
     if domain.nvdimm {
-        let why = "the VM has an NVDIMM, whose content is on no disk";
+        let why = "the VM has an NVDIMM, whose content cannot be replicated";
         let remedy = "use a disk instead, and remove <memory model='nvdimm'> with `virsh edit VM`";
         faults.push(Refusal::new(Class::Refused, codes::NVDIMM, why).field("memory").remedy(remedy));
     }
@@ -269,12 +274,19 @@ pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refu
         bytes += found.image.bytes;
         if bytes > UNTRACKED_MAX {
             let mut refusal = untracked(domain, &found.image);
-            refusal.remedy.get_or_insert_default().push_str("; or accept that: `landfall vm enable ... --untracked`");
+            refusal
+                .remedy
+                .get_or_insert_default()
+                .push_str("; or accept the full reads with `landfall vm enable ... --untracked`");
             faults.push(refusal);
         }
     }
     if domain.disks.is_empty() {
-        faults.push(Refusal::new(Class::Refused, codes::NO_DISK, "the VM has no disk").field("disk").remedy("add one"));
+        faults.push(
+            Refusal::new(Class::Refused, codes::NO_DISK, "the VM has no disk to replicate")
+                .field("disk")
+                .remedy("attach a disk to the VM"),
+        );
     }
     let mut faults = faults.into_iter();
     let first = faults.next()?;
@@ -289,11 +301,16 @@ pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refu
 
 fn plain_replica(found: &DiskImage) -> Refusal {
     let target = &found.image.target;
-    let message =
-        format!("disk '{target}' is encrypted by QEMU, but its replica, spool and scratch files would not be");
-    Refusal::new(Class::Refused, codes::DISK_ENCRYPTED, message).field(&format!("disk.{target}{ENCRYPTION}")).remedy(format!(
-        "accept that: `landfall vm enable ... --decrypted`, or exclude it: `landfall vm enable ... --exclude {target}`"
-    ))
+    let message = format!(
+        "disk '{target}' is encrypted by QEMU, but its replica and Landfall's temporary files would be \
+             unencrypted"
+    );
+    Refusal::new(Class::Refused, codes::DISK_ENCRYPTED, message).field(&format!("disk.{target}{ENCRYPTION}")).remedy(
+        format!(
+            "accept this with `landfall vm enable ... --decrypted`, or exclude the disk with `landfall vm enable ... \
+         --exclude {target}`"
+        ),
+    )
 }
 
 /// A disk in which QEMU cannot record what is written, and how to change that.
@@ -304,7 +321,9 @@ pub(in crate::libvirt) fn untracked(domain: &Domain, image: &Image) -> Refusal {
     } else {
         format!("{} GiB", image.bytes.div_ceil(1 << 30))
     };
-    let why = format!("disk '{target}' has a raw image: each recovery point reads all of its {size}");
+    let why = format!(
+        "disk '{target}' is a raw image without change tracking, so all {size} are read for each recovery point"
+    );
     let is_device = path.starts_with("/dev");
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let remedy = if is_device {
@@ -312,21 +331,24 @@ pub(in crate::libvirt) fn untracked(domain: &Domain, image: &Image) -> Refusal {
         let (small, none) = (shell(Path::new(&small)), shell(Path::new(&format!("{small}.none"))));
         let (bytes, device) = (image.bytes, shell(path));
         format!(
-            "with libvirt 10.10 or newer, stop the VM and put a small qcow2 file in front of the device, which is left \
-             as it is: `qemu-img create -f qcow2 -o data_file={none},data_file_raw=on {small} {bytes} && qemu-img amend \
-             -f qcow2 -o data_file={device} {small} && rm {none}`; then let disk {target} use {small} with type='qcow2' \
-             (`virsh edit {id}`). If several hosts can run the VM, FOLDER must be on a file system that they share",
+            "with libvirt 10.10 or newer, stop the VM and wrap the device, which is not modified, in a small \
+             qcow2 file: `qemu-img create -f qcow2 -o data_file={none},data_file_raw=on {small} {bytes} && \
+             qemu-img amend -f qcow2 -o data_file={device} {small} && rm {none}`; then point disk {target} at \
+             {small} with type='qcow2' (`virsh edit {id}`). If several hosts can run the VM, FOLDER must be on \
+             shared storage",
             id = domain.id
         )
     } else {
         let copy = shell(&path.with_extension("qcow2"));
         format!(
-            "copy it to a qcow2 image while the VM runs: `virsh blockcopy {} {target} --dest {copy} --format qcow2 \
-             --transient-job --wait --pivot`",
+            "convert the disk to qcow2 while the VM runs, with `virsh blockcopy {} {target} --dest {copy} \
+             --format qcow2 --transient-job --wait --pivot`",
             domain.id
         )
     };
-    let remedy = format!("remove `qemu_monitor = false` from this host's file and restart its VM service; or {remedy}");
+    let remedy = format!(
+        "remove `qemu_monitor = false` from this host's configuration file and restart the VM service; or {remedy}"
+    );
     Refusal::new(Class::Refused, Code::UntrackedDisk.word(), why).field(&format!("disk.{target}")).remedy(remedy)
 }
 
@@ -336,7 +358,7 @@ fn refusal(disk: &Disk, code: &str, why: &str) -> Refusal {
 }
 
 fn exclude(disk: &Disk) -> String {
-    format!("exclude it: `landfall vm enable ... --exclude {}`", disk.target)
+    format!("exclude the disk with `landfall vm enable ... --exclude {}`", disk.target)
 }
 
 /// `path` as one word of a shell.

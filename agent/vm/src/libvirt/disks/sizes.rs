@@ -64,7 +64,7 @@ impl Host {
         }
         let (vm, known) = (domain.id.to_string(), self.sizes.known.lock().get(&path).cloned());
         let waiting = || {
-            let message = format!("disk {} has not been opened yet", quoted(&disk.target));
+            let message = format!("disk {} has not been opened yet, so its size is unknown", quoted(&disk.target));
             Refusal::new(Class::Failed, Code::NotMeasured.word(), message)
                 .field(&format!("disk.{}", disk.target))
                 .remedy("try again in a moment")

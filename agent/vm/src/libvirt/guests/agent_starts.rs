@@ -82,8 +82,9 @@ impl AgentStarts {
         if seen.is_agent_connected || is_lost || !seen.state.starts_with("running") || !(boots || is_awaited) {
             return Ok(());
         }
-        let message = format!("VM {} is busy: it boots, and its guest agent has yet to start", seen.domain.name);
-        Err(Refusal::new(Class::Failed, codes::VM_BUSY, message).remedy("it is read once it has booted"))
+        let message = format!("VM {} is still booting, and its guest agent has not started yet", seen.domain.name);
+        Err(Refusal::new(Class::Failed, codes::VM_BUSY, message)
+            .remedy("no action is needed; replication continues once the VM has booted"))
     }
 
     pub(in crate::libvirt) fn job_ends(&self, vm: VmId) {
@@ -94,14 +95,15 @@ impl AgentStarts {
 
     /// The agents that are lost.
     pub(in crate::libvirt) fn notes(&self) -> Vec<Note> {
-        let note = |vm: &VmId| {
-            Note {
+        let note = |vm: &VmId| Note {
             vm: *vm,
             code: codes::GUEST_AGENT_LOST.to_owned(),
-            message: "its guest agent started while a recovery point was being read, so libvirt has not noticed it".to_owned(),
-            remedy: "restart the agent in the guest, or libvirt's daemon: `systemctl restart libvirtd` leaves the VMs running"
+            message: "the VM's guest agent started while a recovery point was being created, so libvirt has not \
+                 noticed it"
                 .to_owned(),
-        }
+            remedy: "restart qemu-guest-agent in the guest, or run `systemctl restart libvirtd` on the host (VMs \
+                 keep running)"
+                .to_owned(),
         };
         self.0.lock().iter().filter(|(_, absent)| absent.is_lost).map(|(vm, _)| note(vm)).collect()
     }

@@ -58,9 +58,9 @@ impl Cables {
             Refusal::new(
                 Class::Failed,
                 codes::NO_TEST_NETWORK,
-                format!("the test network gets no port on loopback: {error}"),
+                format!("cannot open a loopback port for the drill's test network: {error}"),
             )
-            .remedy("begin the drill again: `landfall site cancel`, then `landfall site drill`")
+            .remedy("restart the drill with `landfall site cancel`, then `landfall site drill`")
         })?;
         let (to_guest, queued) = mpsc::channel(QUEUE);
         let to_agent = ToAgent::default();

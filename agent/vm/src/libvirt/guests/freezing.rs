@@ -59,7 +59,7 @@ impl FrozenGuest {
         }
         Err(match failure.trouble {
             Trouble::GuestAgentAbsent => {
-                "QEMU's guest agent does not run in the VM, or the VM has no channel to it".to_owned()
+                "the QEMU guest agent is not running in the VM, or the VM has no guest agent channel".to_owned()
             }
             _ => failure.said,
         })
@@ -110,7 +110,8 @@ pub(in crate::libvirt) fn notes(host: &Host) -> impl Iterator<Item = Note> {
     listed(host).filter(move |(_, file)| age(file) > Some(FROZEN_MOST)).map(|(vm, _)| Note {
         vm,
         code: codes::GUEST_FROZEN.to_owned(),
-        message: "the guest's file systems may be frozen: its agent does not confirm their thaw".to_owned(),
+        message: "the guest's file systems may still be frozen, because the guest agent has not confirmed the thaw"
+            .to_owned(),
         remedy: format!("restart qemu-guest-agent in the guest, then run `virsh domfsthaw {vm}`"),
     })
 }

@@ -94,6 +94,6 @@ impl GuestAgent<'_> {
             let last_words = last.unwrap_or_default().to_owned();
             return Ok(Ran { code: status["exitcode"].as_i64().unwrap_or(-1), output, last_words });
         }
-        Err(format!("{path} has not ended within {} s", PROGRAM.as_secs()))
+        Err(format!("{path} did not finish within {} s", PROGRAM.as_secs()))
     }
 }

@@ -153,9 +153,9 @@ impl Resource {
 
     async fn change(&self, words: &[&str]) -> Result<(), Refusal> {
         run("crm_resource", &[&["--resource", &self.id], words].concat()).await.map(drop).map_err(|said| {
-            let message = format!("Pacemaker does not take a change of its resource {}: {said}", self.id);
+            let message = format!("cannot change Pacemaker resource {}: {said}", self.id);
             Refusal::new(Class::Failed, codes::PACEMAKER_FAILED, message)
-                .remedy("`crm_mon -1rf` shows the cluster's state")
+                .remedy("run `crm_mon -1rf` to check the cluster's state")
         })
     }
 }
@@ -163,7 +163,7 @@ impl Resource {
 async fn run(program: &str, words: &[&str]) -> Result<String, String> {
     let mut command = Command::new(program);
     command.args(words).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
-    let late = |_| format!("{program} gave no answer within {} s", DEADLINE.as_secs());
+    let late = |_| format!("no answer from {program} within {} s", DEADLINE.as_secs());
     let output = timeout(DEADLINE, command.output()).await.map_err(late)?.map_err(|error| error.to_string())?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),

@@ -138,12 +138,12 @@ impl Pacemaker {
             let id = &resource.id;
             let remedy = match resource.odd_stop {
                 Some(name) => format!(
-                    "before a planned failover, remove the option that keeps Pacemaker from shutting it down: \
-                     `crm_resource -r {id} -d {name}`"
+                    "before a planned failover, run `crm_resource -r {id} -d {name}` to remove the option that \
+                     prevents Pacemaker from shutting the VM down"
                 ),
                 None => format!(
-                    "before a planned failover, let Pacemaker manage its resource {id} again: `crm_mon -1r` shows \
-                     why it does not"
+                    "before a planned failover, let Pacemaker manage resource {id} again; run `crm_mon -1r` to \
+                     see why it is unmanaged"
                 ),
             };
             (!resource.is_usable()).then_some(Note { remedy, ..note })
@@ -258,7 +258,7 @@ impl Pacemaker {
                 None => self.follow_other(catalog, vm, &resource, entry.as_deref()).await,
             };
             if let Err(refusal) = followed {
-                tracing::info!(%vm, %refusal, "a VM that Pacemaker runs will be checked again");
+                tracing::info!(%vm, %refusal, "cannot update a VM that Pacemaker manages; retrying");
             }
         }
         *self.notes.lock() = notes;
@@ -318,15 +318,18 @@ impl Pacemaker {
 
 fn late(resource: &Resource, done: &str) -> Refusal {
     let message = format!("Pacemaker has not {done} its resource {} within {} s", resource.id, PATIENCE.as_secs());
-    Refusal::new(Class::Failed, codes::PACEMAKER_FAILED, message).remedy("`crm_mon -1rf` shows why")
+    Refusal::new(Class::Failed, codes::PACEMAKER_FAILED, message).remedy("run `crm_mon -1rf` to find the cause")
 }
 
 fn group_note(vm: VmId, resource: &Resource) -> Option<Note> {
     (!resource.later.is_empty()).then(|| Note {
         vm,
         code: PACEMAKER_GROUP.to_owned(),
-        message: format!("Pacemaker stops these members of its group together with it: {}", resource.later.join(", ")),
-        remedy: format!("if they are to stay, move {} to the end of its group", resource.id),
+        message: format!(
+            "when the VM is stopped, Pacemaker also stops these members of its resource group: {}",
+            resource.later.join(", ")
+        ),
+        remedy: format!("to keep them running, move {} to the end of the group", resource.id),
     })
 }
 
@@ -335,18 +338,18 @@ fn note(vm: &Domain, resource: &Resource, file: &Domain) -> Note {
     let (code, message, remedy) = match resource.is_disabled && !resource.is_managed && has_other_disks(vm, file) {
         true => (
             codes::PACEMAKER_FILE_OUTDATED,
-            format!("Pacemaker will not start the VM: the disks in {path} differ from the VM's present disks"),
+            format!("Pacemaker will not start the VM, because the disks in {path} differ from the VM's current disks"),
             format!(
-                "put what `virsh dumpxml --inactive --security-info {}` prints into that file on each host; then run \
-                 `crm_resource -r {id} --refresh`, `crm_resource -r {id} -m -p target-role -v Started` and `crm_resource \
-                 -r {id} -m -d is-managed`",
+                "save the output of `virsh dumpxml --inactive --security-info {}` to that file on each host; \
+                 then run `crm_resource -r {id} --refresh`, `crm_resource -r {id} -m -p target-role -v Started` \
+                 and `crm_resource -r {id} -m -d is-managed`",
                 vm.id
             ),
         ),
         false => (
             PACEMAKER,
-            format!("Pacemaker runs it as the resource {id}, from {path}"),
-            "no action is needed: Landfall stops and starts it through Pacemaker".to_owned(),
+            format!("Pacemaker manages the VM as resource {id}, defined in {path}"),
+            "no action is needed; Landfall stops and starts the VM through Pacemaker".to_owned(),
         ),
     };
     Note { vm: vm.id, code: code.to_owned(), message, remedy }

@@ -60,7 +60,7 @@ impl Idle {
         let before = self.marks.into_iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
         let kept: Vec<Recorded> = [Recorded { mark, ..self.since }].into_iter().chain(before).collect();
         if let Err(failure) = host.write_marks(self.vm, self.persistent, true, &kept).await {
-            tracing::warn!(vm = %self.vm, %failure, "the state of the bitmaps could not be saved: the VM's disks will be read whole and compared with its replica");
+            tracing::warn!(vm = %self.vm, %failure, "cannot save the dirty bitmap state; the VM's disks will be resynced automatically");
         }
     }
 }

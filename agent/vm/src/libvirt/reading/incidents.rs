@@ -23,16 +23,17 @@ impl Incidents {
     /// `vm` was paused. `failure` says why it could not be resumed.
     pub(super) fn record(&self, vm: VmId, failure: Option<Failure>) {
         let (code, remedy) =
-            (codes::PAUSED_FOR_ROOM, "free space on the file system of vm_service.path, or enlarge it");
+            (codes::PAUSED_FOR_ROOM, "free up space on the file system that holds vm_service.path, or enlarge it");
         let (message, remedy) = match failure {
             None => (
-                "the VM was paused for a moment: there was no room for the data that it overwrote while it was read"
+                "the VM was paused briefly, because scratch space ran out while Landfall was reading its disks"
                     .to_owned(),
                 remedy.to_owned(),
             ),
-            Some(failure) => {
-                (format!("the VM is paused and cannot be resumed: {failure}"), format!("run `virsh resume {vm}`"))
-            }
+            Some(failure) => (
+                format!("the VM was paused when scratch space ran out, and cannot be resumed: {failure}"),
+                format!("run `virsh resume {vm}`"),
+            ),
         };
         tracing::error!(%vm, "{message}");
         let mut incidents = self.0.lock();

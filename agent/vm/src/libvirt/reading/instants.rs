@@ -97,8 +97,10 @@ impl Instants {
         let this = self.clone();
         let begun = tokio::spawn(async move { this.take(vm, hold, asked).await });
         begun.await.unwrap_or_else(|_| {
-            Err(Refusal::new(Class::Failed, codes::INTERNAL, "the VM service failed with an internal error")
-                .remedy("read vm-service.log in the .landfall folder of the VM path"))
+            Err(Refusal::new(Class::Failed, codes::INTERNAL, "the VM service failed with an internal error").remedy(
+                "for details, read .landfall/vm-service.log under the directory that is configured as \
+                     vm_service.path",
+            ))
         })
     }
 
@@ -116,7 +118,7 @@ impl Instants {
         let id = FreezeId(self.host.numbers.next().ok()?);
         let compared = |refusal: &Refusal| {
             if in_memory {
-                tracing::warn!(%vm, %refusal, "the VM's disks will be compared once it is off");
+                tracing::warn!(%vm, %refusal, "cannot track writes during the shutdown; the VM's disks will be resynced once it is off");
             }
         };
         let begin = async {
@@ -130,7 +132,9 @@ impl Instants {
         let seen = self.host.query(vm).await?;
         let found = self.host.images(&seen.domain).await.into_iter().flatten().collect();
         let job = Shutdown::begin(&self.host, &self.catalog, id.0, &seen, found).await?;
-        job.ok_or_else(|| Refusal::new(Class::Failed, codes::TRACKING_LOST, "QEMU has no record of the writes"))
+        job.ok_or_else(|| {
+            Refusal::new(Class::Failed, codes::TRACKING_LOST, "QEMU has no dirty bitmap for the VM's disks")
+        })
     }
 
     /// Runs `begin` in the VM's turn, and ends what it has begun after `hold`, or at the free scratch space that it names.
@@ -170,8 +174,12 @@ impl Instants {
         };
         let Some((held, _turn)) = given_up else { return Ok(instant) };
         self.end(held, None).await;
-        Err(Refusal::new(Class::Failed, codes::FREEZE_EXPIRED, "all reading was ended while this VM's reading began")
-            .remedy("it is tried again"))
+        Err(Refusal::new(
+            Class::Failed,
+            codes::FREEZE_EXPIRED,
+            "all disk reads on this host were cancelled just as Landfall started to read this VM",
+        )
+        .remedy("Landfall retries automatically"))
     }
 
     fn is_shutting_down(&self, vm: VmId) -> bool {
@@ -183,8 +191,10 @@ impl Instants {
         let mut open = self.open.lock();
 
         if open.len() >= INSTANTS_MAX {
-            let message = format!("{INSTANTS_MAX} VMs are being read, which is the limit");
-            return Err(Refusal::new(Class::Failed, codes::TOO_MANY_FREEZES, message).remedy("it is tried again"));
+            let message = format!("this host is already reading the disks of {INSTANTS_MAX} VMs, which is the limit");
+            return Err(
+                Refusal::new(Class::Failed, codes::TOO_MANY_FREEZES, message).remedy("Landfall retries automatically")
+            );
         }
         open.insert(id, Entry { vm, held: None, timer: None });
         Ok(())
@@ -201,7 +211,7 @@ impl Instants {
                 format!("VM {vm} is a replica on this host"),
             )
             .field("vm")
-            .remedy("read its recovery points: `landfall point list`"));
+            .remedy("use one of its recovery points instead; run `landfall point list` to see them"));
         }
         let watched = self.catalog.watch(vm, id.0);
         let mut seen = host.query(vm).await?;
@@ -228,10 +238,11 @@ impl Instants {
             && (asked.is_none() || !is_off(&seen, &found).await)
         {
             let Some(asked) = asked else {
-                let message = format!("VM {} runs: its images cannot be read as files", seen.domain.name);
+                let message =
+                    format!("VM {} is running, so its images cannot be read as plain files", seen.domain.name);
                 return Err(Refusal::new(Class::Refused, codes::VM_RUNS, message)
                     .field("vm")
-                    .remedy("upgrade the agent of this host, which reads running VMs in another way, or stop the VM"));
+                    .remedy("upgrade the agent on this host to a version that can read running VMs, or stop the VM"));
             };
             let least = host.scratch.reserve()?;
             let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
@@ -309,7 +320,7 @@ impl Instants {
     /// Whether anything may have changed.
     async fn change_over_in_turn(&self, seen: &DomainState, found: &[DiskImage]) -> bool {
         let has_changed = change_over::run(&self.host, seen, found).await.unwrap_or_else(|refusal| {
-            tracing::warn!(vm = %seen.domain.name, %refusal, "the bitmaps have not followed the VM's internal snapshots");
+            tracing::warn!(vm = %seen.domain.name, %refusal, "cannot adjust the dirty bitmaps after a change to the VM's internal snapshots");
             true
         });
         if has_changed {
@@ -356,9 +367,9 @@ impl Instants {
         };
         let Some(entry) = self.open.lock().remove(&id) else { return };
         if full {
-            tracing::warn!(vm = %entry.vm, "reading a VM ends early, because the room for the data that the guest overwrites is used up");
+            tracing::warn!(vm = %entry.vm, "aborting the read of a VM's disks, because scratch space is running out");
         } else {
-            tracing::warn!(vm = %entry.vm, "the reading of a VM was not ended in time, and ends automatically");
+            tracing::warn!(vm = %entry.vm, "aborting the read of a VM's disks, because it timed out");
         }
         if let Some((held, _turn)) = entry.held {
             self.end(held, None).await;

@@ -163,7 +163,7 @@ impl Job {
             match host.guard.awaited(&host.virsh).run(CHANGE, &command).await {
                 Ok(_) => self.seen.checkpoints.push(mark.checkpoint.clone()),
                 Err(failure) if failure.trouble == Trouble::TrackingLost => {
-                    tracing::warn!(vm = %self.seen.domain.name, %failure, "the blocks that the guest has changed are not known: its disks will be compared");
+                    tracing::warn!(vm = %self.seen.domain.name, %failure, "change tracking was lost; the VM's disks will be resynced automatically");
                     mark.disks.clear();
                 }
                 Err(failure) => return Err(failure.into()),
@@ -219,7 +219,7 @@ impl Job {
     /// Gives the `views` the changes that QEMU has in its memory.
     async fn show_memory(&self, host: &Host, since: &Recorded, views: &mut [View]) {
         let mut exports = self.memory.export(&host.virsh, since, CHANGED).await.unwrap_or_else(|failure| {
-            tracing::warn!(vm = %self.seen.domain.name, %failure, "the blocks that the guest has changed are not known: its disks will be compared");
+            tracing::warn!(vm = %self.seen.domain.name, %failure, "change tracking was lost; the VM's disks will be resynced automatically");
             BTreeMap::new()
         });
         for view in views {
@@ -238,7 +238,7 @@ impl Job {
     /// Whether the VM is still read through this job: then everything that was read is of one instant.
     async fn is_held(&self, host: &Host) -> bool {
         let open = job_socket(&host.virsh, self.vm).await.inspect_err(|failure| {
-            tracing::warn!(vm = %self.vm, %failure, "libvirt does not say whether a backup job is still open");
+            tracing::warn!(vm = %self.vm, %failure, "cannot find out from libvirt whether a backup job is still running");
         });
         open.is_ok_and(|open| open.as_ref() == Some(&self.socket))
     }
@@ -275,7 +275,7 @@ impl Job {
         };
         let kept: Vec<Recorded> = [own].into_iter().chain(before).collect();
         if let Err(failure) = host.write_marks(self.vm, self.seen.persistent, true, &kept).await {
-            tracing::warn!(vm = %self.vm, %failure, "the state of the bitmaps could not be saved: the VM's disks will be read whole and compared with its replica");
+            tracing::warn!(vm = %self.vm, %failure, "cannot save the dirty bitmap state; the VM's disks will be resynced automatically");
             return None;
         }
         if kept.iter().all(|kept| !kept.shared) {
@@ -288,7 +288,7 @@ impl Job {
     async fn close(self, host: &Arc<Host>, is_clean: bool) {
         if !is_clean && let Err(failure) = self.end_now(host).await {
             // A job outlives libvirt's daemon. Left open, it would keep the next instant out and fill its scratch files.
-            tracing::warn!(vm = %self.vm, %failure, "a backup job is ended as soon as libvirt answers");
+            tracing::warn!(vm = %self.vm, %failure, "cannot abort a backup job; retrying when libvirt responds");
             let host = host.clone();
             tokio::spawn(async move {
                 for armed in [self.armed()].into_iter().chain(self.armed_bitmap()) {

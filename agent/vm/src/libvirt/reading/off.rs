@@ -83,10 +83,11 @@ async fn refuse_written(found: &[DiskImage]) -> Result<(), Refusal> {
         if files.is_empty() || !files.iter().all(|file| crate::qemu_locks::is_written(file)) {
             return Ok(());
         }
-        let message = "the VM is off on this host, but another QEMU writes its images";
-        Err(Refusal::new(Class::Failed, Code::VmBusy.word(), message)
-            .field("vm")
-            .remedy("if another host runs the VM, start that host's agent: `landfall node list` shows which is down"))
+        let message = "the VM is off on this host, but another QEMU process is writing to its images";
+        Err(Refusal::new(Class::Failed, Code::VmBusy.word(), message).field("vm").remedy(
+            "if the VM is running on another host, start the Landfall agent on that host; run `landfall node \
+                 list` to see which agent is down",
+        ))
     })
     .await
 }
@@ -175,7 +176,7 @@ impl Off {
         };
         match self.serve(host, &found.image, &file, bitmap.as_deref()).await {
             Err(refusal) if bitmap.is_some() => {
-                tracing::warn!(vm = %self.seen.domain.name, %refusal, "the blocks that the guest has changed are not known: its disks will be compared");
+                tracing::warn!(vm = %self.seen.domain.name, %refusal, "change tracking was lost; the VM's disks will be resynced automatically");
                 self.serve(host, &found.image, &plain, None).await
             }
             served => served,
@@ -209,7 +210,7 @@ impl Off {
             let message = format!("disk '{}' of VM {} cannot be read: {why}", image.target, self.seen.domain.name);
             Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, message)
                 .field(&format!("disk.{}", image.target))
-                .remedy(format!("check its image: `qemu-img check {}`", image.path.display()))
+                .remedy(format!("check the image with `qemu-img check {}`", image.path.display()))
         })?;
         let mut view = View::new(image.target.clone(), socket, image.target.to_string());
         view.changed = bitmap.map(|bitmap| format!("qemu:dirty-bitmap:{bitmap}"));
@@ -248,7 +249,7 @@ impl Off {
         if let Some((mark, _)) = marks.filter(|_| held)
             && let Err(refusal) = begin_bitmaps(host, &self.seen, self.found, self.stamps.run, mark).await
         {
-            tracing::warn!(vm = %self.vm, %refusal, "the VM's first cycle will read its disks whole");
+            tracing::warn!(vm = %self.vm, %refusal, "cannot start change tracking; the VM's first replication cycle will read its disks in full");
         }
         held
     }
@@ -265,7 +266,7 @@ impl Off {
         if let Err(failure) =
             host.write_marks(self.vm, self.seen.persistent, self.seen.domain.run.is_some(), &kept).await
         {
-            tracing::warn!(vm = %self.vm, %failure, "the state of the bitmaps could not be saved: the VM's disks will be read whole and compared with its replica");
+            tracing::warn!(vm = %self.vm, %failure, "cannot save the dirty bitmap state; the VM's disks will be resynced automatically");
         }
     }
 
@@ -330,7 +331,7 @@ async fn answers(child: &mut Child, socket: &Path) -> Result<(), String> {
             return Err(said.trim().replace('\n', ": "));
         }
         if Moment::now() > until {
-            return Err(format!("{QEMU_NBD} does not answer within {} s", START.as_secs()));
+            return Err(format!("{QEMU_NBD} did not respond within {} s", START.as_secs()));
         }
         sleep(POLL).await;
     }

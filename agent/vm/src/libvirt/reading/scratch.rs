@@ -67,20 +67,25 @@ impl Scratch {
             return Ok(free / 2);
         }
         let (shown, free, least) = (self.folder.display(), free >> 20, LEAST >> 20);
-        let message = format!("{shown} has {free} MiB free, but reading a running VM needs {least} MiB");
+        let message =
+            format!("{shown} has {free} MiB free, but replicating a running VM needs {least} MiB of scratch space");
         Err(Refusal::new(Class::Failed, codes::SCRATCH_FULL, message)
             .field("vm_service.path")
-            .remedy("free space on its file system, or enlarge it: replication then continues automatically"))
+            .remedy("free up space on that file system, or enlarge it; replication then resumes automatically"))
     }
 
     /// Refused where the user and group of QEMU, if any, cannot get to the folder.
     pub(in crate::libvirt) fn check_reachable(&self, user: (u32, u32)) -> Result<(), Refusal> {
         let closed = |folder: &&Path| fs::metadata(folder).is_ok_and(|found| !can_enter(&found, user));
         let Some(closed) = self.folder.ancestors().find(closed) else { return Ok(()) };
-        let message = format!("QEMU's user (id {}) cannot enter {}", user.0, closed.display());
+        let message = format!(
+            "the QEMU user (uid {}) cannot access directory {}, which it needs for scratch files",
+            user.0,
+            closed.display()
+        );
         Err(Refusal::new(Class::Refused, codes::SCRATCH_UNREACHABLE, message)
             .field("vm_service.path")
-            .remedy(format!("give it access: `chmod o+x {}`", closed.display())))
+            .remedy(format!("run `chmod o+x {}`", closed.display())))
     }
 }
 

@@ -26,9 +26,9 @@ fn folder(domains: &Path, name: &str, run: u32) -> Result<PathBuf, Refusal> {
         entries.filter(|found| found.as_encoded_bytes().strip_prefix(prefix.as_bytes()).is_some_and(is_beginning));
     // The longest, because `web` begins `web2`.
     own.max_by_key(|found| found.len()).map(|found| domains.join(found)).ok_or_else(|| {
-        let message = format!("libvirt's folder of VM {name} is not in {}", domains.display());
+        let message = format!("cannot find libvirt's runtime directory for VM {name} in {}", domains.display());
         Refusal::new(Class::Failed, codes::NO_DOMAIN_FOLDER, message)
-            .remedy("run the VM service as root, and on the host itself if it runs in a container")
+            .remedy("run the VM service as root, directly on the host and not in a container")
     })
 }
 

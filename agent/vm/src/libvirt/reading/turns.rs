@@ -29,9 +29,13 @@ impl Turns {
             Turn(self.clone(), vm)
         };
         timeout(patience, mine).await.map_err(|_| {
-            Refusal::new(Class::Failed, codes::VM_FROZEN, format!("VM {vm} is being read already"))
-                .field("vm")
-                .remedy("wait until that has ended; it ends automatically")
+            Refusal::new(
+                Class::Failed,
+                codes::VM_FROZEN,
+                format!("another Landfall operation is already reading the disks of VM {vm}"),
+            )
+            .field("vm")
+            .remedy("try again when that operation has ended")
         })
     }
 }
@@ -41,10 +45,10 @@ pub(super) fn shuts_down(vm: VmId) -> Refusal {
     Refusal::new(
         Class::Failed,
         codes::VM_SHUTS_DOWN,
-        format!("VM {vm} is not read while Landfall waits for its shutdown"),
+        format!("VM {vm} is not replicated while Landfall waits for its shutdown"),
     )
     .field("vm")
-    .remedy("that wait ends within two minutes")
+    .remedy("no action is needed; the wait lasts at most two minutes")
 }
 
 impl Drop for Turn {

@@ -45,12 +45,12 @@ impl Packing {
         if written > bytes {
             drop(fs::remove_file(&fresh));
             let message = format!(
-                "the VM's description, UEFI variables and TPM state have {written} bytes, more than the {bytes} \
-                 that can be replicated"
+                "the VM's definition, UEFI variables and TPM state total {written} bytes, but at most {bytes} \
+                 can be replicated"
             );
             return Err(Refusal::new(Class::Refused, codes::MACHINE_TOO_LARGE, message)
                 .field("vm")
-                .remedy("shorten its description: `virsh dumpxml VM | wc -c` shows how long it is"));
+                .remedy("shorten the VM's XML definition; check its size with `virsh dumpxml VM | wc -c`"));
         }
         file.set_len(bytes).map_err(failed)?;
         if durably {
@@ -75,7 +75,7 @@ impl Content {
             false => (ImageFormat::Raw, fs::metadata(image).map_err(|error| fault("inspect", image, &error))?.len()),
         };
         if bytes > most {
-            return Err(damaged(image, &format!("has {bytes} bytes, more than {most}")));
+            return Err(damaged(image, &format!("is {bytes} bytes, more than the limit of {most}")));
         }
         let target = super::machine_disk::TARGET.parse()?;
         let source = Source::open(&Image { target, path: image.to_owned(), format, bytes })?;
@@ -104,12 +104,12 @@ pub(super) fn name_of(image: &Path, entry: &Entry<'_, impl Read>) -> Result<Stri
     let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
     match entry.header().entry_type() {
         EntryType::Regular => Ok(name),
-        _ => Err(damaged(image, &format!("has {}, which is not a plain file", quoted(&name)))),
+        _ => Err(damaged(image, &format!("contains {}, which is not a plain file", quoted(&name)))),
     }
 }
 
 pub(super) fn damaged(image: &Path, why: &str) -> Refusal {
     Refusal::new(Class::Refused, codes::MACHINE_DAMAGED, format!("{} {why}", quoted(&image.to_string_lossy())))
         .field("point")
-        .remedy("choose another recovery point: `landfall point list VM` shows them")
+        .remedy("run `landfall point list VM` and choose another recovery point")
 }

@@ -64,7 +64,7 @@ pub(super) fn unpack(image: &Path, place: impl Fn(&str) -> PathBuf) -> Result<Ve
         let (path, fresh) = (place(&name), temporary(&place(&name)));
         let mut file = File::create(&fresh).map_err(|error| fault("create", &fresh, &error))?;
         if io::copy(&mut entry, &mut file).map_err(|error| fault("write", &fresh, &error))? != entry.size() {
-            return Err(damaged(image, &format!("ends within {name}")));
+            return Err(damaged(image, &format!("is truncated in the middle of {name}")));
         }
         sync(&file, &fresh)?;
         rename(&fresh, &path)?;

@@ -215,25 +215,28 @@ impl Deriving<'_> {
         let (metadata, rest): (Vec<_>, Vec<_>) = left_out.iter().partition(|path| path.starts_with("metadata/"));
         let primary = terms.primary.as_ref().map_or("PRIMARY", |primary| primary.as_str());
         let remedy = format!(
-            "if the administrators of {primary} may be root on this site's hosts: `landfall authorization add \
-             {primary} --trusted`"
+            "to keep these parts, run `landfall authorization add {primary} --trusted`, but only if you trust \
+             the administrators of {primary} with root access to this site's hosts"
         );
         if !metadata.is_empty() && !self.is_test() {
-            let message = format!("the notes of other programs are left out: {}", listed(metadata));
+            let message = format!("other programs' metadata is left out of the VM's definition: {}", listed(metadata));
             self.note(codes::METADATA_LEFT_OUT, message, &remedy);
         }
         if rest.is_empty() {
             return;
         }
         if self.is_test() {
-            let message = format!("a test starts without these parts of the definition: {}", listed(rest));
+            let message = format!("the test VM starts without these parts of the definition: {}", listed(rest));
             self.note(
                 codes::TEST_LEFT_OUT,
                 message,
-                "no action is needed: these parts could connect the test to the real VM or to the host",
+                "no action is needed; these parts could connect the test VM to the production VM or to the host",
             );
         } else {
-            let message = format!("{primary} is not trusted, so the VM starts without: {}", listed(rest));
+            let message = format!(
+                "{primary} is not trusted, so the VM starts without these parts of its definition: {}",
+                listed(rest)
+            );
             self.note(codes::UNTRUSTED_DEFINITION, message, &remedy);
         }
     }

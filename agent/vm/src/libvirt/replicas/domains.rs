@@ -77,8 +77,8 @@ impl Domains {
         if !self.is_running(vm).await? {
             return Ok(());
         }
-        let refusal = Refusal::new(Class::Refused, codes::VM_RUNS, format!("VM {vm} runs on this host"));
-        Err(refusal.field("vm").remedy(format!("stop it: `virsh shutdown {vm}`")))
+        let refusal = Refusal::new(Class::Refused, codes::VM_RUNS, format!("VM {vm} is running on this host"));
+        Err(refusal.field("vm").remedy(format!("run `virsh shutdown {vm}` first")))
     }
 
     pub(super) async fn switch_off(&self, vm: VmId) -> Result<(), Refusal> {
@@ -128,7 +128,7 @@ impl Domains {
                 return refusal;
             }
             refusal.remedy(format!(
-                "correct the VM's description in {} on this host: it is tried again automatically",
+                "correct the VM's XML definition in {} on this host; Landfall retries automatically",
                 quoted(&shown)
             ))
         })

@@ -34,7 +34,7 @@ impl Replicas {
         let are_old = !terms.for_other_node && !terms.in_place;
         if !images.is_empty() {
             if are_old && (terms.retired.is_none() || !terms.left_from_here) {
-                let message = "this host does not have the definition with which the VM left";
+                let message = "this host does not have the VM's definition from before the failover";
                 return Err(Refusal::new(Class::Refused, codes::NOT_RETIRED, message));
             }
             self.prove_lock().await?;

@@ -156,10 +156,9 @@ impl Hook {
         })
         .await?;
         let unproven = |why: String| {
-            Refusal::new(Class::Refused, codes::LOCK_WITHOUT_EFFECT, why).field("vm_service.kind").remedy(
-                "reload libvirt's daemon on this host, which does not affect running VMs: `systemctl reload \
-                 libvirtd` (or `virtqemud`)",
-            )
+            Refusal::new(Class::Refused, codes::LOCK_WITHOUT_EFFECT, why)
+                .field("vm_service.kind")
+                .remedy("run `systemctl reload libvirtd` (or `virtqemud`) on this host; running VMs are not affected")
         };
         match started {
             Err(failure) if failure.said.contains(SAID) => Ok(()),
@@ -169,28 +168,34 @@ impl Hook {
                 Err(forbidden())
             }
             Err(failure) if failure.trouble == Trouble::Silent => {
-                let why = format!("libvirt was too slow to show that it uses {}: {failure}", self.file.display());
-                Err(unproven(why).remedy("no action is needed if this host is only busy: it is tried again"))
+                let why = format!(
+                    "timed out while checking that libvirt runs Landfall's hook {}: {failure}",
+                    self.file.display()
+                );
+                Err(unproven(why)
+                    .remedy("no action is needed if this host is only busy; Landfall retries automatically"))
             }
             Err(failure) => {
-                let why = format!("it is not known whether libvirt uses {}: {failure}", self.file.display());
+                let why = format!("cannot verify that libvirt runs Landfall's hook {}: {failure}", self.file.display());
                 Err(unproven(why).remedy(
-                    "Landfall's empty test VM for the hook does not start; `journalctl -u libvirtd` (or `virtqemud`) says why",
+                    "run `journalctl -u libvirtd` (or `virtqemud`) to see why the empty VM that tests the hook \
+                     does not start",
                 ))
             }
             Ok(_) if has_selinux() => {
                 let why = format!(
-                    "libvirt does not run {}, or that hook cannot see {}",
+                    "libvirt does not run Landfall's hook {}, or the hook cannot access {}",
                     self.file.display(),
                     self.locks.display()
                 );
                 Err(unproven(why).remedy(
-                    "label Landfall's files for SELinux: `/usr/share/landfall/label`; then `systemctl reload libvirtd` (or \
-                     `virtqemud`)",
+                    "run `/usr/share/landfall/label` to set the SELinux labels on Landfall's files, then \
+                     `systemctl reload libvirtd` (or `virtqemud`)",
                 ))
             }
             Ok(_) => Err(unproven(format!(
-                "libvirt does not use {} yet, so a VM that another site runs could be started here",
+                "libvirt has not loaded Landfall's hook {} yet, so a VM that is running at another site could \
+                 also be started on this host",
                 self.file.display()
             ))),
         }
@@ -204,12 +209,12 @@ fn has_selinux() -> bool {
 /// libvirt starts no VM at all while a hook fails, so this one has been removed.
 fn forbidden() -> Refusal {
     let message = format!(
-        "libvirt may not run /{HOOK}, so the hook is removed again: a VM that another site runs could be started \
-         here"
+        "libvirt is not permitted to run /{HOOK}, so Landfall removed the hook. A VM that is running at another \
+         site could also be started on this host"
     );
     Refusal::new(Class::Refused, codes::HOOK_FORBIDDEN, message).field("vm_service.kind").remedy(
-        "let libvirt run programs in that folder (not `noexec`; with SELinux `/usr/share/landfall/label`), \
-         then `systemctl restart landfall-vms`",
+        "allow libvirt to execute files in that directory (remove `noexec`; with SELinux, run \
+         `/usr/share/landfall/label`), then run `systemctl restart landfall-vms`",
     )
 }
 

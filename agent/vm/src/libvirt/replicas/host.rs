@@ -280,8 +280,8 @@ fn text(element: Node<'_, '_>) -> String {
 
 fn document<'t>(command: &str, text: &'t str) -> Result<Document<'t>, Refusal> {
     Document::parse(text).map_err(|error| {
-        Refusal::new(Class::Failed, codes::LIBVIRT, format!("the answer of `virsh {command}` cannot be read: {error}"))
-            .remedy(format!("run `virsh {command}` on this host, and see what it prints"))
+        Refusal::new(Class::Failed, codes::LIBVIRT, format!("cannot parse the output of `virsh {command}`: {error}"))
+            .remedy(format!("run `virsh {command}` on this host and check its output"))
     })
 }
 

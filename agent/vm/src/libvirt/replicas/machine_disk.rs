@@ -92,12 +92,12 @@ pub fn read(image: &Path) -> Result<Machine, Refusal> {
         let (name, mut bytes) = (name_of(image, &entry)?, Vec::new());
         // Sizes are the archive's own words: nothing longer than itself is read.
         if entry.by_ref().take(BYTES).read_to_end(&mut bytes).map_err(broken)? as u64 != entry.size() {
-            return Err(damaged(image, &format!("ends within {}", quoted(&name))));
+            return Err(damaged(image, &format!("is truncated in the middle of {}", quoted(&name))));
         }
         match name.as_str() {
             XML => {
                 if bytes.len() as u64 > XML_MAX {
-                    return Err(damaged(image, &format!("has a description of more than {XML_MAX} bytes")));
+                    return Err(damaged(image, &format!("contains a VM definition of more than {XML_MAX} bytes")));
                 }
                 machine.xml = String::from_utf8(bytes).map_err(|error| damaged(image, &error.to_string()))?;
                 has_xml = true;
@@ -113,13 +113,13 @@ pub fn read(image: &Path) -> Result<Machine, Refusal> {
                     _ => continue,
                 };
                 if !is_plain(file) || files.len() == FILES_MAX {
-                    return Err(damaged(image, &format!("has {}, which no VM's site writes", quoted(other))));
+                    return Err(damaged(image, &format!("contains the unexpected file {}", quoted(other))));
                 }
                 files.insert(file.to_owned(), bytes);
             }
         }
     }
-    if has_xml { Ok(machine) } else { Err(damaged(image, "has no description of a VM")) }
+    if has_xml { Ok(machine) } else { Err(damaged(image, "contains no VM definition")) }
 }
 
 /// Whether `name` is that of a file in its folder, and no hidden one such as a lock.
@@ -153,10 +153,10 @@ pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusa
     Err(Refusal::new(
         Class::Failed,
         codes::MACHINE_BUSY,
-        "the guest keeps writing its UEFI variables or its TPM's state",
+        "cannot copy the VM's UEFI variables or TPM state, because the guest keeps changing them",
     )
     .field("vm")
-    .remedy("it is tried again"))
+    .remedy("Landfall retries automatically"))
 }
 
 /// The boot files that fit into `room`; media come last. The other site names those that are missing.

@@ -78,8 +78,8 @@ pub(super) fn loss(root: &Path, vm: VmId, machine: &Machine) -> Option<Note> {
         code: codes::CPU_FEATURES.to_owned(),
         message: format!("the VM loses CPU features that this host lacks: {}", lacking.join(", ")),
         remedy: format!(
-            "`landfall failover test {vm}` shows whether its guest runs without them; then give the VM a CPU model that \
-             both sites have: `virsh edit {vm}`"
+            "run `landfall failover test {vm}` to check that the guest works without them, then use `virsh edit \
+             {vm}` to set a CPU model that both sites support"
         ),
     })
 }

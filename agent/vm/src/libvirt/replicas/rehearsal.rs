@@ -114,7 +114,7 @@ impl Replicas {
             None => blocking(move || newest(&folder)).await?,
         };
         let Some(newest) = found else {
-            return Ok(Verdict::pending("it has no recovery point with the VM's definition"));
+            return Ok(Verdict::pending("the host has no recovery point that contains the VM's definition"));
         };
         self.rehearsed().retain(|_, known| Instant::now() < known.until);
         let is_same = |known: &&Rehearsed| known.newest == newest.content && known.candidate == *candidate;
@@ -164,7 +164,7 @@ impl Replicas {
             Some(Outcome::Starts) => {}
             Some(Outcome::Fails(said)) => verdict.obstacle = Some(does_not_start(vm, &said, remedy)),
             Some(Outcome::Short(said)) if counts_shortage => {
-                let remedy = "free memory or room on this host, as that error says".to_owned();
+                let remedy = "free up memory or disk space on this host, depending on the error".to_owned();
                 verdict.obstacle = Some(does_not_start(vm, &said, Some(remedy)));
             }
             Some(Outcome::Unanswered(why)) if candidate.freshness == Freshness::Now => {
@@ -173,7 +173,7 @@ impl Replicas {
             Some(Outcome::Short(why) | Outcome::Untried(why) | Outcome::Unanswered(why)) => {
                 verdict.notes.push(admission::untried(vm, &shortened(&why)))
             }
-            None => verdict.pending = Some("the trial is under way".to_owned()),
+            None => verdict.pending = Some("the check is still running".to_owned()),
         }
         Ok(verdict)
     }
@@ -225,11 +225,11 @@ fn does_not_start(vm: VmId, said: &str, remedy: Option<String>) -> Refusal {
     Refusal::new(
         Class::Refused,
         TRIAL_FAILED,
-        format!("this host has tried the VM's definition, and it does not start: {said}"),
+        format!("the preflight check found that the VM does not start on this host: {said}"),
     )
     .field("vm")
     .remedy(remedy.unwrap_or_else(|| {
-        format!("install on this host what that error names, or change the VM's definition: `virsh edit {vm}`")
+        format!("install the missing component on this host, or change the VM's definition with `virsh edit {vm}`")
     }))
 }
 

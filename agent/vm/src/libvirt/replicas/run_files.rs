@@ -175,7 +175,10 @@ pub(super) fn keep(root: &Path, xml: &str, origin: &Origin, images: &Path, autos
 
 /// The remedy for a [`closed_folder`].
 pub(super) fn how_to_open(folder: &Path, user: u32) -> String {
-    format!("let QEMU's user (uid {user}) pass through a folder: `chmod o+x {}`", quoted(&folder.to_string_lossy()))
+    format!(
+        "give the QEMU user (uid {user}) access to the directory with `chmod o+x {}`",
+        quoted(&folder.to_string_lossy())
+    )
 }
 
 /// The first folder above `path` that `user` cannot pass through. Groups and access lists are not looked at.

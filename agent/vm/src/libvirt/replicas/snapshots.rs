@@ -83,20 +83,23 @@ pub(super) fn notes(replicas: &Path) -> Vec<Note> {
                 let named = saved.iter().take(NAMED_MAX).map(|one| format!("{} {}", one.kind, quoted(&one.name)));
                 let more = (saved.len() > NAMED_MAX).then(|| format!("{} more", saved.len() - NAMED_MAX));
                 let named = named.chain(more).collect::<Vec<_>>().join(", ");
-                let message = format!("its {named} can return only together with the images that it had here");
+                let message = format!(
+                    "the VM's {named} can be restored only if the VM returns to its original images on this host"
+                );
                 (
                     codes::SNAPSHOTS_SET_ASIDE,
                     message,
-                    "`landfall site failback` brings a VM home to its own images".to_owned(),
+                    "use `landfall site failback` to return the VM to its original images".to_owned(),
                 )
             }
             None => (
                 codes::SNAPSHOTS_LEFT_BEHIND,
                 format!(
-                    "snapshots or checkpoints of its old images have not returned; their descriptions are in {folder}"
+                    "snapshots or checkpoints of the VM's old images were not restored in libvirt; their XML \
+                     definitions are in {folder}"
                 ),
-                "if the VM uses those images again, `virsh snapshot-create --redefine` and `virsh checkpoint-create \
-                 --redefine` restore them. Remove the folder if you do not need them"
+                "if the VM uses those images again, restore them with `virsh snapshot-create --redefine` and \
+                 `virsh checkpoint-create --redefine`. If you do not need them, delete the directory"
                     .to_owned(),
             ),
         };
@@ -183,7 +186,7 @@ impl Replicas {
             Ok(_) => Ok(true),
             Err(failure) if is_unanswered(&failure) => Err(failure.into()),
             Err(failure) => {
-                tracing::warn!(%vm, name = saved.name, %failure, "a {} has not returned with its VM", saved.kind);
+                tracing::warn!(%vm, name = saved.name, %failure, "cannot redefine a {} of the VM in libvirt", saved.kind);
                 Ok(false)
             }
         }

@@ -179,7 +179,7 @@ impl Trials {
             return Ok(Outcome::Short(failure.said));
         }
         Ok(match self.run(control(host)).await? {
-            Ok(()) => Outcome::Fails(failure.said.replace(&*self.file().to_string_lossy(), "its definition")),
+            Ok(()) => Outcome::Fails(failure.said.replace(&*self.file().to_string_lossy(), "the VM's definition")),
             Err(failure) if is_unanswered(&failure) => Outcome::Unanswered(failure.said),
             Err(failure) => Outcome::Untried(failure.said),
         })

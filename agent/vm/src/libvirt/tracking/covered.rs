@@ -74,7 +74,7 @@ pub(in crate::libvirt) async fn save(host: &Host, vm: VmId, mark: &Recorded, mut
         fs::write(file, serde_json::to_vec(&all)?)
     };
     if let Ok(Err(error)) = aside(write).await {
-        tracing::warn!(%vm, %error, "the state of the bitmaps could not be saved: the VM's disks will be read whole and compared with its replica");
+        tracing::warn!(%vm, %error, "cannot save the dirty bitmap state; the VM's disks will be resynced automatically");
     }
 }
 

@@ -99,7 +99,7 @@ pub(in crate::libvirt) async fn start(
     if started.is_ok()
         && let Err(refusal) = begin_in_memory(host, vm, recorded).await
     {
-        tracing::warn!(%vm, %refusal, "the VM's first cycle will read its raw disks whole");
+        tracing::warn!(%vm, %refusal, "cannot start change tracking; the VM's first replication cycle will read its raw disks in full");
     }
     guard::end(&host.virsh, &paused).await;
     host.guard.disarm(&paused);

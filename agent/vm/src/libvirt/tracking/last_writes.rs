@@ -197,7 +197,7 @@ impl Shutdown {
             catalog.invalidate(self.vm);
             drop(catalog.poll(host).await);
             if let Err(refusal) = self.keep(host, catalog).await {
-                tracing::warn!(vm = %self.vm, %refusal, "the VM's last writes are not known: its disks will be compared");
+                tracing::warn!(vm = %self.vm, %refusal, "the VM's last writes before shutdown were not tracked; its disks will be resynced automatically");
             }
         }
         self.close(host, catalog).await;

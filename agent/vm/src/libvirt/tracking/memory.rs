@@ -67,7 +67,9 @@ impl Memory {
         if had_some || found.iter().any(|found| found.in_memory) {
             match named_nodes(virsh, domain.id).await {
                 Ok(named) => nodes = named,
-                Err(failure) => tracing::warn!(vm = %domain.name, %failure, "the writes to raw disks are not known"),
+                Err(failure) => {
+                    tracing::warn!(vm = %domain.name, %failure, "cannot query the dirty bitmaps of the VM's raw disks")
+                }
             }
         }
         // Only if a service was killed together with its guard.
@@ -96,7 +98,9 @@ impl Memory {
         };
         match monitor::together(virsh, self.vm, self.disks.values().map(add).collect()).await {
             Ok(()) => self.own = Some(name.to_owned()),
-            Err(failure) => tracing::warn!(vm = %self.vm, %failure, "the writes to raw disks are not recorded"),
+            Err(failure) => {
+                tracing::warn!(vm = %self.vm, %failure, "cannot create dirty bitmaps for the VM's raw disks; the next cycle will resync them")
+            }
         }
     }
 
@@ -247,7 +251,8 @@ async fn scratch_nodes(virsh: &Virsh, vm: VmId) -> Result<BTreeMap<String, Strin
     let disks = job.descendants().filter(|node| node.has_tag_name("disk") && node.attribute("backup") == Some("yes"));
     let named = disks
         .map(|disk| Some((disk.attribute("name")?.to_owned(), format!("libvirt-{}-format", disk.attribute("index")?))));
-    let unnamed = || Failure { trouble: Trouble::Other, said: "libvirt does not number the scratch files".to_owned() };
+    let unnamed =
+        || Failure { trouble: Trouble::Other, said: "libvirt's backup XML has no index for a scratch file".to_owned() };
     named.collect::<Option<_>>().ok_or_else(unnamed)
 }
 

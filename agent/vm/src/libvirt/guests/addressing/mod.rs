@@ -158,15 +158,19 @@ impl Tried {
             _ if lacking.is_empty() => {
                 return Addressed::Has(adapters.iter().flat_map(|adapter| adapter.network.addresses.clone()).collect());
             }
-            true if is_late => ("its agent refuses guest-exec", "allow guest-exec in the guest, and restart its agent"),
-            false if is_late && self.count >= TRIES => (self.why.as_str(), "set them at the guest's console"),
+            true if is_late => {
+                ("the guest agent refuses guest-exec", "allow guest-exec in the guest, and restart qemu-guest-agent")
+            }
+            false if is_late && self.count >= TRIES => {
+                (self.why.as_str(), "set the addresses from the guest's console")
+            }
             _ => return Addressed::Pending,
         };
         let why = printable(why, 200);
-        let message = format!("the guest does not have {}: {why}", lacking.join(", "));
+        let message = format!("cannot set the guest's failover IP address to {}: {why}", lacking.join(", "));
         let remedy = format!(
-            "{remedy}. If the guest is to keep other addresses: `virsh metadata {vm} {ADDRESSES} --remove --live \
-                --config`"
+            "{remedy}. To let the guest keep its current addresses instead, run `virsh metadata {vm} {ADDRESSES} \
+             --remove --live --config`"
         );
         Addressed::Failed(Refusal::new(Class::Failed, ADDRESSES_NOT_SET, message).remedy(remedy))
     }
@@ -197,7 +201,7 @@ impl Tried {
             match agent.run(path, &arguments, &input).await {
                 Ok(ran) if ran.code == NOT_YET && !is_late => return,
                 Ok(ran) if ran.code == 0 => {}
-                Ok(ran) => self.why = format!("{path} ended with {}: {}", ran.code, ran.last_words),
+                Ok(ran) => self.why = format!("{path} exited with code {}: {}", ran.code, ran.last_words),
                 Err(why) => self.why = why,
             }
         }
@@ -210,7 +214,7 @@ async fn refuse_leases(agent: GuestAgent<'_>, adapters: &[Adapter]) -> Result<()
     let leasing = programs::leasing(agent).await?;
     let is_changed = |adapter: &&Adapter| !adapter.network.of(Family::Ipv4).addresses.is_empty();
     match adapters.iter().filter(is_changed).find(|adapter| leasing.contains(&adapter.mac)) {
-        Some(adapter) => Err(format!("its adapter {} uses DHCP, which Windows cannot leave for one boot", adapter.mac)),
+        Some(adapter) => Err(format!("adapter {} uses DHCP, which Windows cannot disable temporarily", adapter.mac)),
         None => Ok(()),
     }
 }

@@ -95,7 +95,7 @@ pub(super) async fn leasing(agent: GuestAgent<'_>) -> Result<Vec<String>, String
     let ran = agent.run(call.path, &call.arguments, &call.input).await?;
     match ran.code {
         0 => Ok(ran.output.split_whitespace().map(str::to_ascii_lowercase).collect()),
-        code => Err(format!("powershell.exe ended with {code}: {}", ran.last_words)),
+        code => Err(format!("powershell.exe exited with code {code}: {}", ran.last_words)),
     }
 }
 

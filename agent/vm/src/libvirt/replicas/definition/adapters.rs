@@ -92,7 +92,7 @@ impl Deriving<'_> {
             "ethernet" if !is_own && adapter.child("script").is_none() => {
                 // One that was not connected before is no news.
                 if adapter.of_child("link", "state") != Some("down") {
-                    self.note_unconnected(&mac, "it had a tap device that its host sets up", None);
+                    self.note_unconnected(&mac, "it used a tap device that was set up by the original host", None);
                 }
                 return unplug(adapter);
             }
@@ -172,7 +172,8 @@ impl Deriving<'_> {
         };
         (adapter.child("vlan").is_some() && !takes_tags).then(|| {
             format!(
-                "{} takes no VLAN tags on this host: that needs Open vSwitch, or libvirt 11 and `vlan_filtering`",
+                "{} does not support VLAN tags on this host (they need Open vSwitch, or libvirt 11 and \
+                 `vlan_filtering`)",
                 quoted(name)
             )
         })
@@ -184,7 +185,7 @@ impl Deriving<'_> {
         self.missing(
             codes::NETWORK_INACTIVE,
             message,
-            &format!("start it: `virsh net-start {}`, or bring that bridge up", quoted(name)),
+            &format!("run `virsh net-start {}`, or bring the bridge up", quoted(name)),
         );
     }
 
@@ -206,10 +207,9 @@ impl Deriving<'_> {
         else {
             return;
         };
-        let message =
-            format!("this host has no network filter {}, which guards adapter {}", quoted(filter), quoted(mac));
-        let remedy =
-            "copy it: `virsh nwfilter-dumpxml FILTER` at the VM's site, `virsh nwfilter-define FILE` on this host";
+        let message = format!("this host has no network filter {}, which adapter {} uses", quoted(filter), quoted(mac));
+        let remedy = "export the filter with `virsh nwfilter-dumpxml FILTER` at the primary site, then run `virsh \
+             nwfilter-define FILE` on this host";
         self.missing(codes::FILTER_MISSING, message, remedy);
         adapter.remove(&["filterref"]);
     }
@@ -227,10 +227,10 @@ impl Deriving<'_> {
 
     fn note_forbidden(&mut self, mac: &str, network: &str) {
         let primary = self.terms.primary.as_ref().map_or("PRIMARY", |primary| primary.as_str());
-        let why = format!("the VMs of {primary} may not join the network {}", quoted(network));
+        let why = format!("VMs from {primary} are not authorized to use network {}", quoted(network));
         let remedy = format!(
-            "at the replica's site, `landfall authorization list` shows the networks that they may join, and `landfall \
-             authorization add {primary} --networks NAMES` sets them for later failovers"
+            "at the replica site, run `landfall authorization list` to see the allowed networks, and `landfall \
+             authorization add {primary} --networks NAMES` to change them for future failovers"
         );
         self.note(codes::ADAPTER_UNCONNECTED, format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
     }
@@ -242,14 +242,15 @@ impl Deriving<'_> {
         }
         // The adapter has an interface of its own on this host, which can be put on any bridge while the VM runs.
         let mut remedy = format!(
-            "`virsh domiflist {vm}` names its interface: `ip link set INTERFACE master BRIDGE`, then `virsh domif-setlink \
-             {vm} INTERFACE up` connect it",
+            "to connect the running VM, find its interface with `virsh domiflist {vm}`, then run `ip link set \
+             INTERFACE master BRIDGE` and `virsh domif-setlink {vm} INTERFACE up`",
             vm = self.wanted.id,
         );
         if let Some(network) = network {
             let key = quoted(network);
             remedy += &format!(
-                ". For later failovers put {key} = \"BRIDGE\" under [vm_service.networks] in this host's file"
+                ". For future failovers, add {key} = \"BRIDGE\" under [vm_service.networks] in this host's \
+                 configuration file"
             );
         }
         self.note(codes::ADAPTER_UNCONNECTED, format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);

@@ -41,16 +41,17 @@ impl Deriving<'_> {
         if let Some(zone) = home.filter(is_known) {
             clock.set("offset", "timezone");
             clock.set("timezone", zone);
-            let message = format!("the VM's clock keeps the time zone {} of its own site", quoted(zone));
+            let message = format!("the VM's clock keeps the time zone {} of its original site", quoted(zone));
             return self.note(
                 codes::CLOCK_ZONE,
                 message,
                 "no action is needed: the guest's clock shows the same time as before",
             );
         }
-        let message = "the VM's clock has its host's local time, so it is wrong here if the sites' time zones differ";
-        let remedy =
-            "upgrade Landfall at the VM's site and install `tzdata` on this host, or give the VM <clock offset='utc'/>";
+        let message = "the VM's clock uses the host's local time, so it will be wrong if the two sites are in different \
+             time zones";
+        let remedy = "upgrade Landfall at the primary site and install `tzdata` on this host, or set <clock \
+             offset='utc'/> in the VM's definition";
         self.note(codes::CLOCK_ZONE, message.to_owned(), remedy);
     }
 }

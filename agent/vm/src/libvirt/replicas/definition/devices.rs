@@ -39,8 +39,12 @@ impl Deriving<'_> {
             && self.terms.cables.is_empty()
             && devices.child("interface").is_some()
         {
-            let message = "the adapters of a test are not connected to any network".to_owned();
-            self.note(codes::TEST_UNCONNECTED, message, "no action is needed: the VM itself may run at the same time");
+            let message = "the test VM's adapters are not connected to any network".to_owned();
+            self.note(
+                codes::TEST_UNCONNECTED,
+                message,
+                "no action is needed; this lets the production VM run at the same time",
+            );
         }
         if let Some(seed) = &self.wanted.seed {
             // From the end, so that no disk that the guest knows gets another name.
@@ -62,8 +66,11 @@ impl Deriving<'_> {
         let described: BTreeSet<String> = devices.all("disk").into_iter().map(identity).collect();
         for target in self.wanted.disks.keys().filter(|target| !described.contains(*target)) {
             devices.children.push(plain_disk(target));
-            let message = format!("the VM's description lacks disk {}: it is attached as a plain disk", quoted(target));
-            self.note(codes::DISK_ADDED, message, "attach disks with `virsh attach-disk --persistent`");
+            let message = format!(
+                "disk {} is missing from the VM's definition, so it is attached with default settings",
+                quoted(target)
+            );
+            self.note(codes::DISK_ADDED, message, "in future, attach disks with `virsh attach-disk --persistent`");
         }
     }
 
@@ -76,8 +83,10 @@ impl Deriving<'_> {
             let driver = set_format(disk, top.format.word());
             if !self.wanted.direct_io && driver.is("cache", &["none", "directsync"]) {
                 driver.unset(&["cache", "io"]);
-                let message =
-                    format!("disk {} uses the host's page cache: its storage has no direct I/O", quoted(&target));
+                let message = format!(
+                    "disk {} uses the host's page cache, because its storage does not support direct I/O",
+                    quoted(&target)
+                );
                 self.note(codes::DISK_CACHED, message, "no action is needed: flushes still reach the disk");
             }
             disk.children.extend(source(layers));
@@ -99,23 +108,24 @@ impl Deriving<'_> {
         let had_image = self.own && disk.child("source").is_some();
         let absent = self.absent_path(disk);
         if let Some(path) = absent.as_ref().filter(|_| had_image && self.terms.left_from_here) {
-            let message = format!("the image {} of the VM's disk {} is not there", quoted(path), quoted(&target));
+            let message = format!("the image {} of the VM's disk {} is missing", quoted(path), quoted(&target));
             self.missing(
                 codes::DISK_LEFT_OUT,
                 message,
-                "mount its storage; or, if it is gone for good, make an empty image there",
+                "mount the image's storage or, if the image is permanently lost, create an empty one at that path",
             );
             return self.keeps_own_parts();
         }
         let has_image = had_image && absent.is_none();
         let (code, what) = match has_image {
-            true => (codes::DISK_STAYED, "the VM gets the image that it had here"),
+            true => (codes::DISK_STAYED, "the VM uses the disk's previous image on this host"),
             false => (codes::DISK_LEFT_OUT, "the VM starts without it"),
         };
         // The VM of a test is none that has points.
         let vm = if self.is_test() { "VM".to_owned() } else { self.wanted.id.to_string() };
-        let remedy = format!("choose another point if it matters: `landfall point list {vm}` shows them");
-        self.note(code, format!("disk {} is not in the recovery point: {what}", quoted(&target)), &remedy);
+        let remedy =
+            format!("if you need that disk's data, run `landfall point list {vm}` and choose another recovery point");
+        self.note(code, format!("disk {} is not in the recovery point, so {what}", quoted(&target)), &remedy);
         has_image
     }
 
@@ -124,9 +134,9 @@ impl Deriving<'_> {
             return true;
         };
         if let Some(secret) = backend.of_child("encryption", "secret").filter(|id| !self.host.secrets.contains(*id)) {
-            let message = format!("this host lacks the secret {}, without which the VM has no TPM", quoted(secret));
-            let remedy = "copy it: `virsh secret-dumpxml UUID` at the VM's site, `virsh secret-define FILE` and `virsh \
-                          secret-set-value UUID --interactive` on this host";
+            let message = format!("this host lacks the libvirt secret {}, which the VM's TPM needs", quoted(secret));
+            let remedy = "export the secret with `virsh secret-dumpxml UUID` at the primary site, then run `virsh \
+                 secret-define FILE` and `virsh secret-set-value UUID --interactive` on this host";
             self.missing(codes::SECRET_MISSING, message, remedy);
             // The secret can be defined later, but libvirt defines no TPM that it cannot emulate.
             return self.is_lasting && self.host.tpm;
@@ -134,7 +144,7 @@ impl Deriving<'_> {
         if !self.host.tpm {
             let remedy = "install swtpm: `apt install swtpm swtpm-tools` on Debian and Ubuntu, `dnf install swtpm \
                           swtpm-tools` on RHEL";
-            self.obstacle(codes::NO_TPM, "the VM has a TPM, and this host cannot emulate one", remedy);
+            self.obstacle(codes::NO_TPM, "the VM has a TPM, but this host cannot emulate one", remedy);
         }
         true
     }
@@ -144,8 +154,12 @@ impl Deriving<'_> {
         if self.host.displays.is_empty() || self.host.displays.contains(kind) {
             return true;
         }
-        let message = format!("this host has no displays of the kind {}: the VM has VNC", quoted(kind));
-        self.note(codes::DISPLAY, message, &format!("`virsh vncdisplay {}` shows where", self.wanted.id));
+        let message = format!("this host does not support graphics type {}, so the VM uses VNC", quoted(kind));
+        self.note(
+            codes::DISPLAY,
+            message,
+            &format!("run `virsh vncdisplay {}` to find the VNC display", self.wanted.id),
+        );
         *display = Element::new("graphics").with("type", "vnc").with("autoport", "yes");
         !std::mem::replace(has_vnc, true) && self.host.displays.contains("vnc")
     }
@@ -156,7 +170,7 @@ impl Deriving<'_> {
         if self.host.video.contains(kind) || self.host.video.is_empty() {
             return true;
         }
-        let message = format!("this host has no video adapters of the kind {}: the VM has a plain one", quoted(kind));
+        let message = format!("this host does not support video model {}, so the VM uses standard VGA", quoted(kind));
         self.note(codes::VIDEO, message, "no action is needed: guests have a driver for it");
         *model = Element::new("model").with("type", "vga");
         // Only the first one can be of a kind that every host has.

@@ -117,15 +117,15 @@ impl Deriving<'_> {
         if file.kind == Kind::Medium {
             let target = file.label.split('\'').nth(1).filter(|target| is_word(target) && !target.starts_with('-'));
             let (vm, target) = (self.wanted.id, target.unwrap_or("DRIVE"));
-            let remedy = format!("`virsh change-media {vm} {target} FILE --insert` inserts a medium");
+            let remedy = format!("if the VM needs it, run `virsh change-media {vm} {target} FILE --insert`");
             return self.note(
                 codes::MEDIUM_LEFT_OUT,
-                format!("the {} is not replicated: its drive is empty", file.label),
+                format!("the {} is not replicated, so the drive is empty", file.label),
                 &remedy,
             );
         }
-        let remedy = "`landfall vm show VM` at the VM's site names the files that are replicated; upgrade Landfall \
-                      there if it is older than 0.2.0";
+        let remedy = "run `landfall vm show VM` at the primary site to see which files are replicated, and upgrade \
+             Landfall at that site if it is older than 0.2.0";
         self.missing(codes::FILE_MISSING, format!("the VM's {} is not in the recovery point", file.label), remedy);
     }
 
@@ -137,16 +137,19 @@ impl Deriving<'_> {
                 let stays = self.keeps_own_parts() && device.name != "emulator";
                 let is_checked = !stays && !["disk", "tpm"].contains(&device.name.as_str());
                 let Some(path) = is_checked.then(|| self.absent_path(device)).flatten() else { return true };
-                let message =
-                    format!("this host has no {}, which the VM's {} names", quoted(&path), quoted(&device.name));
+                let message = format!(
+                    "{} does not exist on this host, but the VM's {} element refers to it",
+                    quoted(&path),
+                    quoted(&device.name)
+                );
                 self.missing(
                     codes::FILE_MISSING,
                     message,
-                    "create it on this host, or take it out of the VM's definition",
+                    "create that path on this host, or remove the element from the VM's definition",
                 );
                 match device.name.as_str() {
                     "interface" => {
-                        self.note_unconnected(&mac_of(device), "a file that it names is missing", None);
+                        self.note_unconnected(&mac_of(device), "a file that the adapter needs is missing", None);
                         unplug(device);
                         device.remove(&["rom"]);
                     }

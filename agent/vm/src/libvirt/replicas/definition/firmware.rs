@@ -28,7 +28,7 @@ impl Deriving<'_> {
             (_, Some((path, _))) => os.ensure("loader").text = path,
             (Some(path), None) => {
                 os.remove(&["loader"]);
-                let message = format!("the VM gets QEMU's own BIOS instead of {}", quoted(&path));
+                let message = format!("the VM uses QEMU's default BIOS instead of {}", quoted(&path));
                 self.note(codes::BIOS_LEFT_OUT, message, "no action is needed unless the guest depends on that BIOS");
             }
             (None, None) => {}
@@ -63,8 +63,8 @@ impl Deriving<'_> {
         let own_fits = has_own_firmware || self.result.keeps_variables && (flash.is_none() || flash == own_bytes);
         self.result.own_variables = own_file.filter(|_| own_bytes.is_some() && own_fits).map(Into::into);
         if same.is_none() && !host.uefi {
-            let remedy = "install it: `apt install ovmf` on Debian and Ubuntu, `dnf install edk2-ovmf` on RHEL";
-            self.obstacle(codes::NO_UEFI, "the VM starts by UEFI, and this host has no such firmware for VMs", remedy);
+            let remedy = "run `apt install ovmf` on Debian and Ubuntu, or `dnf install edk2-ovmf` on RHEL";
+            self.obstacle(codes::NO_UEFI, "the VM boots with UEFI, but this host has no UEFI firmware for VMs", remedy);
         }
         if !self.result.keeps_variables {
             self.note_other_variables();
@@ -86,15 +86,15 @@ impl Deriving<'_> {
 
     fn note_other_variables(&mut self) {
         if self.result.own_variables.is_some() {
-            let message = "the VM had UEFI firmware of another size at the other site: it gets the variables that it had \
-                           here, without the boot entries and keys that it has added there";
-            let remedy = "add them again in the guest, if it has changed any";
+            let message = "the other site's UEFI firmware has a different size, so the VM uses its previous UEFI \
+                 variables, without any boot entries and keys that were added at the other site";
+            let remedy = "if any were changed, repeat the changes in the guest";
             return self.note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
         }
-        let message = "this host's UEFI firmware has another size than the VM's: the VM starts with new UEFI \
-                       variables, without its boot entries and its own keys";
-        let remedy = "copy the file in <loader> of `virsh dumpxml VM` from the other site into this host's folder of \
-                      UEFI firmware, at the same path; or choose the guest's boot loader at its console";
+        let message = "this host's UEFI firmware differs in size from the VM's, so the VM starts with default UEFI \
+             variables, without its boot entries and custom keys";
+        let remedy = "copy the firmware file (<loader> in `virsh dumpxml VM`) from the other site to the same path in \
+             this host's UEFI firmware directory, or select the guest's boot loader on its console";
         self.note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
     }
 

@@ -21,17 +21,27 @@ impl Deriving<'_> {
         let changed = differences(&before, &after);
         if self.terms.was_pacemakers && self.machine.is_original && !changed.is_empty() {
             let message = format!(
-                "these changes are not in Pacemaker's file, and last only until Pacemaker restarts the VM: {}",
+                "these changes to the VM's definition are not in Pacemaker's file, and will be lost when \
+                 Pacemaker restarts the VM: {}",
                 listed(&changed)
             );
-            self.note(codes::CHANGE_NOT_IN_PACEMAKER, message, "make them in that file too, on each host");
+            self.note(
+                codes::CHANGE_NOT_IN_PACEMAKER,
+                message,
+                "make the same changes in the resource's XML file on each host",
+            );
         }
         let mut domain = if self.machine.is_original {
             self.result.notes.extend(found.notes.into_iter().filter(|note| !known.notes.contains(note)));
             let added: Vec<&String> = left_out.difference(&known_left_out).collect();
             if !added.is_empty() {
-                let message = format!("what was added at the other site is left out: {}", listed(added));
-                self.note(codes::CHANGE_LEFT_OUT, message, &format!("add it again: `virsh edit {}`", self.wanted.id));
+                let message =
+                    format!("these additions to the VM's definition at the other site are left out: {}", listed(added));
+                self.note(
+                    codes::CHANGE_LEFT_OUT,
+                    message,
+                    &format!("if you need them, add them again with `virsh edit {}`", self.wanted.id),
+                );
             }
             merge(&before, &after, &retired)
         } else {
@@ -55,12 +65,12 @@ impl Deriving<'_> {
         let differing = differences(before, after);
         if !differing.is_empty() {
             let message = format!(
-                "the other site has adapted the VM's description, so the VM gets the definition that it had here. \
-                 The two differ in {}",
+                "the other site adapted the VM's definition to its hosts, so the VM uses its previous definition \
+                 from this site. The two differ in {}",
                 listed(&differing)
             );
             let remedy = format!(
-                "if you made any of these changes on purpose, repeat them here: `virsh edit {}`",
+                "if you made any of these changes on purpose, repeat them on this host with `virsh edit {}`",
                 self.wanted.id
             );
             self.note(codes::DEFINITION_DIFFERS, message, &remedy);
@@ -116,7 +126,7 @@ impl Deriving<'_> {
             {
                 return true;
             }
-            self.stays_behind(device, "a device of the host that it had");
+            self.stays_behind(device, "a passthrough device");
             if is_adapter {
                 unplug(device);
             }

@@ -13,8 +13,9 @@ impl Deriving<'_> {
         self.machine_type(domain);
         self.placement(domain);
         if self.trusted && domain.children.iter().any(|element| element.name.ends_with(":commandline")) {
-            let message = "the VM has arguments for QEMU itself, which may name something of the other host";
-            let remedy = format!("compare them with this host: `virsh dumpxml {}` shows them", self.wanted.id);
+            let message = "the VM has custom QEMU arguments, which may refer to files or devices of its original host";
+            let remedy =
+                format!("run `virsh dumpxml {}` and check that the arguments are valid on this host", self.wanted.id);
             self.note(codes::QEMU_ARGUMENTS, message.to_owned(), &remedy);
         }
     }
@@ -44,19 +45,19 @@ impl Deriving<'_> {
         "hvm".clone_into(&mut machine.text);
         let architecture = machine.get("arch").unwrap_or(&host.architecture);
         let Some(guest) = host.guests.get(architecture) else {
-            let message = format!("the VM has processors of the architecture {}", quoted(architecture));
-            let remedy = "install its QEMU on this host: `apt install qemu-system` on Debian and Ubuntu";
+            let message = format!("this host has no QEMU for the VM's architecture {}", quoted(architecture));
+            let remedy = "install it on this host, with `apt install qemu-system` on Debian and Ubuntu";
             return self.obstacle(codes::NO_EMULATOR, &message, remedy);
         };
         if !guest.kinds.contains(&kind) {
             let remedy = match kind.as_str() {
                 "kvm" => {
-                    "turn virtualization on in this machine's firmware, then restart libvirt: `virt-host-validate qemu` \
-                     shows what is missing"
+                    "enable virtualization in this host's firmware, then restart libvirt; run \
+                     `virt-host-validate qemu` to see what is missing"
                 }
-                _ => "choose another host: this one's `virsh capabilities` shows what it can run",
+                _ => "choose another host; run `virsh capabilities` to see what a host supports",
             };
-            let message = format!("the VM needs {}, which this host does not have", quoted(&kind));
+            let message = format!("the VM needs the hypervisor {}, which this host does not have", quoted(&kind));
             self.obstacle(codes::NO_HYPERVISOR, &message, remedy);
         }
         if let Some(old) = machine.get("machine").filter(|old| !guest.machines.contains(*old)).map(str::to_owned) {
@@ -65,9 +66,9 @@ impl Deriving<'_> {
                 Some(family) => machine.set("machine", family),
                 None => machine.unset(&["machine"]),
             }
-            let now = family.unwrap_or("the usual one");
-            let message = format!("the machine type {} is not known on this host: it is {now} here", quoted(&old));
-            let remedy = "install the QEMU version of the other site on this host if the guest must not notice";
+            let now = family.unwrap_or("the default type");
+            let message = format!("machine type {} is not known on this host, so the VM uses {now}", quoted(&old));
+            let remedy = "if the guest needs identical hardware, install the other site's QEMU version on this host";
             self.note(codes::MACHINE_TYPE, message, remedy);
         }
     }
@@ -84,11 +85,9 @@ impl Deriving<'_> {
         let has_foreign_node = |tuning: &Element| tuning.children.iter().any(|part| is_beyond(part, "nodeset", nodes));
         domain.children.retain(|element| element.name != "numatune" || !has_foreign_node(element));
         if *domain != before {
-            let message = "the VM was bound to processors or memory that this host does not have: it may use all here";
-            let remedy = format!(
-                "if it needs a binding, set a new one: `virsh vcpupin {}` shows the present state",
-                self.wanted.id
-            );
+            let message =
+                "the VM was pinned to CPUs or NUMA nodes that this host does not have, so that pinning is removed";
+            let remedy = format!("if the VM needs pinning, review and set it with `virsh vcpupin {}`", self.wanted.id);
             self.note(codes::PLACEMENT, message.to_owned(), &remedy);
         }
     }

@@ -12,11 +12,11 @@ use crate::libvirt::replicas::role::OURS;
 
 /// Devices that are something of the other host, and what they are.
 const STAY_BEHIND: [(&str, &str); 5] = [
-    ("hostdev", "a device of its host"),
-    ("filesystem", "a folder of its host"),
-    ("shmem", "memory that it shared with others"),
-    ("redirdev", "a USB device that was redirected from a viewer"),
-    ("lease", "a lease of its host's lock manager"),
+    ("hostdev", "a passthrough device"),
+    ("filesystem", "a shared host directory"),
+    ("shmem", "a shared memory device"),
+    ("redirdev", "a redirected USB device"),
+    ("lease", "a lock manager lease"),
 ];
 
 /// What says where the data of a disk are.
@@ -97,8 +97,11 @@ impl Deriving<'_> {
         let which = which.or_else(|| usb_product(device).map(|product| format!("USB {product}")));
         let which = which.or_else(|| device.of_child("target", "dir").map(quoted));
         let which = which.map(|which| format!(" ({which})")).unwrap_or_default();
-        let message = format!("{what}{which} stays behind: a failed-over VM starts without it");
-        let remedy = format!("attach such a device of this host: `virsh attach-device {} FILE`", self.wanted.id);
+        let message = format!("{what}{which} is not replicated, so the failed-over VM starts without it");
+        let remedy = format!(
+            "if the VM needs it, attach a replacement on this host with `virsh attach-device {} FILE`",
+            self.wanted.id
+        );
         self.note(codes::DEVICE_LEFT_OUT, message, &remedy);
     }
 
@@ -108,16 +111,23 @@ impl Deriving<'_> {
         }
         adapter.remove(&["target", "backend", "portForward"]);
         if !adapter.is("type", &["bridge", "network", "direct", "ethernet"]) {
-            let why = format!("its type {} depends on its host", quoted(adapter.get("type").unwrap_or_default()));
+            let why = format!(
+                "interface type {} works only on the original host",
+                quoted(adapter.get("type").unwrap_or_default())
+            );
             self.note_unconnected(&mac_of(adapter), &why, None);
             unplug(adapter);
         }
     }
 
     fn portable_tpm(&mut self, tpm: &mut Element) -> bool {
-        let remedy = "have the recovery keys of its disks at hand, if they are encrypted";
+        let remedy = "if the guest's disks are encrypted, have their recovery keys ready";
         let Some(backend) = tpm.child_mut("backend").filter(|backend| backend.is("type", &["emulator"])) else {
-            self.note(codes::TPM_LEFT_OUT, "the VM's TPM is a device of its host and stays behind".to_owned(), remedy);
+            self.note(
+                codes::TPM_LEFT_OUT,
+                "the VM's TPM is a device on its original host, so the VM starts without it".to_owned(),
+                remedy,
+            );
             return false;
         };
         if backend.of_child("source", "type") == Some("dir") {
@@ -127,7 +137,7 @@ impl Deriving<'_> {
                 self.missing(
                     codes::TPM_STATE_MISSING,
                     message,
-                    "upgrade Landfall at the VM's site, and start the VM there",
+                    "upgrade Landfall at the primary site, and start the VM at that site",
                 );
             }
         }

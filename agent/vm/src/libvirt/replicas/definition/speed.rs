@@ -55,12 +55,12 @@ impl Deriving<'_> {
             processor.unset(&["match"]);
             processor.set("mode", "host-model");
             processor.remove(&["model", "vendor", "feature"]);
-            let message =
-                format!("the CPU model {} is not known on this host: the VM gets the host's own", quoted(&model));
+            let message = format!("CPU model {} is not known on this host, so the VM uses host-model", quoted(&model));
             self.note(
                 codes::CPU_MODEL,
                 message,
-                "install the libvirt and QEMU of the other site here if the guest must not notice",
+                "if the guest needs the same CPU model, install the other site's libvirt and QEMU versions on \
+                 this host",
             );
         }
         let is_x86 = self.host.architecture == "x86_64" && !offers.cpu_features.is_empty();
@@ -78,7 +78,7 @@ impl Deriving<'_> {
             self.note(
                 codes::CPU_FEATURES,
                 message,
-                "install the libvirt of the other site here if the guest needs them",
+                "if the guest needs them, install the other site's libvirt version on this host",
             );
         }
         if !self.own && (processor.is("mode", &["custom"]) || processor.child("feature").is_some()) {
@@ -111,7 +111,7 @@ impl Deriving<'_> {
             self.note(
                 codes::ENLIGHTENMENTS,
                 message,
-                "no action is needed: Windows runs without them, at most a little slower",
+                "no action is needed; Windows runs without them, but may be slightly slower",
             );
         }
     }
@@ -126,12 +126,13 @@ impl Deriving<'_> {
         }
         domain.ensure("memoryBacking").remove(&["hugepages"]);
         let message = format!(
-            "the VM's memory is {needed} huge pages of {size} KiB, and this host has {free} free: it gets usual ones"
+            "the VM needs {needed} huge pages of {size} KiB, but this host has {free} free, so the VM uses \
+             normal pages"
         );
         self.note(
             codes::HUGE_PAGES,
             message,
-            &format!("`virsh allocpages {size} {needed} --add` sets them aside on this host"),
+            &format!("run `virsh allocpages {size} {needed} --add` on this host to reserve huge pages"),
         );
     }
 
@@ -149,7 +150,7 @@ impl Deriving<'_> {
             self.note(
                 codes::PANIC_DEVICE,
                 message,
-                "no action is needed: libvirt just does not learn when the guest crashes",
+                "no action is needed, but libvirt will not be notified if the guest crashes",
             );
         }
     }

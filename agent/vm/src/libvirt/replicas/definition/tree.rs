@@ -30,9 +30,12 @@ impl Element {
         let document = read(xml)?;
         let domain = Self::of(document.root_element(), ("", ""), "", 0).filter(|root| root.name == "domain");
         domain.filter(|root| root.get("xmlns").is_none()).ok_or_else(|| {
-            let message = format!("the VM's description has a namespace, or more than {DEPTH_MAX} levels");
+            let message = format!(
+                "the VM's XML definition has a namespace on its root element, or is nested more than {DEPTH_MAX} \
+                 levels deep"
+            );
             Refusal::new(Class::Failed, codes::DOMAIN_UNREADABLE, message)
-                .remedy("see what `virsh dumpxml VM` prints at the VM's own site")
+                .remedy("check the output of `virsh dumpxml VM` at the primary site")
         })
     }
 
