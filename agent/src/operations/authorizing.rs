@@ -42,7 +42,7 @@ pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Ref
 pub async fn allow_peer(node: &Node, cap: &Fqdn, caller: Caller) -> Result<(), Refusal> {
     let state = node.state();
     if !state.peers.contains(cap) {
-        return Err(Refusal::not_found("peer", cap.as_str()).remedy("`landfall peer list` shows the paired sites"));
+        return Err(Refusal::not_found("peer", cap.as_str()).remedy("run `landfall peer list` to see the paired sites"));
     }
     if let Some(entry) = state.missing_entry(cap)? {
         add(node, entry.into()).await?;
@@ -60,7 +60,7 @@ pub async fn change(
     let what = match (&to.quota_bytes, &to.networks) {
         (Some(_), _) => "a quota",
         (None, Some(_)) => "a list of networks",
-        (None, None) => "trust in a primary",
+        (None, None) => "trusting a primary site",
     };
     crate::node::levels::known_everywhere(node, what, feature::ALLOWANCES)?;
     let state = node.state();
@@ -83,15 +83,15 @@ pub fn check_storage(node: &Node, storage: &StorageName) -> Result<(), Refusal> 
 
 fn record(node: &Node, status: &AuthorizationStatus, outcome: &Outcome) {
     let AuthorizationStatus { entry, trusted, quota_bytes, networks } = status;
-    let quota = quota_bytes.map(|bytes| format!(", up to {} on a host", size(bytes))).unwrap_or_default();
+    let quota = quota_bytes.map(|bytes| format!(", up to {} per host", size(bytes))).unwrap_or_default();
     let networks =
         networks.as_ref().map(|names| format!(", with the networks {:?}", Vec::from_iter(names))).unwrap_or_default();
-    let trust = if *trusted { ", and its definitions are trusted" } else { "" };
+    let trust = if *trusted { ", and its VM definitions are trusted" } else { "" };
     let message = format!("{} may replicate into '{}'{quota}{networks}{trust}", entry.primary, entry.storage);
     let event = match outcome {
         // It replaced one of another trust group.
         Outcome::Stopped(vms) if !vms.is_empty() => {
-            let message = format!("{message}; {} replications of another trust group stopped", vms.len());
+            let message = format!("{message}; replication stopped for {} VMs of another trust group", vms.len());
             Happening::warning("authorization_added", message)
         }
         _ => Happening::info("authorization_added", message),
@@ -130,7 +130,8 @@ pub async fn remove(node: &Node, primary: PrimaryPattern) -> Result<Authorizatio
         .filter_map(|vm| before.replicas.get(&vm))
         .map(|replica| NamedVm { uuid: replica.vm.id, name: replica.vm.name.to_string() })
         .collect();
-    let message = format!("{primary} may no longer replicate here; {} replications stopped", stopped.len());
+    let message =
+        format!("{primary} may no longer replicate to this site; replication stopped for {} VMs", stopped.len());
     node.events.record(Happening::warning("authorization_removed", message).with("primary", &primary));
     Ok(AuthorizationRemoved { primary, stopped })
 }

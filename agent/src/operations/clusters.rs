@@ -39,8 +39,8 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
     let mut warnings = Vec::new();
     if voters == 2 {
         warnings.push(
-            "two voters: if either fails, the site has no majority; add a witness (landfall token create \
-             --witness)"
+            "the site has only two voting hosts and loses quorum if either fails; add a witness (landfall token \
+             create --witness)"
                 .to_owned(),
         );
     }
@@ -98,8 +98,9 @@ fn unanswered(node: &Node, state: &State) -> Vec<String> {
         return Vec::new();
     }
     let message = format!(
-        "no majority: {} {} not answer; check that the agents run there; if all hosts have new addresses, run `landfall \
-         cluster connect ADDRESS` here with the new address of one of them",
+        "the site has no majority because {} {} not answer; check that the agent is running on each host. If all \
+         hosts have new addresses, run `landfall cluster connect ADDRESS` here with the new address of another \
+         host",
         silent.join(", "),
         if silent.len() == 1 { "does" } else { "do" }
     );
@@ -215,7 +216,7 @@ fn node_status(node: &Node, member: &Member) -> NodeStatus {
         _ if !matches!(state, NodeState::Up | NodeState::Drained) => {
             (VmServiceState::Stopped, Some("the host does not answer".to_owned()))
         }
-        None => (VmServiceState::Stopped, Some("it has not reported yet".to_owned())),
+        None => (VmServiceState::Stopped, Some("the host has not reported its state yet".to_owned())),
         Some(service) => match service.state.as_str() {
             "running" => (VmServiceState::Running, None),
             "degraded" => (VmServiceState::Degraded, service.reason),
@@ -251,7 +252,8 @@ pub(super) fn find(state: &State, name: &NodeName) -> Result<Member, Refusal> {
     let found = state.members.values().find(|member| member.node == *name);
     found.cloned().ok_or_else(|| {
         let known: Vec<&str> = state.members.values().map(|member| member.node.as_str()).collect();
-        Refusal::not_found("node", name.as_str()).remedy(format!("the members are {}", known.join(", ")))
+        Refusal::not_found("node", name.as_str())
+            .remedy(format!("choose one of this site's hosts: {}", known.join(", ")))
     })
 }
 
@@ -287,7 +289,9 @@ fn refuse_failed_over(node: &Node, member: &Member) -> Result<(), Refusal> {
     let mut there = state.failovers().filter(|vm| vm.promotion.is_some_and(|one| one.holder == member.id));
     let Some(spec) = there.find_map(|vm| vm.spec()) else { return Ok(()) };
     let first = match sight::live(node).get(&member.id) {
-        Some(true) => format!("`landfall node drain {} --restart --wait` moves it without loss", member.node),
+        Some(true) => {
+            format!("run `landfall node drain {} --restart --wait` to move the VM without data loss", member.node)
+        }
         _ => without_host(&state, spec.id),
     };
     let message = format!("{} is failed over to {}", spec.name, member.node);
@@ -301,7 +305,9 @@ pub async fn remove(node: &Node, name: &NodeName) -> Result<NodeRemoved, Refusal
     let member = find(&node.state(), name)?;
     refuse_failed_over(node, &member)?;
     node.proposer.commit(Command::Remove(member.id)).await?;
-    node.events.record(Happening::info("node_removed", format!("{name} is no longer a member")).node(name));
+    node.events.record(
+        Happening::info("node_removed", format!("{name} was removed and is no longer a member of the site")).node(name),
+    );
     Ok(NodeRemoved { node: member.node, id: member.id })
 }
 
@@ -343,9 +349,13 @@ pub fn token_list(node: &Node) -> Vec<TokenStatus> {
 /// Revokes a token or code.
 pub async fn token_revoke(node: &Node, id: TokenId) -> Result<TokenRevoked, Refusal> {
     if !node.state().tickets.contains(&id.0) {
-        return Err(Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("there is no token or code {id}"))
-            .field("id")
-            .remedy("`landfall token list` shows the IDs"));
+        return Err(Refusal::new(
+            Class::NotFound,
+            codes::NOT_FOUND,
+            format!("there is no join token or pairing code with the ID {id}"),
+        )
+        .field("id")
+        .remedy("run `landfall token list` to see the IDs"));
     }
     node.proposer.commit(Command::RevokeTicket(id.0)).await?;
     Ok(TokenRevoked { id })
@@ -381,12 +391,14 @@ pub(super) fn connection_point(config: &NodeConfig, cap: Option<Fqdn>) -> Result
         Refusal::new(
             Class::Usage,
             codes::NO_CONNECTION_POINT,
-            format!("no CAP is given, and {node}'s file has no fqdn"),
+            format!(
+                "the site needs a DNS name, but --cap is missing and the configuration file of {node} sets no fqdn"
+            ),
         )
         .field("cap")
         .remedy(format!(
-            "give the site's CAP, such as --cap r-broker-cap.contoso.com; for a standalone server, set \
-                 fqdn = \"{node}.contoso.com\" in its file and restart its agent"
+            "specify the name that other sites will connect to, such as --cap r-broker-cap.contoso.com; for a \
+             standalone server, set fqdn = \"{node}.contoso.com\" in the configuration file and restart the agent"
         ))
     })
 }

@@ -135,7 +135,7 @@ fn ways_home(state: &State) -> Vec<Finding> {
             level: Level::Warning,
             code: codes::NO_WAY_HOME.to_owned(),
             about: cap.to_string(),
-            message: format!("VMs that fail over to {cap} could not come home: {}", refusal.message),
+            message: format!("VMs that fail over to {cap} would be unable to fail back: {}", refusal.message),
             remedy: refusal.remedy.unwrap_or_default(),
         })
     });

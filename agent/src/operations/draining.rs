@@ -52,8 +52,8 @@ pub async fn drain(node: &Node, name: &NodeName, wait: Option<WaitSeconds>) -> R
             };
         }
         if Instant::now() >= deadline {
-            let owns = if now.owner { " and the CAP" } else { "" };
-            let missing = format!("{} replicas{owns} are not moved away yet", now.remaining.len());
+            let owns = if now.owner { " and the leader role" } else { "" };
+            let missing = format!("{} replicas{owns} have not moved to another host yet", now.remaining.len());
             return Err(timed_out(&format!("{name} is drained"), &missing, wait));
         }
         sleep(CHECK_INTERVAL).await;
@@ -72,8 +72,8 @@ async fn set(node: &Node, name: &NodeName, on: bool) -> Result<Member, Refusal> 
     node.proposer.commit(Command::Drain { member: member.id, on }).await?;
     if state.drained.contains(&member.id) != on {
         let (kind, what) = match on {
-            true => ("node_drained", "is drained: it gets no new replicas, and its replicas are moved away"),
-            false => ("node_restored", "is no longer drained: it can get new replicas"),
+            true => ("node_drained", "is drained; its replicas are moving to other hosts, and it receives no new ones"),
+            false => ("node_restored", "is no longer drained and can receive new replicas"),
         };
         node.events.record(Happening::info(kind, format!("{name} {what}")).node(name));
     }
@@ -134,20 +134,20 @@ pub(super) fn named(names: &[String]) -> String {
 fn not_empty(left: &NodeDrained, spare: bool) -> Refusal {
     if spare {
         let message = format!(
-            "{} is drained, and every VM has a copy on another host; but without {} the site has no majority, and \
-             replication would stop",
+            "{} is drained and every VM has a copy on another host, but shutting down {} would leave the site \
+             without quorum and stop replication",
             left.node, left.node
         );
         return Refusal::new(Class::Failed, codes::VOTE_NEEDED, message)
             .field("node")
-            .remedy("start the voters that are down, or add a witness: landfall token create --witness");
+            .remedy("start the voting hosts that are down, or add a witness: landfall token create --witness");
     }
     let reasons = left.remaining.iter().filter_map(|replica| Some((&replica.name, replica.stays.as_ref()?)));
-    let kept: Vec<String> = reasons.map(|(name, why)| format!("{name}: {why}")).collect();
-    let message = format!("{} is drained, but keeps {}", left.node, named(&kept));
+    let kept: Vec<String> = reasons.map(|(name, why)| format!("{name} ({why})")).collect();
+    let message = format!("{} is drained, but still stores the replicas of {}", left.node, named(&kept));
     Refusal::new(Class::Failed, codes::NOT_EMPTY, message).field("node").remedy(format!(
-        "it gets no new replicas, and the rest is moved as soon as that is possible; `landfall node restore {}` ends \
-         the drain",
+        "Landfall moves the remaining replicas automatically as soon as it can; to cancel the drain, run \
+         `landfall node restore {}`",
         left.node
     ))
 }

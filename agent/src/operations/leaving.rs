@@ -56,18 +56,18 @@ pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, 
             if node.owner.acting().is_some()
                 && let Err(refusal) = steering::change_owner(node, None).await
             {
-                warnings.push(format!("the CAP was not handed over: {refusal}"));
+                warnings.push(format!("could not transfer the leader role to another host: {refusal}"));
             }
             if let Err(refusal) = removed(node).await {
                 warnings.push(format!(
-                    "the site still lists {name} ({refusal}): run `landfall node remove {name}` there once that is \
-                     possible"
+                    "the site still lists {name} as a member ({refusal}); once that is fixed, run `landfall node \
+                     remove {name}` on a remaining host"
                 ));
             }
         }
     }
     let set_aside = agent.forget().await?;
-    agent.events().record(Happening::info("cluster_left", format!("{name} has left {cluster}")).node(&name));
+    agent.events().record(Happening::info("cluster_left", format!("{name} left the site {cluster}")).node(&name));
     Ok(ClusterLeft { node: name, cluster, set_aside, warnings })
 }
 
@@ -80,11 +80,13 @@ fn may_go_at_all(node: &Node) -> Result<(), Refusal> {
     if node.config.witness || others.contains(&false) || node.gate.loss().is_some() {
         return Ok(());
     }
-    let what = if others.is_empty() { "the last member of its site" } else { "the only host that can own the CAP" };
-    Err(Refusal::new(Class::Refused, codes::LAST_NODE, format!("{} is {what}", node.name)).remedy(
-        "to replace this host, let another one join first; to end the site, stop its agents and move `enrolment` \
-         and `node.key` out of their data_dir, and nothing else: VMs may be there",
-    ))
+    let what =
+        if others.is_empty() { "the last member of its site" } else { "the only host that can be the site's leader" };
+    Err(Refusal::new(Class::Refused, codes::LAST_NODE, format!("{} cannot leave because it is {what}", node.name))
+        .remedy(
+            "to replace this host, join another host first. To dissolve the site, stop its agents and move only \
+         `enrolment` and `node.key` out of each data_dir, which may also contain VM disks",
+        ))
 }
 
 /// What the cluster would lose.
@@ -96,18 +98,18 @@ fn blockers(node: &Node) -> Vec<Refusal> {
     if !clusters::quorate_without(node, node.me) {
         blockers.push(refused(
             codes::VOTE_NEEDED,
-            "without this host, fewer than half of the voters would be left".to_owned(),
-            "start the hosts that are down first (`landfall node list` shows them), or remove them; --force leaves \
-             the site anyway",
+            "the site would lose quorum without this host".to_owned(),
+            "first start or remove the hosts that are down (see `landfall node list`), or add --force to leave \
+             anyway",
         ));
     }
     let sends = sent_here(&state, node);
     if !sends.is_empty() {
         blockers.push(refused(
             codes::SENDS_VMS,
-            format!("this host sends {}", draining::named(&sends)),
-            "move these VMs to another host first, or end their replication (`landfall vm disable`); --force leaves \
-             the site anyway",
+            format!("this host is still replicating {}", draining::named(&sends)),
+            "first migrate these VMs to another host or stop replicating them with `landfall vm disable`, or add \
+             --force to leave anyway",
         ));
     }
     let stays: Vec<String> = crate::cluster::owner::draining::ties(node, &state, node.me)
@@ -122,8 +124,8 @@ fn blockers(node: &Node) -> Vec<Refusal> {
         blockers.push(refused(
             codes::ONLY_COPY,
             format!("these replicas cannot be moved to another host: {}", draining::named(&stays)),
-            "make sure that another host can take them; --force leaves the site anyway, which may then lose these \
-             points",
+            "make sure that another host can store the replicas, or add --force to leave anyway and risk losing \
+             their recovery points",
         ));
     }
     blockers

@@ -94,12 +94,12 @@ impl Operations for Agent {
             (true, None) => None,
             (false, Some(interface)) => Some((cap_address, interface)),
             (true, Some(interface)) => {
-                let remedy = "give cap_address too, or neither of them";
+                let remedy = "specify cap_address as well, or omit both";
                 return Err(Refusal::invalid("cap_interface", interface.as_str(), remedy));
             }
             (false, None) => {
                 let given: Vec<String> = cap_address.iter().map(ToString::to_string).collect();
-                return Err(Refusal::invalid("cap_address", &given.join(","), "give cap_interface too"));
+                return Err(Refusal::invalid("cap_address", &given.join(","), "specify cap_interface as well"));
             }
         };
         self.found(name, clusters::connection_point(self.config(), cap)?, address).await?;

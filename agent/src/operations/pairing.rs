@@ -43,7 +43,7 @@ pub async fn peer_invite(node: &Node, request: PeerInvite) -> Result<PeerInvited
 pub async fn peer_invite_authorized(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
     needs_level(node, "a pairing code with --authorize", feature::ALLOWANCES).await?;
     super::authorizing::check_storage(node, &"default".parse()?).map_err(|refusal| {
-        refusal.remedy("leave out --authorize, then run `landfall authorization add PEER --storage NAME`")
+        refusal.remedy("omit --authorize, and after pairing run `landfall authorization add PEER --storage NAME`")
     })?;
     invite(node, request, TicketKind::PairAndAuthorize(Form)).await
 }
@@ -65,9 +65,13 @@ async fn invite(node: &Node, request: PeerInvite, kind: TicketKind) -> Result<Pe
 pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) -> Result<PeerStatus, Refusal> {
     let invitation = invitation::from_text(Purpose::Pair, &request.code)?;
     if node.state().cap() == Some(&invitation.cap) {
-        return Err(Refusal::new(Class::Refused, codes::OWN_CODE, "this site itself made the code")
-            .field("code")
-            .remedy("run `landfall peer accept CODE` at the other site"));
+        return Err(Refusal::new(
+            Class::Refused,
+            codes::OWN_CODE,
+            "this pairing code was created by this site, which cannot pair with itself",
+        )
+        .field("code")
+        .remedy("run `landfall peer accept CODE` at the other site"));
     }
     if !invitation.outside.0.is_empty() {
         needs_level(node, &format!("the outside address of {}", invitation.cap), feature::OUTSIDE_ADDRESSES).await?;
@@ -141,11 +145,11 @@ async fn check_connected(node: &Node, list: &MemberList, key: &Fingerprint, give
         _ => return Ok(()),
     };
     let name = &member.node;
-    let message = format!(
-        "{name} answers at {given}, but its {port} port cannot be reached at the address that it announces: {why}"
-    );
+    let message =
+        format!("{name} answers at {given}, but its {port} port is unreachable at the advertised address: {why}");
     Err(Refusal::new(Class::Unreachable, codes::UNREACHABLE, message).field("address").remedy(format!(
-        "forward UDP port {} to {name} as well, set outside = \"{given}\" in its file, restart its agent, and run this again",
+        "forward UDP port {} to {name} as well, set outside = \"{given}\" in that host's configuration file, \
+         restart its agent, and repeat this command",
         given.port().saturating_add(1)
     )))
 }

@@ -75,7 +75,7 @@ pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> 
     known_everywhere(node, "this setting", settings::level_of(&command))?;
     let (outcome, _) = node.proposer.commit(command).await?;
     let Outcome::Set(revision) = outcome else {
-        return Err(mismatched("the owner"));
+        return Err(mismatched("the site's leader"));
     };
     if let Some(wait) = request.wait_seconds {
         everywhere(node, revision, wait).await?;
@@ -98,8 +98,8 @@ async fn everywhere(node: &Node, revision: Revision, wait: WaitSeconds) -> Resul
     match missing.is_empty() {
         true => Ok(()),
         false => Err(timed_out(
-            &format!("the settings are committed at revision {revision}"),
-            &format!("these hosts' VM services have not applied them: {}", missing.join(", ")),
+            &format!("the settings were saved as revision {revision}"),
+            &format!("the VM service has not applied the settings on {}", missing.join(", ")),
             wait,
         )),
     }
@@ -112,7 +112,11 @@ async fn has_applied(node: &Node, member: &Member, revision: Revision, deadline:
         let done = reported.wait_for(|reported| reported.applied >= revision);
         return match timeout_at(deadline, done).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(node.vms.state().fault().unwrap_or_else(|| "it has not acknowledged them".to_owned())),
+            _ => Err(node
+                .vms
+                .state()
+                .fault()
+                .unwrap_or_else(|| "the VM service has not acknowledged the settings".to_owned())),
         };
     }
     let ask = |left: Duration| {
@@ -147,7 +151,7 @@ async fn until_applied<F: Future<Output = Option<Result<Reply<()>, String>>>>(
     live: impl Fn() -> bool,
     deadline: Instant,
 ) -> Result<(), String> {
-    let mut why = "it does not answer".to_owned();
+    let mut why = "the host does not answer".to_owned();
     loop {
         let left = deadline.saturating_duration_since(Instant::now()).min(ASK_DEADLINE);
         if left.is_zero() {

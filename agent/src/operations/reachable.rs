@@ -76,7 +76,7 @@ async fn hold_lines(agent: &Agent, cap: &Fqdn) -> Option<()> {
         drop(node);
         sleep(CHECK_EVERY).await;
     }
-    tracing::info!(%cap, "it cannot dial this host, so this host keeps connections to its hosts open from now on");
+    tracing::info!(%cap, "the other site cannot connect to this host, so this host will keep outgoing connections to that site open");
     loop {
         let (node, peer) = paired(agent, cap)?;
         let ways = peer
@@ -112,7 +112,9 @@ async fn announce_members(agent: &Agent, cap: &Fqdn) -> Option<()> {
         if announced != members && is_heard_elsewhere(&node, &peer) {
             match peers::tell(&node, &peer).await {
                 Ok(()) => announced = members,
-                Err(refusal) => tracing::debug!(%cap, %refusal, "the member list is not announced"),
+                Err(refusal) => {
+                    tracing::debug!(%cap, %refusal, "could not send the list of hosts to the other site; retrying")
+                }
             }
         }
         drop(node);

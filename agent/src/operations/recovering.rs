@@ -58,17 +58,20 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
         return Err(blocker);
     }
     if !request.yes {
-        let message = format!("the recovery gives up: {}", answer.lost.join("; "));
+        let message = format!(
+            "recovering the site needs confirmation, because the following would be lost: {}",
+            answer.lost.join("; ")
+        );
         return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).field("yes").remedy(
-            "make sure that every other member is off for good, then confirm with --yes; --dry-run lists the losses \
-             line by line",
+            "make sure that every other host of this site is permanently off, then confirm with --yes; use \
+             --dry-run to list the losses",
         ));
     }
     // The present membership ends with this.
     drop(membership);
     let state = agent.begin_next_life(survivor).await?;
     let message = format!(
-        "{} has recovered the site alone (incarnation {} of {}); no longer members: {}",
+        "{} recovered the site as its only host (generation {} of {}); removed hosts: {}",
         answer.node,
         state.incarnation,
         answer.cluster,

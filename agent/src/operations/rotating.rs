@@ -59,18 +59,24 @@ async fn retired(context: &AgentContext, position: Position, wait: WaitSeconds) 
     if let Ok(Ok(state)) = timeout(wait.duration(), states.wait_for(over)).await {
         return Ok(Arc::clone(&state));
     }
-    let missing = format!("it waits for {}", context.node.state().names_waited_for().join(", "));
-    Err(timed_out("the new CA is committed, and both CAs are valid", &missing, wait))
+    let missing = format!("the rotation is still waiting for {}", context.node.state().names_waited_for().join(", "));
+    Err(timed_out("the new CA was created, and both CAs are valid", &missing, wait))
 }
 
 /// What ending a rotation now gives up.
 fn given_up(state: &State) -> Vec<String> {
     let (members, peers) = state.waits_for().unwrap_or_default();
     let nodes = members.iter().filter_map(|id| state.members.get(id)).map(|member| {
-        format!("{}: its certificate is no longer valid; it gets a new one automatically when it is back", member.node)
+        format!(
+            "{}: the host's certificate is no longer valid, and is replaced automatically when the host is back",
+            member.node
+        )
     });
     let peers = peers.iter().map(|cap| {
-        format!("{cap}: it switches automatically once it is reachable, if it has missed at most four rotations")
+        format!(
+            "{cap}: the site switches to the new CA automatically once it is reachable, if it missed at most \
+             four rotations"
+        )
     });
     nodes.chain(peers).collect()
 }

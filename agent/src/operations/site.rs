@@ -164,8 +164,12 @@ impl SiteOperations for Agent {
         let state = context.node.state();
         let (id, run) = commands::find(&state, run, has_result)?;
         if !has_result(run) {
-            let refusal = Refusal::new(Class::Refused, codes::RUN_UNDER_WAY, format!("run {id} has no result yet"));
-            return Err(refusal.remedy("`landfall site status` shows how far it is"));
+            let refusal = Refusal::new(
+                Class::Refused,
+                codes::RUN_UNDER_WAY,
+                format!("run {id} is still in progress and has no report yet"),
+            );
+            return Err(refusal.remedy("run `landfall site status` to see the progress"));
         }
         let findings = match &run.findings {
             Some(findings) => findings.clone(),
@@ -205,7 +209,7 @@ impl SiteOperations for Agent {
         let test = vm.test.ok_or_else(|| no_failover(vm.id))?;
         let MemberAnswer::Guest(signs) = ask_node(&context, test.node, MemberRequest::Guest(vm.id), DEADLINE).await?
         else {
-            return Err(mismatched("its host"));
+            return Err(mismatched("the VM's host"));
         };
         let (node, running) = (name(&state, test.node), test_vm(test.id));
         let console = vm.spec().and_then(|spec| Starter::of(&spec.launch.command).console(running));
@@ -228,7 +232,7 @@ impl SiteOperations for Agent {
             started.filter_map(|(number, run)| Some((*number, run, run.row(id)?, run.row(id)?.progress.started_at?)));
         let none = || {
             Refusal::not_found("screenshot", &vm.to_string())
-                .remedy("`landfall site drill` takes a screenshot if the VM has a video device")
+                .remedy("run `landfall site drill` to take a screenshot; the VM must have a video device")
         };
         let (number, run, row, started_at) = started.last().ok_or_else(none)?;
         let png = screens::fetch(&context, run, row).await.ok_or_else(none)?;
@@ -245,7 +249,7 @@ impl SiteOperations for Agent {
         let MemberAnswer::History(samples) =
             ask_node(&context, member, MemberRequest::History(vm.id), DEADLINE).await?
         else {
-            return Err(mismatched("its host"));
+            return Err(mismatched("the VM's host"));
         };
         Ok(samples
             .into_iter()
@@ -337,7 +341,7 @@ impl SiteOperations for Agent {
             async move {
                 match ask_node(context, member, asked, Duration::from_secs(WaitSeconds::MAX)).await? {
                     MemberAnswer::Files(found) => Ok((point, member, found)),
-                    _ => Err(mismatched("its holder")),
+                    _ => Err(mismatched("the replica host")),
                 }
             }
         })

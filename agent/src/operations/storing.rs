@@ -101,7 +101,8 @@ pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<St
     for (stored, standing) in stored.into_iter().filter(|(stored, _)| stored.vm == id) {
         let folder = stored.folder;
         let in_use = |why: &str| {
-            let message = format!("the files of {vm} in {} are needed: {why}", folder.display());
+            let message =
+                format!("cannot remove the files of {vm} in {}, which are still needed: {why}", folder.display());
             Refusal::new(Class::Refused, codes::IN_USE, message).field("vm")
         };
         if let FileStatus::Used(why) = standing {
@@ -112,8 +113,10 @@ pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<St
         let aside =
             aside.ok_or_else(|| in_use("another command has just opened them").remedy("try again in a moment"))?;
         freed_bytes += blocking(move || remove_folder(&aside)).await?;
-        let message =
-            format!("the files of {vm} were removed from this host, as an operator asked: {}", folder.display());
+        let message = format!(
+            "the replica files of {vm} in {} were removed from this host, as an operator asked",
+            folder.display()
+        );
         let event = Happening::info("replica_files_removed", message).vm(id).node(&node.name);
         node.events.record(event.with("bytes", &freed_bytes));
         paths.push(folder);
@@ -123,22 +126,26 @@ pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<St
 
 fn what_frees(state: &State, vm: VmId) -> String {
     let Some((replica, here)) = state.replicas.get(&vm).zip(state.cap()) else {
-        return "once no VM uses its disks, and nobody needs its points, remove the folder by hand".to_owned();
+        return "delete the directory manually once no VM uses the disks in it and you no longer need the recovery \
+             points"
+            .to_owned();
     };
     let disable = format!("`landfall vm disable {vm}`");
     match (state.site.ended.contains(&vm), state.site.kept_of(vm).next()) {
         (true, _) => {
             format!(
-                "its kept points stay after its replication ends; to give them up, run {disable} at this site ({here})"
+                "replication has stopped, but the VM's daily and weekly recovery points are retained; to delete \
+                 them, run {disable} at this site ({here})"
             )
         }
         (false, Some(_)) => {
             format!(
-                "run {disable} at {}; then run it at this site ({here}) too, to give up its kept points",
+                "run {disable} at {}, then again at this site ({here}) to delete the VM's daily and weekly \
+                 recovery points",
                 replica.primary
             )
         }
-        (false, None) => format!("end its replication first: {disable} at {}", replica.primary),
+        (false, None) => format!("first run {disable} at {} to stop replicating the VM", replica.primary),
     }
 }
 
@@ -148,10 +155,11 @@ fn named(vm: &VmSelector, stored: &[(Stored, FileStatus)]) -> Result<VmId, Refus
         stored.iter().map(|(stored, _)| (stored.vm, stored.name.as_deref().unwrap_or_default())).collect();
     vm.resolve(names).map_err(|refusal| match refusal.class {
         Class::NotFound => {
-            let message = format!("this host has no files of a replica of {vm}");
-            Refusal::new(Class::NotFound, codes::NOT_FOUND, message)
-                .field("vm")
-                .remedy("`landfall storage list` shows which host has them: run the command there")
+            let message = format!("this host has no replica files for {vm}");
+            Refusal::new(Class::NotFound, codes::NOT_FOUND, message).field("vm").remedy(
+                "run `landfall storage list` to find the host that has the files, and repeat the command on \
+                     that host",
+            )
         }
         _ => refusal,
     })

@@ -23,7 +23,7 @@ pub(super) async fn adopt(node: &Node) {
     let changes = [(TIME_ZONE.to_owned(), Some(zone.name().to_owned()))].into();
     let command = Command::Set { changes, expect: None, by: format!("cluster init at {}", node.name) };
     if let Err(refusal) = set(node, command).await {
-        tracing::warn!(%zone, %refusal, "the site's time zone was not set");
+        tracing::warn!(%zone, %refusal, "could not set the site's time zone; set time_zone with `landfall settings set`");
     }
 }
 

@@ -55,7 +55,13 @@ pub async fn watch_peers(agent: Agent) {
                 Unanswered::OneWay => drop(watched.one_way.insert(cap)),
                 Unanswered::Silent(since) => {
                     if !before.contains_key(&cap) {
-                        node.events.record(Happening::warning(codes::PEER_SILENT, format!("no host of {cap} answers")));
+                        node.events.record(Happening::warning(
+                            codes::PEER_SILENT,
+                            format!(
+                                "site {cap} is unreachable; check its hosts and the link, and run `landfall status` \
+                             for the next step"
+                            ),
+                        ));
                     }
                     // The only member that received its last message may be gone by now.
                     let since = before.get(&cap).map_or(since, |known| since.max(*known));
@@ -85,8 +91,8 @@ pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
         warn(codes::NO_SENDMAIL, "notify_mail is set, but this host cannot send mail", INSTALL_SENDMAIL);
     }
     if std::fs::read_link("/proc/self/exe").is_ok_and(|program| program.to_string_lossy().ends_with(" (deleted)")) {
-        let remedy = "restart it, which does not affect running VMs: `systemctl restart landfall-vms landfall`";
-        warn(codes::PROGRAM_REPLACED, "the installed program is not the one that is running", remedy);
+        let remedy = "run `systemctl restart landfall-vms landfall`; running VMs are not affected";
+        warn(codes::PROGRAM_REPLACED, "the Landfall binary was replaced, but the agent is running the old one", remedy);
     }
     found
 }
@@ -109,11 +115,11 @@ pub(super) async fn poll(context: &AgentContext, asked: NoticePoll) -> Result<No
         (watched.site.notified.clone(), watched.alone.is_concerned())
     };
     if owns && site != *committed {
-        let message = format!("operators were notified; {} conditions are open", site.conditions.len());
+        let message = format!("a notification was sent; {} alerts are active", site.conditions.len());
         match node.proposer.commit(Command::Notified(Form, site)).await {
             Ok(_) => node.events.record(Happening::info("notified", message)),
             Err(refusal) => {
-                tracing::debug!(%refusal, "the last alert could not be recorded, so a new owner would repeat it")
+                tracing::debug!(%refusal, "could not record that the last alert was sent, so a new leader may send it again")
             }
         }
     }

@@ -37,12 +37,14 @@ pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdo
     if let Some(vm) = vms.iter().find(|vm| state.vm(**vm).is_failed_over())
         && ask_peer(node, &from, &question::runs(*vm), DEADLINE).await.is_ok()
     {
-        let remedy = "bring them home: `landfall site failback`. To keep them here, first run `landfall failover reverse` \
-             for each";
+        let remedy = "run `landfall site failback` to move the VMs back. To keep them here, first run `landfall failover \
+             reverse` for each VM";
         return Err(Refusal::new(
             Class::Refused,
             codes::OTHER_SITE_ANSWERS,
-            format!("{from} answers, and has the VMs' old copies"),
+            format!(
+                "cannot adopt the VMs because their home site {from} is reachable and still has their original disks"
+            ),
         )
         .remedy(remedy));
     }
@@ -54,7 +56,10 @@ pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdo
         confirm(&state, &from, request.name.as_deref(), request.yes)?;
         let commits = vms.iter().map(|vm| node.proposer.commit(command_of(*vm, HistoryStep::Adopt)));
         in_turns(commits.collect()).await.into_iter().try_for_each(|done| done.map(drop))?;
-        node.events.record(Happening::info("site_adopted", format!("this site is now the home of the VMs of {from}")));
+        node.events.record(Happening::info(
+            "site_adopted",
+            format!("this site adopted the VMs of {from} and is now their home site"),
+        ));
     }
     let shown = |vm: VmId| {
         let record = state.vm(vm);
@@ -70,14 +75,16 @@ fn the_home(state: &State, named: Option<&str>) -> Result<Fqdn, Refusal> {
     let mut meant = homes.iter().filter(|home| named.is_none_or(|named| is_site(state, named, home)));
     match (meant.next(), meant.next()) {
         (Some(only), None) => Ok((*only).clone()),
-        _ if homes.is_empty() => {
-            Err(Refusal::new(Class::NotFound, codes::NOTHING_TO_ADOPT, "no VM of another site runs here")
-                .remedy("`landfall site failover SITE` starts the VMs of a lost site first"))
-        }
+        _ if homes.is_empty() => Err(Refusal::new(
+            Class::NotFound,
+            codes::NOTHING_TO_ADOPT,
+            "there is nothing to adopt because no VM of another site is running here",
+        )
+        .remedy("first run `landfall site failover SITE` to start the lost site's VMs here")),
         _ => Err(Refusal::invalid(
             "site",
             named.unwrap_or_default(),
-            &format!("name their home: {}", listed(homes.into_iter())),
+            &format!("specify the VMs' home site: {}", listed(homes.into_iter())),
         )),
     }
 }

@@ -24,7 +24,8 @@ use crate::vms::actions::rewinding;
 use crate::vms::context::AgentContext;
 
 fn unknown_request() -> Refusal {
-    Refusal::new(Class::Refused, codes::OLDER_VERSION, "this host does not know the request").remedy("upgrade it")
+    Refusal::new(Class::Refused, codes::OLDER_VERSION, "this host's version of Landfall does not support the request")
+        .remedy("upgrade Landfall on the host")
 }
 
 /// For a request whose asker expects an answer.
@@ -109,7 +110,7 @@ async fn files(
 ) -> Result<FoundFiles, Refusal> {
     let folder = folder.map(PathBuf::from);
     if let Some(folder) = folder.as_ref().filter(|folder| !folder.is_absolute()) {
-        return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
+        return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "specify an absolute path"));
     }
     let _reading = context.replicas.read(vm);
     let replica = context.replicas.history(vm).await?;

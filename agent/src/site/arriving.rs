@@ -77,9 +77,12 @@ pub(super) async fn arrive(
         related(&state, from).into_iter().filter(|vm| theirs_by_vm.contains_key(&vm.id)).collect();
     if !theirs.goal.has_two_halves() || coming.is_empty() || coming.len() != theirs.taking_part().count() {
         let here = state.cap().unwrap_or(from);
-        let refusal =
-            Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{here} does not know every VM of this run"));
-        return Err(refusal.remedy("compare `landfall vm list` at both sites, and leave such VMs out with --except"));
+        let refusal = Refusal::new(
+            Class::NotFound,
+            codes::NOT_REPLICATED,
+            format!("{here} has no record of some of the VMs to be moved"),
+        );
+        return Err(refusal.remedy("compare `landfall vm list` at both sites, and skip the missing VMs with --except"));
     }
     let row = |vm: &VmRecord<'_>| {
         let mut row = Selection::default().row(&state, vm.spec()?);
@@ -130,7 +133,8 @@ pub(super) async fn arrive(
 fn failed_over_here(state: &State, from: &Fqdn, coming: &[VmRecord<'_>]) -> Option<Refusal> {
     let vm = coming.iter().find(|vm| vm.is_failed_over())?.spec()?;
     let here = state.cap().unwrap_or(from);
-    let refusal = Refusal::new(Class::Refused, codes::BRANCHED, format!("{} is failed over to {here}", vm.name));
+    let refusal =
+        Refusal::new(Class::Refused, codes::BRANCHED, format!("{} is already failed over to {here}", vm.name));
     Some(refusal.remedy(format!("run `landfall site failback` at {here}")))
 }
 
@@ -175,7 +179,7 @@ pub(super) async fn notes(
         && release::runs(context, from, vm.id).await
             == landfall_proto::message::control::ControlAnswer::Runs(Some(true))
     {
-        notes.push("its old copy runs, and will be stopped".to_owned());
+        notes.push("the VM's old copy is running at the destination and will be stopped".to_owned());
     }
     let node = host_for(context, state, vm);
     if let Some((node, spec)) = node.zip(vm.spec()).filter(|_| vm.is_home) {
@@ -185,12 +189,16 @@ pub(super) async fn notes(
             Err(why) if why.code == codes::CONSENT_NEEDED => {
                 return Err(Refusal { message: format!("{}: {}", spec.name, why.message), ..why });
             }
-            _ => notes
-                .push(format!("{} has not answered whether the VM can return to its own images", name(state, node))),
+            _ => notes.push(format!(
+                "{} did not confirm that the VM's original disk images can be reused",
+                name(state, node)
+            )),
         }
     }
     if vm.primary.is_some() && node.is_none() {
-        notes.push("no host has its old copy any more, so it gets a first copy, and new images".to_owned());
+        notes.push(
+            "no host has the VM's old copy any more, so its disks will be copied in full to new images".to_owned(),
+        );
     }
 
     Ok(notes.into_iter().map(|note| (vm.id, note)).collect())

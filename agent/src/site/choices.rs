@@ -14,8 +14,8 @@ use crate::codes;
 use crate::vms::context::AgentContext;
 
 /// What the plan of a failback says about `--discard-old-copy`.
-pub(super) const DISCARD_WARNING: &str =
-    "The old copies at home are overwritten without being saved. Whatever they had not replicated is lost.";
+pub(super) const DISCARD_WARNING: &str = "The VMs' original disks at the home site will be overwritten without being saved. Any data on them that was \
+     never replicated will be lost.";
 
 /// The flags among `choices` that came with level 8.
 fn new_flags(choices: &RunChoices) -> Vec<&'static str> {
@@ -34,8 +34,9 @@ pub(super) fn refuse_older(state: &State, peer: &Fqdn, choices: &RunChoices) -> 
         return Ok(());
     };
     let message = format!("{flag} needs Landfall 0.6.0 on every host of this site and of {peer}");
-    Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
-        .remedy(format!("upgrade them, or leave {flag} out; `landfall node list` at each site shows the versions")))
+    Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy(format!(
+        "upgrade the older hosts, or omit {flag}; run `landfall node list` at each site to see the versions"
+    )))
 }
 
 /// Refuses to join the run `number` if it lacks one of the `choices`.
@@ -45,7 +46,7 @@ pub(super) fn refuse_other_choices(state: &State, number: u64, choices: &RunChoi
     Err(Refusal::new(
         Class::Refused,
         codes::OTHER_OPTIONS,
-        format!("run {number} is under way, and {flag} cannot be added to it"),
+        format!("cannot add {flag} to run {number}, which is already under way"),
     )
     .remedy(format!("run `landfall site cancel {number}`, and repeat this command")))
 }

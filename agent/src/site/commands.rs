@@ -64,13 +64,13 @@ pub(super) fn the_peer(
     match (&fitting[..], all().next()) {
         ([only], _) => Ok((*only).clone()),
         (_, None) => {
-            let message = format!("this site is not paired with {}", named.map_or("another one", Fqdn::as_str));
-            let remedy = "pair the sites first: `landfall peer invite --authorize` at one of them";
+            let message = format!("this site is not paired with {}", named.map_or("any other site", Fqdn::as_str));
+            let remedy = "pair the sites first by running `landfall peer invite --authorize` at one of them";
             Err(Refusal::new(Class::NotFound, codes::UNKNOWN_PEER, message).field(option).remedy(remedy))
         }
         _ => {
-            let remedy = format!("name the other site with --{option}: {}", listed(all()));
-            Err(Refusal::new(Class::Usage, codes::AMBIGUOUS_PEER, "this site has several peers")
+            let remedy = format!("specify the other site with --{option}: {}", listed(all()));
+            Err(Refusal::new(Class::Usage, codes::AMBIGUOUS_PEER, "this site is paired with more than one site")
                 .field(option)
                 .remedy(remedy))
         }
@@ -86,7 +86,7 @@ fn aim(state: &State, request: &RunRequest, homeward: &Homeward) -> Result<(Goal
     match (request.goal, request.site.as_deref()) {
         (Some(Goal::Failback), None) => Ok((Goal::Failback, homeward.peer(state)?)),
         _ if homeward.to.is_some() || !homeward.with.is_empty() => {
-            Err(Refusal::invalid("goal", "", "only a failback takes --to and --with"))
+            Err(Refusal::invalid("goal", "", "use --to and --with only for a failback"))
         }
         (Some(Goal::Drill), None) => Ok((Goal::Drill, the_peer(state, named, "peer", keeps)?)),
         (Some(Goal::Failover), Some(site)) => {
@@ -98,10 +98,10 @@ fn aim(state: &State, request: &RunRequest, homeward: &Homeward) -> Result<(Goal
                 Some(cap) if state.cap() == Some(cap) => moved(),
                 Some(cap) => Ok((Goal::Failover, cap.clone())),
                 None => Err(Refusal::not_found("site", site)
-                    .remedy(format!("name the site that the VMs leave: {}", listed(sites())))),
+                    .remedy(format!("specify the site to fail over from: {}", listed(sites())))),
             }
         }
-        _ => Err(Refusal::invalid("goal", "", "give failover with a site, or failback or drill without one")),
+        _ => Err(Refusal::invalid("goal", "", "specify either failover with a site, or failback or drill without one")),
     }
 }
 
@@ -115,8 +115,10 @@ fn options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) -> R
         ("keep", keep && goal != Goal::Drill),
     ];
     if let Some((option, _)) = misplaced.iter().find(|(_, is)| *is) {
-        let message = format!("a {} takes no --{option}", noun(goal));
-        return Err(Refusal::new(Class::Usage, codes::INVALID_VALUE, message).field(option).remedy("leave it out"));
+        let message = format!("--{option} cannot be used for a {}", noun(goal));
+        return Err(Refusal::new(Class::Usage, codes::INVALID_VALUE, message)
+            .field(option)
+            .remedy("repeat the command without that option"));
     }
     check_start(node.outside.clock.wall(), start_at)?;
     // A time that has passed means now.
@@ -136,9 +138,9 @@ pub(super) fn confirm(state: &State, site: &Fqdn, typed: Option<&str>, yes: bool
         Some(typed) if is_called(typed, site, name_of(state, site)) => return Ok(()),
         None if yes => return Ok(()),
         Some(typed) => format!("the site is called {site}, not {}", quoted(typed)),
-        None => "the command is not confirmed".to_owned(),
+        None => "this command needs confirmation".to_owned(),
     };
-    let remedy = format!("confirm with --name {site} or --yes; --dry-run shows what would be done");
+    let remedy = format!("confirm with --name {site} or --yes, or preview the changes with --dry-run");
     Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).field("name").remedy(remedy))
 }
 
@@ -158,7 +160,7 @@ pub async fn begin(
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    known_everywhere(node, "a site run", feature::RUNS)?;
+    known_everywhere(node, "a site-wide failover, failback or drill", feature::RUNS)?;
     let homeward = Homeward { to, from: request.peer.clone(), with: resolve_all(node, &with).await?, is_called: false };
     let (goal, peer) = aim(&state, &request, &homeward)?;
     let selection =
@@ -268,7 +270,7 @@ pub(super) async fn commit_plan(
     );
     let number = node.state().site.half(&peer, token).map(|(number, _)| number).ok_or_else(no_run)?;
     node.events
-        .record(Happening::info("run_begun", format!("a {} with {peer} has begun", noun(goal))).with("run", &number));
+        .record(Happening::info("run_begun", format!("a {} with {peer} started", noun(goal))).with("run", &number));
     status(context, RunSelector(Some(number)))
 }
 
@@ -281,12 +283,17 @@ async fn started_too_late(context: &AgentContext, state: &State, run: &SiteRun) 
         let wanted = starting::point_of(context, state, replica, Some(before), None).await.unwrap_or_default();
         if wanted.is_none_or(|wanted| wanted.sequence < promotion.point.sequence) {
             let (name, point) = (&replica.vm.name, promotion.point.sequence);
-            let message =
-                format!("{name} already runs here from point {point}, which is not from before {}", Utc(before));
+            let message = format!(
+                "{name} is already running here from recovery point {point}, which was not taken before {}",
+                Utc(before)
+            );
             let remedy = match promotion.state {
-                PromotionState::Running => format!("take that back first: {}", repeating::cancel_command(state, vm.id)),
+                PromotionState::Running => {
+                    format!("first cancel that failover with {}", repeating::cancel_command(state, vm.id))
+                }
                 _ => format!(
-                    "`landfall failover unplanned {} --point N --force` goes back; --except leaves it out",
+                    "run `landfall failover unplanned {} --point N --force` to restart the VM from an earlier \
+                     point, or skip the VM with --except",
                     vm.id
                 ),
             };
@@ -314,24 +321,40 @@ pub(super) fn planned(
     }
     if run.goal == Goal::Failback {
         let by_replica = run.taking_part().filter(|row| !run.plans_rounds(row)).count();
-        let which =
-            if by_replica == run.taking_part().count() { "" } else { " of the VMs that need a replica at home" };
-        let when = if state.level_with(&run.peer) >= feature::SENDING_AHEAD { "once home has a point" } else { "now" };
+        let which = if by_replica == run.taking_part().count() {
+            ""
+        } else {
+            " of the VMs that need a replica at the home site"
+        };
+        let when = if state.level_with(&run.peer) >= feature::SENDING_AHEAD {
+            "once the home site has a recovery point"
+        } else {
+            "now"
+        };
         warnings.extend((by_replica > 0).then(|| {
-            format!("The failovers{which} become final {when}, which deletes the hourly points from before them.")
+            format!(
+                "The failovers{which} become final {when}. This deletes the hourly recovery points from before \
+                 the failover."
+            )
         }));
         if !warnings.iter().any(|warning| warning == DISCARD_WARNING) {
-            warnings.push("What the old copies wrote stays as a branch.".to_owned());
-            warnings.push("The images of old copies that wrote nothing stay as a branch for a week.".to_owned());
+            warnings.push(
+                "Unreplicated changes on the VMs' original disks will be saved as a branch (a separate version \
+                 of the disks)."
+                    .to_owned(),
+            );
+            warnings.push(
+                "Original disk images without unreplicated changes will be saved as a branch for one week.".to_owned(),
+            );
         }
     }
     RunStatus { warnings, blockers: blockers.into_iter().map(Into::into).collect(), ..status }
 }
 
 fn no_run() -> Refusal {
-    Refusal::new(Class::NotFound, codes::NO_RUN, "this site has no such run")
+    Refusal::new(Class::NotFound, codes::NO_RUN, "this site has no matching failover, failback, drill or restore")
         .field("run")
-        .remedy("`landfall site status` shows the latest one")
+        .remedy("run `landfall site status` to see the latest one")
 }
 
 /// The run of that number; otherwise the latest one that `fits`.
@@ -368,8 +391,12 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
     if request.dry_run {
         let begun = run.vms.iter().filter(|row| repeating::begun_by(&state, run, row).is_some());
         let names = begun.map(|row| row.name.as_str()).collect::<Vec<_>>().join(", ");
-        let warning = (discards && !names.is_empty())
-            .then(|| format!("These VMs stop here: {names}. What they wrote stays as a branch for a week."));
+        let warning = (discards && !names.is_empty()).then(|| {
+            format!(
+                "These VMs will be stopped at this site: {names}. Their changes since the failover will be saved \
+                 as a branch for one week."
+            )
+        });
         let (warnings, confirm_with) = (warning.into_iter().collect(), discards.then(|| run.peer.clone()));
         return Ok(RunStatus { warnings, confirm_with, ..status(context, selector)? });
     }
@@ -404,7 +431,7 @@ async fn drill_on_schedule(context: &AgentContext) {
         {
             node.events.record(Happening::warning(
                 "drill_not_begun",
-                format!("the drill of {peer} does not begin: {refusal}"),
+                format!("could not start the drill scheduled for {peer}: {refusal}"),
             ));
             was_refused = true;
         }

@@ -32,8 +32,12 @@ fn copy_of(state: &State, vm: VmId) -> Result<(PromotionId, MemberId), Refusal> 
     });
     found.ok_or_else(|| {
         let name = state.replicated(vm).map_or(vm.to_string(), |spec| spec.name.to_string());
-        Refusal::new(Class::NotFound, codes::NO_DRILL, format!("no drill at this site has a copy of {name} now"))
-            .remedy("start a drill that keeps its copies running, at the replicas' site: `landfall site drill --keep`")
+        Refusal::new(
+            Class::NotFound,
+            codes::NO_DRILL,
+            format!("no drill at this site is running a test copy of {name}"),
+        )
+        .remedy("run `landfall site drill --keep` at the replica site to start a drill that keeps its copies running")
     })
 }
 
@@ -49,7 +53,7 @@ pub async fn ask(
         ConnectionRequest::Open { port } => ConnectionVerb::Open(port),
         ConnectionRequest::Send { connection, offset, data } => {
             let bytes = BASE64.decode(data.as_bytes()).ok().filter(|bytes| bytes.len() <= PIECE_MAX);
-            let wrong = || Refusal::invalid("data", &data, "give at most 32 KiB in Base64");
+            let wrong = || Refusal::invalid("data", &data, "send at most 32 KiB, encoded as Base64");
             ConnectionVerb::Send(connection, offset, bytes.ok_or_else(wrong)?)
         }
         ConnectionRequest::Receive { connection, offset } => ConnectionVerb::Receive(connection, offset),
@@ -59,7 +63,7 @@ pub async fn ask(
     let (_, member) = copy_of(&context.node.state(), uuid)?;
     let answer = ask_node(context, member, MemberRequest::Connection(Form, uuid, verb), DEADLINE).await?;
     let MemberAnswer::Connection(_, ConnectionNews { connection, sent, received, has_ended }) = answer else {
-        return Err(mismatched("its host"));
+        return Err(mismatched("the VM's host"));
     };
     Ok(ConnectionStatus { uuid, connection, sent, data: BASE64.encode(&received), has_ended })
 }

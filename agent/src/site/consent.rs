@@ -30,7 +30,11 @@ pub async fn allow(node: &Node, vm: &VmSelector, request: FailbackAllow) -> Resu
         allowed.push(text);
     }
     if allowed.is_empty() {
-        return Err(Refusal::invalid("consent", "none", "give the option that the failback has asked for"));
+        return Err(Refusal::invalid(
+            "consent",
+            "none",
+            "specify --unencrypted or --overwrite, whichever the failback asked for",
+        ));
     }
     let summary = format!("The next failback of {name} may {}.", allowed.join(", and "));
     node.events.record(Happening::info("failover", summary.clone()).vm(id));

@@ -230,7 +230,7 @@ impl<'p> Driver<'p> {
         let done = self.carry_out(&state, run, row, order).await;
         drop(turn);
         if let Err(refusal) = done {
-            tracing::info!(run = self.number, ?vm, %refusal, "a step of a site run was refused");
+            tracing::info!(run = self.number, ?vm, %refusal, "a step of a failover, failback, drill or restore was refused");
             if let Some(row) = row
                 && let Some(order) =
                     self.decide(&state, run, &BTreeMap::new(), |situation| situation.refused(row, &refusal))
@@ -317,7 +317,8 @@ impl<'p> Driver<'p> {
             return Err(crate::decide::site::way_back::other_content(planned.sequence));
         }
         let note = format!(
-            "the VM's earlier disks stay as a branch until you discard them; `landfall failover status {}` lists it",
+            "the VM's previous disks are saved as a branch until you discard them; run `landfall failover status \
+             {}` to see the branch",
             row.vm
         );
         let progress = Progress { note: Some(note), ..row.progress.at(RunStep::Starting, node.outside.clock.wall()) };
@@ -331,9 +332,11 @@ impl<'p> Driver<'p> {
         let (now, mut progress) = (self.context.node.outside.clock.wall(), row.progress.clone());
         progress.verified = figures.verified_at.map(|_| (now, begun.elapsed().as_millis() as u64));
         if let Some(damage) = figures.damage {
-            let damaged = Refusal::new(Class::Failed, codes::DAMAGED, format!("its point is damaged: {damage}"));
-            progress.fault =
-                Some(damaged.remedy(format!("`landfall point list {}` shows which points are intact", row.vm)));
+            let damaged =
+                Refusal::new(Class::Failed, codes::DAMAGED, format!("the VM's recovery point is damaged: {damage}"));
+            progress.fault = Some(
+                damaged.remedy(format!("run `landfall point list {}` to see which recovery points are intact", row.vm)),
+            );
         }
         Ok(progress.at(last_step(&progress), now))
     }

@@ -87,12 +87,14 @@ async fn of_vms(context: &AgentContext, request: &EstimateRequest, counts: impl 
     let vms: Vec<CountedVm> = answers.into_iter().flatten().collect();
     let line_kbit = request.line_kbit.map(u64::from).or_else(|| average_limit(&state));
     let mut sums = estimate::estimate(&vms, line_kbit, there.as_ref().ok().and_then(Option::as_ref));
-    sums.notes.extend(there.err().map(|why| format!("the other site's room is not known: {why}")));
-    let why = "their hosts do not answer, or this site has a host with an older version";
-    sums.notes.extend((uncounted > 0).then(|| format!("{uncounted} of the VMs are not counted: {why}")));
+    sums.notes.extend(there.err().map(|why| format!("the free disk space at the other site is not known: {why}")));
+    let why = "their hosts are unreachable, or a host of this site runs an older version of Landfall";
+    sums.notes.extend((uncounted > 0).then(|| format!("the estimate omits {uncounted} of the VMs because {why}")));
     let silent = sight::live(node).into_iter().filter(|(_, is_live)| !is_live);
     let silent = silent.filter_map(|(member, _)| state.members.get(&member)).filter(|member| !member.witness);
-    sums.notes.extend(silent.map(|member| format!("the VMs of {} are not counted: it does not answer", member.node)));
+    sums.notes.extend(
+        silent.map(|member| format!("the estimate omits the VMs on {} because that host does not answer", member.node)),
+    );
     sums
 }
 
@@ -106,11 +108,11 @@ fn average_limit(state: &State) -> Option<u64> {
 async fn room_at(node: &Node, site: Option<&Fqdn>) -> Result<Option<SiteRoom>, String> {
     let Some(site) = site else { return Ok(None) };
     if node.state().peers.get(site).is_some_and(|peer| peer.list.level.0 < feature::ESTIMATES) {
-        return Err("it runs an older version".to_owned());
+        return Err("that site runs an older version of Landfall".to_owned());
     }
     match ask_peer(node, site, &question::site(SiteRequest::Room(Form)), DEADLINE).await.map_err(|why| why.message)? {
         SiteAnswer::Room(_, room) => Ok(Some(room)),
-        _ => Err("its answer is not understood".to_owned()),
+        _ => Err("that site sent an unexpected response".to_owned()),
     }
 }
 

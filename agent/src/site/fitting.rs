@@ -49,8 +49,8 @@ pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunP
         }
     }
     if let unknown @ 1.. = plan.run.taking_part().count() - loads.len() {
-        let why = "their hosts do not answer, or this site has a host with an older version";
-        plan.warnings.push(format!("the room for {unknown} of the VMs is not checked: {why}"));
+        let why = "their hosts are unreachable, or a host of this site runs an older version of Landfall";
+        plan.warnings.push(format!("could not check the disk space for {unknown} of the VMs because {why}"));
     }
     let mut shortages = fit::shortages(state.cap().unwrap_or(&peer), needs);
     let may_stay = plan.run.goal == Goal::Move && state.level_with(&peer) >= feature::ROUNDS;
@@ -64,7 +64,7 @@ pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunP
             plan.warnings.extend(fit::short_for_log(&peer, &needs));
             shortages.extend(fit::shortages(&peer, needs));
         }
-        Err(why) => plan.warnings.push(format!("the room at {peer} is not checked: {why}")),
+        Err(why) => plan.warnings.push(format!("could not check the free disk space at {peer}: {why}")),
     }
     match fit::refusal(&shortages) {
         Some(refusal) if choices_of(state, &plan.run).overcommit => plan.warnings.push(refusal.message),
@@ -81,7 +81,11 @@ fn writes_to_volumes(state: &State, load: &VmLoad) -> Option<String> {
         .iter()
         .filter(|one| images.iter().any(|image| image.target == one.disk.target && is_volume(Path::new(&image.path))));
     let bytes = on_volumes.map(|one| one.written_bytes).reduce(u64::saturating_add)?;
-    Some(format!("about {} are written to its volumes; a thin pool needs that much free space", size(bytes)))
+    Some(format!(
+        "about {} will be written to the VM's volumes; if they are in a thin pool, make sure that it has this \
+         much free space",
+        size(bytes)
+    ))
 }
 
 /// For `doctor`: the VMs that would need a replica at this site to come home, if it has no room for them.
@@ -94,7 +98,7 @@ pub async fn findings(context: &AgentContext) -> Vec<Finding> {
             let asked = ask_node(context, host, MemberRequest::TakesRounds(Form, vm, Vec::new()), DEADLINE / 10);
             asked.await.err().filter(|why| !why.is_retryable())?.message
         } else {
-            "a host of one of the sites is older than 0.5.0".to_owned()
+            "a host at one of the sites runs a Landfall version older than 0.5.0".to_owned()
         };
         match ask_node(context, host, MemberRequest::Departure(Form, vm, primary.to.clone()), DEADLINE / 10).await {
             Ok(MemberAnswer::Departure(_, _, needs)) => {
@@ -115,7 +119,7 @@ async fn needs_at(
     mut loads: Vec<VmLoad>,
 ) -> Result<Vec<RoomNeed>, String> {
     if state.peers.get(peer).is_none_or(|peer| peer.list.level.0 < feature::ROOM_CHECKS) {
-        return Err("it runs an older version".to_owned());
+        return Err("that site runs an older version of Landfall".to_owned());
     }
     let mut needs = Vec::new();
     while !loads.is_empty() {

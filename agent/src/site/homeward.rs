@@ -65,13 +65,14 @@ impl Homeward {
             })
         {
             let message = format!(
-                "{peer} no longer has a record of every VM that has left it, so the failback cannot begin there"
+                "the failback cannot be started from {peer}, which no longer has a record of some of the \
+                 failed-over VMs"
             );
             return Err(Refusal::new(Class::Refused, codes::ONLY_FROM_AWAY, message)
                 .remedy(format!("run `landfall site failback` at {here}")));
         }
         if rows().all(|vm| state.vm(vm).rival.is_some_and(|rival| rival.from == *peer)) {
-            let message = format!("the VMs run at {peer} again, and {here} has only their old copies");
+            let message = format!("the VMs are running at {peer} again, and {here} has only outdated copies of them");
             return Err(Refusal::new(Class::Refused, codes::BRANCHED, message)
                 .remedy(format!("run `landfall site failback` at {peer}")));
         }
@@ -80,9 +81,14 @@ impl Homeward {
 }
 
 fn not_paired(home: &Fqdn) -> Refusal {
-    Refusal::new(Class::NotFound, codes::UNKNOWN_PEER, format!("the VMs' home {home} is not paired with this site")).remedy(
-        "pair it again (`landfall peer invite --authorize`), name a new home with --to, or keep the VMs here: `landfall \
-         site adopt`",
+    Refusal::new(
+        Class::NotFound,
+        codes::UNKNOWN_PEER,
+        format!("the VMs' home site {home} is not paired with this site"),
+    )
+    .remedy(
+        "pair the sites again with `landfall peer invite --authorize`, choose a new home site with --to, or run \
+         `landfall site adopt` to keep the VMs here",
     )
 }
 
@@ -94,8 +100,8 @@ pub(super) async fn offer(context: &AgentContext, run: &SiteRun) -> Option<Strin
     let here = context.node.state().cap()?.clone();
     (!names.is_empty()).then(|| {
         format!(
-            "These VMs stay at {here} without a replica: {}. To take one along, run `landfall site failback --with \
-             VM` there.",
+            "These VMs will remain at {here} without a replica: {}. To include one in the failback, run \
+             `landfall site failback --with VM` at that site.",
             named(&names)
         )
     })
@@ -125,8 +131,8 @@ pub(super) async fn protect_again(context: &AgentContext, run: &SiteRun, selecti
     for found in in_turns(asked.collect()).await {
         found.map_or_else(|why| blockers.push(why), |found| notes.extend(found));
     }
-    let warning =
-        "The VMs restart here to switch from the replica's files to their original images. Then they are protected."
-            .to_owned();
+    let warning = "The VMs will restart at this site to switch from the replica files to their original disk images. \
+         Replication then resumes."
+        .to_owned();
     Some(RunPlan { warnings: Vec::from_iter(run.moves_in().then_some(warning)), run, notes, blockers })
 }

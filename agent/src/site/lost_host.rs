@@ -64,14 +64,14 @@ async fn give_up(context: &AgentContext, host: MemberId, vm: VmId, to: Option<Me
     let host_name = name(&state, host);
     let deadline = if to.is_some() { STOP_DEADLINE } else { CHECK_DEADLINE };
     let asked = async {
-        known_everywhere(&context.node, "--lost-host for a host that answers", feature::ENDED_RUNS)?;
+        known_everywhere(&context.node, "--lost-host for a reachable host", feature::ENDED_RUNS)?;
         ask_node(context, host, MemberRequest::GiveUpRun(Form, vm, to), deadline).await
     };
     match asked.await {
         Err(why) if why.code != codes::NODE_ANSWERS => {
-            let message = format!("{host_name} answers, and its VMs may still run there: {}", why.message);
+            let message = format!("{host_name} is reachable and may still be running its VMs: {}", why.message);
             Err(Refusal::new(Class::Refused, codes::NODE_ANSWERS, message).field("host").remedy(format!(
-                "if {host_name} has only just died, repeat this command; otherwise switch it off first"
+                "if {host_name} failed only moments ago, repeat this command; otherwise power the host off first"
             )))
         }
         answer => answer.map(drop),
@@ -84,10 +84,10 @@ fn confirm(request: &LostHost) -> Result<(), Refusal> {
         Some(typed) if !typed.eq_ignore_ascii_case(host.as_str()) => {
             format!("the host is called {host}, not {}", quoted(typed))
         }
-        None if !request.yes && !request.dry_run => "the command is not confirmed".to_owned(),
+        None if !request.yes && !request.dry_run => "this command needs confirmation".to_owned(),
         _ => return Ok(()),
     };
-    let remedy = format!("confirm with --name {host} or --yes; --dry-run shows what would be done");
+    let remedy = format!("confirm with --name {host} or --yes, or preview the changes with --dry-run");
     Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).field("name").remedy(remedy))
 }
 
@@ -98,8 +98,12 @@ async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> 
     if let Some(host) =
         sightings::recent(node, Duration::ZERO).await.of(vm).runs_on.iter().find(|host| **host != replica.holder)
     {
-        return Err(Refusal::new(Class::Refused, codes::STILL_RUNNING, format!("it runs on {}", name(state, *host)))
-            .remedy("if it hangs because its disks are gone, switch it off there; then repeat this command"));
+        return Err(Refusal::new(
+            Class::Refused,
+            codes::STILL_RUNNING,
+            format!("the VM is still running on {}", name(state, *host)),
+        )
+        .remedy("if the VM is hung because its disks are gone, power it off on that host, then repeat this command"));
     }
     let live: BTreeSet<MemberId> = sight::live(node).into_iter().filter(|(_, is)| *is).map(|(host, _)| host).collect();
     let recovered = Some(replica.holder).filter(|_| state.vm(vm).is_right_unknown());
@@ -129,7 +133,7 @@ async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> 
     }
     let remedy = format!("start the hosts that are down; if no copy is left, {}", without_copy(vm));
     best.ok_or_else(|| {
-        Refusal::new(Class::Refused, codes::NO_COPY, "no other host that answers has a copy of it").remedy(remedy)
+        Refusal::new(Class::Refused, codes::NO_COPY, "no other reachable host has a copy of the VM").remedy(remedy)
     })
 }
 
@@ -143,11 +147,11 @@ async fn row(context: &AgentContext, state: &State, replica: &Replica, selection
     match new_start(context, state, replica).await {
         Ok((_, point)) if was_off(&point) && selection.only.is_empty() && !state.stays_off(vm) => {
             let host = state.left_behind_on(vm).cloned().unwrap_or_else(|| name(state, replica.holder));
-            let start = format!("`landfall failover unplanned {} --lost-host {host}` starts it", replica.vm.name);
+            let start = format!("run `landfall failover unplanned {} --lost-host {host}` to start it", replica.vm.name);
             // A run's table shows only the message.
             leave_out(
                 &mut row,
-                Refusal::new(Class::Refused, codes::VM_OFF, format!("it was off; {start}")).remedy(start),
+                Refusal::new(Class::Refused, codes::VM_OFF, format!("the VM was shut off; {start}")).remedy(start),
             );
         }
         Ok((host, point)) => {
@@ -202,19 +206,27 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
     let Some(first) = replicas.iter().find(|one| selection.row(&state, &one.vm).progress.step != RunStep::LeftOut)
     else {
-        return Err(Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("no such VM is failed over to {host}"))
-            .field("host")
-            .remedy("`landfall vm list` shows the host of each VM; `landfall site status` shows the latest run"));
+        return Err(Refusal::new(
+            Class::NotFound,
+            codes::NO_FAILOVER,
+            format!("no matching VM is failed over to {host}"),
+        )
+        .field("host")
+        .remedy("run `landfall vm list` to see each VM's host, or `landfall site status` to see the latest failover"));
     };
     let mut rows = in_turns(replicas.iter().map(|replica| row(context, &state, replica, &selection)).collect()).await;
     let warning = match member.filter(|member| replicas.iter().any(|replica| replica.holder == *member)) {
         Some(member) if answers(node, &state, member).await => {
             leave_kept_out(context, member, &mut rows).await?;
             format!(
-                "{host} answers, but lacks the images of these VMs. If its storage is only not mounted, mount it instead."
+                "{host} is reachable, but the disk images of these VMs are missing. If the storage is merely \
+                 unmounted, mount it instead of failing over."
             )
         }
-        _ => format!("{host} must be off and stay off. If it is only cut off, these VMs will run twice."),
+        _ => format!(
+            "Make sure that {host} is powered off and stays off. If it has only lost its network, these VMs will \
+             run on two hosts at once (split brain)."
+        ),
     };
     confirm(&request)?;
     let run = SiteRun {
@@ -288,7 +300,7 @@ async fn carry_out(context: &AgentContext, state: &State, mut plan: RunPlan) -> 
             let mut run = status(context, RunSelector(Some(number)))?;
             run.warnings.extend(plan.run.vms.iter().filter_map(|row| {
                 let (host, taken_at) = row.progress.node.as_ref().zip(row.progress.taken_at)?;
-                Some(format!("{} starts on {host} as it was at {}.", row.name, Utc(taken_at)))
+                Some(format!("{} will start on {host} with its data as of {}.", row.name, Utc(taken_at)))
             }));
             Ok(run)
         }

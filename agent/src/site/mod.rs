@@ -96,7 +96,8 @@ async fn ask_peer<A>(node: &Node, peer: &Fqdn, question: &Question<A>, deadline:
     let known = state.peers.get(peer).ok_or_else(|| Refusal::not_found("peer", peer.as_str()))?;
     peers::first_answer_within(node, known, question, deadline).await.map_err(|refusal| {
         let message = format!("{peer} does not answer: {}", refusal.message);
-        Refusal { message, ..refusal }.remedy("repeat this once that site is back; `landfall status` shows when")
+        Refusal { message, ..refusal }
+            .remedy("repeat the command once `landfall status` shows that the site is reachable")
     })?
 }
 

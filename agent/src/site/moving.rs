@@ -49,10 +49,13 @@ pub(super) fn related<'a>(state: &'a State, peer: &Fqdn) -> Vec<VmRecord<'a>> {
 /// Sends a request that the other site answers with a plan.
 pub(super) async fn ask_for_plan(context: &AgentContext, peer: &Fqdn, asked: SiteRequest) -> Result<RunPlan, Refusal> {
     if !is_new_enough(&context.node, peer) {
-        let remedy = "upgrade it; or move the VMs one at a time: `landfall status` names each step";
-        return Err(
-            Refusal::new(Class::Refused, codes::OLDER_VERSION, format!("{peer} runs an older version")).remedy(remedy)
-        );
+        let remedy = "upgrade that site, or move the VMs one at a time by following the steps in `landfall status`";
+        return Err(Refusal::new(
+            Class::Refused,
+            codes::OLDER_VERSION,
+            format!("{peer} runs an older version of Landfall that cannot move a whole site"),
+        )
+        .remedy(remedy));
     }
     let state = context.node.state();
     let deadline = scaled(DEADLINE, DEADLINE_A_VM, state.primaries.len() + state.replicas.len());
@@ -78,15 +81,19 @@ async fn rows(
     for vm in vms {
         let own = state.vm(vm).spec().filter(|_| state.has_vm_itself(vm));
         let spec = own.or(local.get(&vm).map(|(_, local)| &local.vm));
-        let spec = spec.ok_or_else(|| Refusal::invalid("with", &vm.to_string(), "name a VM that runs at this site"))?;
+        let spec =
+            spec.ok_or_else(|| Refusal::invalid("with", &vm.to_string(), "specify a VM that is running at this site"))?;
         let mut row = if homeward.with.contains(&vm) {
             Selection::default().row(state, spec)
         } else {
             selection.row(state, spec)
         };
         if state.gone_since(vm).is_some() && row.progress.step == RunStep::Waiting {
-            let why = Refusal::new(Class::Refused, codes::VM_GONE, "no host has it any more");
-            starting::leave_out(&mut row, why.remedy(format!("`landfall vm show {vm}` says what to do")));
+            let why = Refusal::new(Class::Refused, codes::VM_GONE, "the VM no longer exists on any host");
+            starting::leave_out(
+                &mut row,
+                why.remedy(format!("run `landfall vm show {vm}` to see how to recover or remove the VM")),
+            );
         }
         rows.push(row);
     }
@@ -107,9 +114,9 @@ pub(super) async fn leave(
     run.arrives = false;
     storage_faults::leave_out_damaged(context, &mut run).await?;
     if run.taking_part().next().is_none() {
-        let message = format!("no VM runs at {} that would move to {peer}", state.cap().unwrap_or(&peer));
+        let message = format!("{} has no VMs to move to {peer}", state.cap().unwrap_or(&peer));
         return Err(Refusal::new(Class::NotFound, codes::NOTHING_TO_MOVE, message)
-            .remedy("`landfall site status` shows where they run"));
+            .remedy("run `landfall site status` to see where the VMs are running"));
     }
     state.refuse_run(&peer, run.goal)?;
     refuse_too_many(&state, &mut run)?;
@@ -176,8 +183,10 @@ fn refuse_too_many(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
     if run.vms.len() <= most {
         return Ok(());
     }
-    let message = format!("one run with {} can handle {most} VMs, and this one has {}", run.peer, run.vms.len());
-    Err(Refusal::new(Class::Refused, codes::RUN_TOO_LARGE, message).remedy("move them in parts, with --except"))
+    let message =
+        format!("a failover or failback to {} is limited to {most} VMs, but this one has {}", run.peer, run.vms.len());
+    Err(Refusal::new(Class::Refused, codes::RUN_TOO_LARGE, message)
+        .remedy("use --except to move the VMs in smaller groups"))
 }
 
 /// Places the replicas of the VMs that the other site does not know. Its half of the run needs them.
@@ -219,8 +228,8 @@ async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown:
     }
     plan.run.vms.iter_mut().for_each(|row| _ = row.progress.point.take_if(|_| !accepted.contains(&row.vm)));
     let note = |vm: VmId| match state.has_idle_replica(vm, &run.peer) {
-        true => format!("it replicates to {} again; only the differences are sent", run.peer),
-        false => format!("{} has no copy of it, so it gets a first copy and new images there", run.peer),
+        true => format!("the VM will replicate to {} again; only the differences will be sent", run.peer),
+        false => format!("{} has no copy of the VM, so its disks will be copied in full to new images", run.peer),
     };
     plan.notes.extend(unknown.iter().map(|vm| (*vm, note(*vm))));
     Ok(plan)
@@ -257,7 +266,9 @@ pub(super) async fn blockers(context: &AgentContext, state: &State, row: &RunVm,
         _ => patient_prospect(context, state, row.vm, to).await.unwrap_or_else(|silent| known(vec![silent])),
     };
     if !vm.is_home && (vm.peer() != Some(to) || state.home_of(row.vm) != Some(to)) && state.has_vm_itself(row.vm) {
-        found.blockers.extend(known_everywhere(&context.node, "another destination for a VM", feature::ORIGINS).err());
+        found
+            .blockers
+            .extend(known_everywhere(&context.node, "changing the destination site for a VM", feature::ORIGINS).err());
         found.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
     }
     // The run waits for a host that is only silent.

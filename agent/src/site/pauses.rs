@@ -46,7 +46,7 @@ pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) ->
         |time: WaitSeconds| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, u64::from(time) * 1000)));
     pausing::refuse_without_record(context, id)?;
     context.node.proposer.commit(request.for_seconds.map_or(Command::Pause(id), timed)).await?;
-    record_event(context, id, "replication_paused", "is paused on this side");
+    record_event(context, id, "replication_paused", "had its replication paused at this site");
     if let Some(wait) = request.wait() {
         let asked =
             if request.drop_bitmaps { MemberRequest::DropBitmaps(Form, id) } else { MemberRequest::IsFree(Form, id) };
@@ -55,7 +55,9 @@ pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) ->
     let mut shown = show(context, &id.into()).await?;
     let state = context.node.state();
     if request.for_seconds.is_some() && state.paused_since(id).is_some() && state.paused_until(id).is_none() {
-        shown.notes.insert(0, "it was paused without an end before, so --for does not end the pause".to_owned());
+        shown
+            .notes
+            .insert(0, "replication was already paused indefinitely, so --for does not end the pause".to_owned());
     }
     Ok(shown)
 }
@@ -85,14 +87,18 @@ async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait
     if timeout(wait.duration(), is_done).await == Ok(true) {
         return Ok(());
     }
-    let silence = || Refusal::new(Class::Failed, codes::NO_SENDER, "no host that sends the VM has answered");
+    let silence = || Refusal::new(Class::Failed, codes::NO_SENDER, "the host that replicates the VM did not answer");
     let Refusal { message, remedy, .. } = obstacle.unwrap_or_else(silence);
     let remedy = remedy.unwrap_or_else(|| "repeat the command".to_owned());
     if !is_paused() {
-        let over = Refusal::new(Class::Failed, codes::TIMED_OUT, format!("the pause is over: {message}"));
-        return Err(over.remedy(format!("{remedy}; a pause ends after --for, and with anybody's `vm resume`")));
+        let over = Refusal::new(
+            Class::Failed,
+            codes::TIMED_OUT,
+            format!("the pause is over, and the VM's disks were not released in time: {message}"),
+        );
+        return Err(over.remedy(format!("{remedy}; a pause ends when --for expires or someone runs `vm resume`")));
     }
-    let remedy = format!("{remedy}; `landfall vm resume {vm}` ends the pause");
+    let remedy = format!("{remedy}; run `landfall vm resume {vm}` to end the pause");
     Err(timed_out("replication is paused", &message, wait).remedy(remedy))
 }
 
@@ -136,7 +142,7 @@ pub(super) async fn check_free(context: &AgentContext, vm: VmId) -> Result<(), R
         let released = node.vms.service()?.check_released(vm).await;
         return released.map_err(|why| Refusal { message: format!("on {}: {}", node.name, why.message), ..why });
     }
-    Err(Refusal::new(Class::Failed, codes::VM_FROZEN, format!("{} still reads the VM", node.name)))
+    Err(Refusal::new(Class::Failed, codes::VM_FROZEN, format!("{} is still reading the VM's disks", node.name)))
 }
 
 /// Removes the bitmaps of `vm`, which is paused or no longer replicated. Refuses while any is left that would hinder a revert.
@@ -163,7 +169,7 @@ async fn end_due(context: &AgentContext) -> Result<(), Refusal> {
     for vm in Vec::from_iter(state.pauses_over(node.outside.clock.wall())) {
         commit(node, SiteChange::EndPause(Form, vm)).await?;
         if state.paused_until(vm).is_some() && node.state().paused_since(vm).is_none() {
-            record_event(context, vm, "replication_resumed", "is resumed, because its pause has had its time");
+            record_event(context, vm, "replication_resumed", "resumed replication because the timed pause expired");
         }
     }
     Ok(())

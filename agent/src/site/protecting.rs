@@ -102,16 +102,17 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
         enable_in_rounds(context, &rule, census, &mut vms).await;
     }
     let (enabled, unprotected): (Vec<_>, _) = vms.into_iter().partition(is_due);
-    let no_way_home = state.permit(&to).err().map(|why| format!("after a failover the VMs could not come home: {why}"));
+    let no_way_home =
+        state.permit(&to).err().map(|why| format!("the VMs would be unable to fail back after a failover: {why}"));
     let is_failed_over = enabled.iter().any(|vm| state.vm(vm.uuid).is_failed_over());
     let is_final = is_failed_over.then(|| {
         let points = match state.level_with(&to) >= feature::SENDING_AHEAD {
             true => format!("The VMs keep their recovery points here until {to} has one"),
-            false => format!("The VMs get no recovery points until their first copy has reached {to}"),
+            false => format!("The VMs get no new recovery points until the initial replication to {to} is complete"),
         };
         format!(
-            "the failovers become final. {points}. They still belong to their home; `landfall site failback` brings them \
-             back later"
+            "the failovers become final and can no longer be cancelled. {points}. Their home site does not \
+             change; run `landfall site failback` later to move them back"
         )
     });
     let warnings = no_way_home.into_iter().chain(is_final).collect();
@@ -151,7 +152,7 @@ fn refuse_past_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
     let most = site::run_limit(state, to);
     let sent = state.primaries.values().filter(|primary| primary.to == *to).count();
     let refusal =
-        Refusal::new(Class::Refused, codes::RUN_TOO_LARGE, format!("one run with {to} can handle only {most} VMs"));
+        Refusal::new(Class::Refused, codes::RUN_TOO_LARGE, format!("a site failover to {to} is limited to {most} VMs"));
     let refusal = refusal.remedy(site::past_limit(most));
     for vm in vms.iter_mut().filter(|vm| is_due(vm)).skip(most.saturating_sub(sent)) {
         vm.fault = Some(refusal.clone().into());
@@ -191,9 +192,9 @@ async fn enable_in_rounds(context: &AgentContext, rule: &Protection, mut found: 
 }
 
 fn not_listed(vm: VmId) -> Refusal {
-    Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("no live host of this site has the VM {vm}"))
+    Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("VM {vm} was not found on any reachable host of this site"))
         .field("vm")
-        .remedy("check its host with `landfall node list`, then repeat the command")
+        .remedy("check the VM's host with `landfall node list`, then repeat the command")
 }
 
 /// Whether the host of `vm` has not yet said what it is.
@@ -273,7 +274,11 @@ async fn protect_new_vms(context: &AgentContext, seen: &mut BTreeMap<VmId, Insta
         *since = Instant::now();
         if let Err(refusal) = enable_one(context, rule, vm.uuid).await {
             node.events.record(
-                Happening::warning("vm_unprotected", format!("{} gets no replica: {refusal}", vm.name)).vm(vm.uuid),
+                Happening::warning(
+                    "vm_unprotected",
+                    format!("could not enable replication for {} (will retry): {refusal}", vm.name),
+                )
+                .vm(vm.uuid),
             );
         }
     }

@@ -63,7 +63,7 @@ pub async fn remove(
 ) -> Result<PointsRemoved, Refusal> {
     known_everywhere(&context.node, "`point remove`", feature::HISTORY)?;
     if request.points.is_empty() == request.older_than_seconds.is_none() {
-        return Err(Refusal::invalid("points", "", "give either points or older_than_seconds"));
+        return Err(Refusal::invalid("points", "", "specify either points or older_than_seconds"));
     }
     let vm = resolve_any(context, selector).await?;
     let (state, now) = (context.node.state(), context.node.outside.clock.wall());
@@ -72,7 +72,7 @@ pub async fn remove(
         listed.iter().map(|(member, points)| (*member, meant(&state, vm, points, &request, now))).collect();
     let points: BTreeSet<u64> = due.iter().flat_map(|(_, points)| points).map(|point| point.sequence).collect();
     if let Some(unknown) = request.points.iter().find(|number| !points.contains(number)) {
-        let remedy = format!("`landfall point list {vm}` shows its points");
+        let remedy = format!("run `landfall point list {vm}` to see the VM's recovery points");
         return Err(Refusal::not_found("point", &unknown.to_string()).remedy(remedy));
     }
     let in_sync = state.replicas.get(&vm).into_iter().flat_map(|replica| &replica.in_sync);
@@ -103,7 +103,7 @@ pub(super) async fn here(context: &AgentContext, vm: VmId, points: Vec<PointName
     let node = &context.node;
     let (freed, newest) = context.replicas.remove_points(vm, points.clone()).await?;
     let numbers: Vec<u64> = points.iter().map(|point| point.sequence).collect();
-    let message = format!("an operator has removed the points {numbers:?} of {vm}");
+    let message = format!("an operator removed the recovery points {numbers:?} of {vm}");
     node.events.record(Happening::info("points_removed", message).vm(vm).node(&node.name));
     let state = node.state();
     if state.site.labels_of(vm, node.outside.clock.wall()).any(|label| points.contains(&label.point)) {
@@ -118,9 +118,9 @@ pub(super) async fn here(context: &AgentContext, vm: VmId, points: Vec<PointName
             Refusal::new(
                 Class::Failed,
                 codes::STILL_COUNTED,
-                format!("the points are removed, but still count as kept: {why}"),
+                format!("the recovery points were removed, but the retention records still list them: {why}"),
             )
-            .remedy("no action is needed: this ends when the points would have expired")
+            .remedy("no action is needed; the records are cleared when the points would have expired")
         })?;
     }
     Ok(freed)

@@ -43,10 +43,11 @@ pub(super) async fn prospect(context: &AgentContext, state: &State, vm: VmId, to
 }
 
 fn other_peer(vm: VmId, to: &Fqdn) -> Refusal {
-    Refusal::new(Class::Refused, codes::OTHER_PEER, format!("{to} replicates this VM with another site")).remedy(format!(
-        "if `landfall vm list` at {to} shows a replica, run `landfall vm disable {vm}` there; otherwise put this site \
-         into the other site's trust group there: `landfall authorization add`"
-    ))
+    Refusal::new(Class::Refused, codes::OTHER_PEER, format!("{to} already replicates this VM with a third site"))
+        .remedy(format!(
+            "if `landfall vm list` at {to} shows a replica, run `landfall vm disable {vm}` at {to}; otherwise run \
+         `landfall authorization add` at {to} to put this site in the third site's trust group"
+        ))
 }
 
 /// Has `to` keep a replica of `vm`, which may be there already. Nothing is sent yet.
@@ -82,7 +83,7 @@ pub(super) fn request(to: &Fqdn, frequency: landfall_proto::model::Frequency, po
 /// Makes `to` the destination of `vm`, and with `is_home` its home. Only then an old copy that runs there is stopped.
 pub(super) async fn reroute(context: &AgentContext, vm: VmId, to: &Fqdn, is_home: bool) -> Result<(), Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    known_everywhere(node, "another destination for a VM", feature::HISTORY)?;
+    known_everywhere(node, "changing the destination site for a VM", feature::HISTORY)?;
     let step = if is_home { HistoryStep::Rehome(to.clone()) } else { HistoryStep::Redirect(to.clone()) };
     state.check_history(vm, &step)?;
     require_run(context, &state, vm).await?;

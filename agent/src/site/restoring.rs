@@ -62,7 +62,7 @@ pub async fn begin(
     let state = node.state();
     let now = node.outside.clock.wall();
     if let Some(time) = before.filter(|time| *time > now) {
-        return Err(Refusal::invalid("before", &Utc(time).to_string(), "give a time that has passed"));
+        return Err(Refusal::invalid("before", &Utc(time).to_string(), "specify a time in the past"));
     }
     if let Some(number) = way_back::under_way(&state, vm, request.point, before)? {
         refuse_other_choices(&state, number, &choices)?;
@@ -83,8 +83,10 @@ pub async fn begin(
     let in_place = choices.in_place && way.goal == Goal::Restore;
     if in_place && state.level_with(peer) < feature::ROUNDS {
         let message = format!("--in-place needs Landfall 0.5.0 on every host of this site and of {peer}");
-        return Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
-            .remedy("upgrade them, or leave --in-place out; `landfall node list` at each site shows the versions"));
+        return Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy(
+            "upgrade the older hosts, or omit --in-place; run `landfall node list` at each site to see the \
+                 versions",
+        ));
     }
     let mut row = Selection::default().row(&state, spec);
     row.progress = way.progress;
@@ -113,7 +115,7 @@ pub async fn begin(
 
 fn describe(context: &AgentContext, state: &State, plan: RunPlan) -> RunStatus {
     let has_undo = plan.run.goal == Goal::Restore && plan.notes.iter().all(|(_, note)| note != NO_UNDO_NOTE);
-    let undo = has_undo.then(|| format!(" Its present state stays at {} for a week.", plan.run.peer));
+    let undo = has_undo.then(|| format!(" The VM's current state is saved at {} for a week.", plan.run.peer));
     let mut status = planned(context, state, plan);
     status.summary.extend(undo);
     status
@@ -147,15 +149,19 @@ async fn from_there(
     }
     let (point, disks) = rewind::made(which, |asked| rewind::ask(&context.node, primary, asked)).await?;
     if point.state == PointState::Damaged {
-        return Err(Refusal::new(Class::Refused, codes::DAMAGED, format!("point {} is damaged", point.sequence))
-            .remedy(format!("choose another one: `landfall point list {vm}`")));
+        return Err(Refusal::new(
+            Class::Refused,
+            codes::DAMAGED,
+            format!("recovery point {} is damaged", point.sequence),
+        )
+        .remedy(format!("choose another recovery point from `landfall point list {vm}`")));
     }
     let asked = match state.level_with(&primary.to) >= feature::RECOVERY {
         true => RewindRequest::Restore(Form, RestoreRequest::Plan(disks, choices.clone())),
         false => RewindRequest::Plan(disks),
     };
     let RewindAnswer::Notes(notes) = rewinding::ask(context, sender, vm, asked).await? else {
-        return Err(mismatched("its host"));
+        return Err(mismatched("the VM's host"));
     };
     Ok(Way {
         goal: Goal::Restore,
@@ -185,14 +191,17 @@ async fn from_here(
         }
         found => found?,
     };
-    known_everywhere(&context.node, "`vm restore` to a point of this site", feature::RESTORE_ANYWHERE)?;
+    known_everywhere(&context.node, "`vm restore` to a recovery point stored at this site", feature::RESTORE_ANYWHERE)?;
     state.refuse_rewind(vm)?;
     let rewind = history::rewind(context, vm, point.sequence, false).await?;
     let node = Some(name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
     let mut notes = rewinding::left_behind(context, vm, point.sequence).await?;
     notes.extend(state.third_destination(vm).map(|to| {
-        format!("its first copy to {to} stops; afterwards `landfall site protect --to {to}` goes on with it")
+        format!(
+            "the VM's initial replication to {to} will stop; after the restore, run `landfall site protect --to \
+             {to}` to resume it"
+        )
     }));
     if let Which::Before(time) = which {
         notes.extend(dating::skipped_states(state, vm, time, &point));

@@ -58,7 +58,7 @@ pub(super) async fn accept(
             .filter(|why| !why.is_retryable() && why.code != codes::CONSENT_NEEDED)?;
         row.progress.point = None;
         (why.code != codes::NOT_SUPPORTED)
-            .then(|| (row.vm, format!("it needs a replica at home, because {}", why.message)))
+            .then(|| (row.vm, format!("the VM needs a replica at the home site to fail back, because {}", why.message)))
     };
     let proposed = plan.run.vms.iter_mut().filter(|row| row.progress.point.is_some());
     plan.notes.extend(in_turns(proposed.map(ask).collect()).await.into_iter().flatten());
@@ -91,20 +91,22 @@ pub(super) async fn add_inbound(context: &AgentContext, state: &State, plan: &mu
         let why_not = if answers && state.vm(row.vm).is_leaving_or_branched() {
             refused(
                 codes::PRIMARY_RUNS,
-                format!("it is failed over to {peer}, which answers"),
-                "`landfall site failback` brings it home without loss",
+                format!("the VM is failed over to {peer}, which is reachable"),
+                "run `landfall site failback` to move the VM back without data loss",
             )
         } else if plan.run.options.before.is_some_and(|before| round.is_none_or(|round| round.taken_at > before)) {
             refused(
                 codes::NO_POINT,
-                "this site has only the last round of its failback".to_owned(),
-                "leave --before out",
+                "this site has no earlier recovery point of the VM, only the state last copied by the unfinished \
+                 failback"
+                    .to_owned(),
+                "repeat the command without --before",
             )
         } else if !state.members.contains(&inbound.host) {
             refused(
                 codes::NO_DISKS,
-                "the host that has written its disks is removed".to_owned(),
-                "bring the other site back",
+                "the host that received the VM's disks during the failback was removed from this site".to_owned(),
+                "bring the other site back online",
             )
         } else {
             state.refuse_torn(row.vm).err()
@@ -114,10 +116,10 @@ pub(super) async fn add_inbound(context: &AgentContext, state: &State, plan: &mu
             Some(why) => leave_out(&mut row, why),
             None => {
                 let source = match round {
-                    Some(_) => "the last whole round of its failback".to_owned(),
-                    None => format!("its old copy, without anything that it has written at {peer}"),
+                    Some(_) => "the last complete state that the unfinished failback copied".to_owned(),
+                    None => format!("its old copy at this site, without any of the changes made at {peer}"),
                 };
-                plan.notes.push((row.vm, format!("it starts from {source}")));
+                plan.notes.push((row.vm, format!("the VM will start from {source}")));
                 row.progress.node = Some(name(state, inbound.host));
                 row.progress.point = round.map(|round| round.point);
                 row.progress.taken_at = round.map(|round| round.taken_at);

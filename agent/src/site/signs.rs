@@ -94,9 +94,9 @@ fn service_down(node: &Node) -> Option<Refusal> {
         Refusal::new(
             Class::Unreachable,
             codes::VM_SERVICE_UNREACHABLE,
-            format!("the VM service of {host} does not report"),
+            format!("the VM service on {host} is not responding"),
         )
-        .remedy(format!("`landfall doctor` on {host} says why"))
+        .remedy(format!("run `landfall doctor` on {host} to find the cause"))
     })
 }
 

@@ -62,9 +62,11 @@ pub(super) fn leave_out(row: &mut RunVm, why: Refusal) {
 }
 
 pub(super) fn no_point(before: Option<UnixMillis>) -> Refusal {
-    let message = before
-        .map_or("it has no recovery point yet".to_owned(), |time| format!("it has no point from before {}", Utc(time)));
-    Refusal::new(Class::Refused, codes::NO_POINT, message).remedy("`landfall point list VM` shows its points")
+    let message = before.map_or("the VM has no recovery point yet".to_owned(), |time| {
+        format!("the VM has no recovery point from before {}", Utc(time))
+    });
+    Refusal::new(Class::Refused, codes::NO_POINT, message)
+        .remedy("run `landfall point list VM` to see the VM's recovery points")
 }
 
 /// The points of a replica, from its other copy if its holder does not answer.
@@ -153,7 +155,7 @@ pub(super) async fn plan(context: &AgentContext, run: SiteRun, selection: &Selec
     if plan.run.goal == Goal::Failover {
         ask_own_site(context, &state, &mut plan).await;
         let stops = |row: &&RunVm| row.progress.point.is_some_and(|point| stops_first(&state, row.vm, point.sequence));
-        let note = "it is at this site already: it is stopped first, and what it has written stays as a branch";
+        let note = "the VM is already at this site, so it is stopped first and its current disks are saved as a branch";
         plan.notes.extend(plan.run.taking_part().filter(stops).map(|row| (row.vm, note.to_owned())));
     }
     // A VM that is here already stays where it is, and only a drill needs memory for it once more.
@@ -166,8 +168,11 @@ pub(super) async fn plan(context: &AgentContext, run: SiteRun, selection: &Selec
     plan.warnings.extend(short_room(context).await);
     if plan.run.taking_part().next().is_none() {
         let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
-        let none =
-            Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {}", plan.run.peer));
+        let none = Refusal::new(
+            Class::NotFound,
+            codes::NO_REPLICA,
+            format!("this site has no replicas of VMs from {}", plan.run.peer),
+        );
         plan.blockers.push(match first {
             Some((name, why)) => Refusal { message: format!("no VM would start; {name}: {}", why.message), ..why },
             None => none.remedy("run the command at the site that keeps the replicas"),
@@ -190,7 +195,10 @@ fn cut(state: &State, rows: &mut Vec<RunVm>) -> Option<String> {
     }
     let more = rows.len().checked_sub(most).filter(|more| *more > 0)?;
     rows.truncate(most);
-    Some(format!("One run can handle {most} VMs. After this failover, the same command starts {more} more."))
+    Some(format!(
+        "A site failover is limited to {most} VMs. When this one finishes, run the same command again to start \
+         the remaining {more}."
+    ))
 }
 
 async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Replica, selection: &Selection) -> RunVm {
@@ -200,16 +208,19 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
     match (vm.promotion, state.site.ended.get(&vm.id)) {
         _ if row.progress.step == RunStep::LeftOut => {}
         (Some(_), _) if run.goal == Goal::Drill && before.is_none() && !state.makes_own_points(vm.id) => {
-            let why = refused(codes::FAILED_OVER, "it is failed over".to_owned());
-            leave_out(&mut row, why.remedy("--before drills one of its older points"));
+            let why = refused(codes::FAILED_OVER, "the VM is failed over".to_owned());
+            leave_out(&mut row, why.remedy("add --before to test one of the VM's older recovery points"));
         }
         (Some(promotion), _) if run.goal == Goal::Failover && !may_go_back(state, run, vm.id) => {
             row.progress.point = Some(promotion.point);
             row.progress.taken_at = Some(UnixMillis(promotion.started_at.0.saturating_sub(promotion.loss.millis)))
         }
         (_, Some(at)) if before.is_none() => {
-            let why = refused(codes::REPLICATION_ENDED, format!("its site ended its replication at {}", Utc(*at)));
-            leave_out(&mut row, why.remedy("--before starts it from a kept point"));
+            let why = refused(
+                codes::REPLICATION_ENDED,
+                format!("the primary site disabled the VM's replication at {}", Utc(*at)),
+            );
+            leave_out(&mut row, why.remedy("add --before to start the VM from a retained recovery point"));
         }
         _ if deleted.is_some() => deleted.into_iter().for_each(|why| leave_out(&mut row, why)),
         _ if !replica.acknowledged => leave_out(&mut row, no_point(None)),
@@ -225,8 +236,8 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
             Ok(None) => leave_out(&mut row, no_point(before)),
             Err(why) if why.code == codes::OTHER_LINEAGE => {
                 let remedy = format!(
-                    "`landfall point list {0}` shows its points, and `landfall failover unplanned {0} --point N` starts \
-                     it from one",
+                    "choose a recovery point from `landfall point list {0}`, then run `landfall failover \
+                     unplanned {0} --point N`",
                     vm.id
                 );
                 leave_out(&mut row, why.remedy(remedy));
@@ -250,9 +261,12 @@ fn choose(context: &AgentContext, state: &State, row: &mut RunVm, point: &Point)
     let off_since = state.site.plans.get(&row.vm).and_then(|plan| plan.profile.off_since);
     let is_long_off = |since: &UnixMillis| taken_at.0.saturating_sub(since.0) >= context.node.config.testing.day_ms();
     if let Some(since) = off_since.filter(is_long_off).filter(|_| point.consistency == Consistency::Off) {
-        let why =
-            Refusal::new(Class::Refused, codes::STAYS_OFF, format!("it last ran on {:.10}", Utc(since).to_string()));
-        leave_out(row, why.remedy(format!("`landfall failover unplanned {}` starts it", row.vm)));
+        let why = Refusal::new(
+            Class::Refused,
+            codes::STAYS_OFF,
+            format!("the VM has been shut off since {:.10}", Utc(since).to_string()),
+        );
+        leave_out(row, why.remedy(format!("run `landfall failover unplanned {}` to start the VM anyway", row.vm)));
         row.progress.stays_off = true;
     } else {
         take(state, row, point);
@@ -296,16 +310,23 @@ pub(super) async fn short_room(context: &AgentContext) -> Vec<String> {
 /// Leaves out the VMs that would run twice.
 async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan) {
     let (node, site, asked_at) = (&context.node, plan.run.peer.clone(), Instant::now());
-    let planned = format!("`landfall site failover {site}` there moves them without loss; with --force they run twice");
+    let planned = format!(
+        "run `landfall site failover {site}` at that site to move the VMs without data loss; with --force they \
+         would run at both sites (split brain)"
+    );
     if ask_peer(node, &site, &question::clock(), DEADLINE).await.is_err() {
         let since = context
             .watch
             .silent_since(&site)
-            .map_or("does not answer".to_owned(), |since| format!("has been silent since {}", Utc(since)));
-        plan.warnings.push(format!("{site} {since}. If only the line is down, these VMs will run twice."));
+            .map_or("does not answer".to_owned(), |since| format!("has been unreachable since {}", Utc(since)));
+        plan.warnings.push(format!(
+            "{site} {since}. Make sure that the site is down. If only the link has failed, these VMs will run at \
+             both sites (split brain)."
+        ));
         if !choices_of(state, &plan.run).may_run_twice && heard::is_heard(node, &site, asked_at).await {
             let message = format!(
-                "{site} does not answer requests, but has just sent data to this site: its VMs may still run there"
+                "{site} does not answer requests, but it just sent data to this site, so its VMs may still be \
+                 running"
             );
             plan.blockers.push(Refusal::new(Class::Refused, codes::PRIMARY_HEARD, message).remedy(planned));
         }
@@ -322,16 +343,25 @@ async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan)
         let note = match runs {
             Ok(Some(true)) if !force => {
                 let running =
-                    Refusal::new(Class::Refused, codes::PRIMARY_RUNS, format!("it runs at {site}")).remedy(&planned);
+                    Refusal::new(Class::Refused, codes::PRIMARY_RUNS, format!("the VM is still running at {site}"))
+                        .remedy(&planned);
                 leave_out(row, damage.unwrap_or(running));
                 continue;
             }
-            Ok(Some(true)) => format!("it runs at {site}: it will run twice"),
+            Ok(Some(true)) => format!("the VM is still running at {site} and will run at both sites (split brain)"),
             Ok(Some(false)) => damage.map_or_else(
-                || format!("it is off at {site}, which answers: a planned failover would lose nothing"),
+                || {
+                    format!(
+                        "the VM is shut off, but {site} is reachable, so a planned failover from that site would \
+                     lose nothing"
+                    )
+                },
                 |why| why.message,
             ),
-            _ => format!("{site} answers, but cannot say whether it runs"),
+            _ => format!(
+                "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at \
+                 that site"
+            ),
         };
         plan.notes.push((row.vm, note));
     }
@@ -352,14 +382,18 @@ pub(super) fn give_nodes<'a>(
     for row in &mut plan.run.vms {
         row.progress.node = fit.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| name(state, *member));
         if fit.left_over.contains(&row.vm) && !overcommit {
-            let short =
-                Refusal::new(Class::Refused, codes::NO_MEMORY, "no host with a copy of it has enough free memory");
-            let remedy = "stop other VMs here, or leave some out with --except; --overcommit starts it anyway";
+            let short = Refusal::new(
+                Class::Refused,
+                codes::NO_MEMORY,
+                "no host with a replica of the VM has enough free memory",
+            );
+            let remedy =
+                "stop other VMs at this site, skip some with --except, or add --overcommit to start the VM anyway";
             (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(short.remedy(remedy)));
         }
     }
-    let crowded = fit
-        .crowded(&offers)
-        .map(|(member, count)| format!("{} would run {count} virtual processors, and be slow.", name(state, member)));
+    let crowded = fit.crowded(&offers).map(|(member, count)| {
+        format!("{} would be overloaded with {count} vCPUs, so its VMs may be slow.", name(state, member))
+    });
     plan.warnings.extend(crowded);
 }

@@ -37,14 +37,15 @@ pub(super) async fn warn_of_failback(context: &AgentContext, plan: &mut RunPlan,
         plan.run.taking_part().partition(|row| plan.run.plans_rounds(row));
     if choices.discard_old_copy {
         plan.warnings.extend(in_rounds.first().map(|_| DISCARD_WARNING.to_owned()));
-        let note = "home keeps its old copy, which only `landfall failover discard` at home deletes";
+        let note =
+            "the home site keeps this VM's old copy; to delete it, run `landfall failover discard` at the home site";
         plan.notes.extend(others.iter().map(|row| (row.vm, note.to_owned())));
     }
     let ask = async |vm: VmId| ask_host(context, vm, codes::DISK_FULL).await.map(|_| vm);
     for vm in in_turns(in_rounds.iter().map(|row| ask(row.vm)).collect()).await.into_iter().flatten() {
         choices.reads_live_disks = true;
-        let note =
-            "no recovery point fits, so its own disks are read. Home cannot start it until the copy has caught up";
+        let note = "there is no disk space for a recovery point, so the VM's live disks are copied. The home site \
+             cannot start the VM until the copy has caught up";
         plan.notes.push((vm, note.to_owned()));
     }
 }

@@ -23,9 +23,9 @@ use crate::vms::status::show;
 pub async fn set(context: &AgentContext, vm: &VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
     let VmSet { frequency_seconds, recovery_points, limit } = request;
     if frequency_seconds.is_none() && recovery_points.is_none() && limit.is_none() {
-        return Err(Refusal::new(Class::Usage, codes::NOTHING_TO_SET, "no option to change is given")
+        return Err(Refusal::new(Class::Usage, codes::NOTHING_TO_SET, "no setting to change was specified")
             .field("limit")
-            .remedy("give --limit, --frequency, --recovery-points, --order or --port"));
+            .remedy("specify --limit, --frequency, --recovery-points, --order or --port"));
     }
     let primary = sending(context, vm).await?;
     let id = primary.vm.id;

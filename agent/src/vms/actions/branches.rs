@@ -70,7 +70,7 @@ pub(super) async fn choose(
     let starts = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
     let Some(branch) = request.branch.as_deref().filter(|_| starts) else { return Ok(None) };
     if let Some(point) = request.point {
-        return Err(Refusal::invalid("point", &point.to_string(), "give --point or --branch, not both"));
+        return Err(Refusal::invalid("point", &point.to_string(), "specify --point or --branch, not both"));
     }
     let kept = find(context, vm, branch).await?;
     // Images that are whole by themselves need a point only for the names of their disks.
@@ -86,7 +86,8 @@ impl Kept {
     /// What the plan says of it.
     pub(super) fn step(&self) -> String {
         format!(
-            "copy the disks of branch {}, and use these copies instead of the point's disks; the branch stays as it is",
+            "copy the disks of branch {} and use the copies instead of the recovery point; the branch is not \
+             modified",
             self.id
         )
     }
@@ -99,7 +100,8 @@ impl Kept {
         }
         let message = format!("branch {id} is on {}, but another host would start the VM", status.node);
         let remedy = format!(
-            "move the replica there: `landfall vm move {vm} --to {}`; or `landfall point export {vm} DIR --branch {id}`",
+            "run `landfall vm move {vm} --to {}` to move the replica to that host, or export the disks with \
+             `landfall point export {vm} DIR --branch {id}`",
             status.node
         );
         Err(Refusal::new(Class::Refused, codes::OTHER_NODE, message).field("branch").remedy(remedy))

@@ -23,12 +23,19 @@ pub(crate) async fn prepare(
     let refused = |code: &str, message: String| Refusal::new(Class::Refused, code, message).field("force");
     if state.vm(vm).departure.is_some() {
         if force {
-            let message = format!("{} is failed over from this site and runs on none of its hosts", plan.name);
+            let message = format!(
+                "--force does not apply here, because {} was failed over from this site and is not running on \
+                 any of its hosts",
+                plan.name
+            );
             return Err(
                 refused(codes::NOT_HERE, message).remedy("run the command without --force, or at the other site")
             );
         }
-        plan.steps.push("take the VM back, unless the other site has already taken it over".to_owned());
+        plan.steps.push(
+            "cancel the planned failover and keep the VM here, unless the other site has already taken it over"
+                .to_owned(),
+        );
         return Ok(());
     }
     let promotion = state.vm(vm).promotion.ok_or_else(|| no_failover(vm))?;
@@ -36,31 +43,37 @@ pub(crate) async fn prepare(
     let answers = figures(context, promotion.holder, vm).await.is_some();
     plan.node = Some(node.clone());
     if !force {
-        plan.steps.push("stop the VM, keep what it wrote as a branch for a week, and continue replication".to_owned());
+        plan.steps.push(
+            "stop the VM, save what it wrote since the failover as a branch for a week, and resume replication"
+                .to_owned(),
+        );
         if !answers {
             let back_or_gone = without_host(state, vm);
             plan.warnings.push(format!(
-                "{node}, which runs the VM, does not answer, so the failover is cancelled only once that host is back: {back_or_gone}"
+                "the VM's host {node} does not answer, so the failover will not be cancelled until that host is \
+                 back; {back_or_gone}"
             ));
         }
         return Ok(());
     }
     if answers && !is_lost_and_off(context, state, vm).await {
-        let message = format!("{node}, which runs {}, answers", plan.name);
-        return Err(
-            refused(codes::NODE_ANSWERS, message).remedy("run the command without --force: the host then stops the VM")
-        );
+        let message = format!("--force is only for a lost host, but {node}, which runs {}, is reachable", plan.name);
+        return Err(refused(codes::NODE_ANSWERS, message)
+            .remedy("repeat the command without --force, so that the host stops the VM"));
     }
-    plan.steps.push(format!("give up what the VM wrote on {node} since the failover"));
+    plan.steps.push(format!("discard everything that the VM wrote on {node} since the failover"));
     if state.first_own_point(vm).is_some() && state.replicas.get(&vm).is_some_and(|one| one.in_sync.len() > 1) {
-        plan.warnings
-            .push(format!("`landfall site failover --lost-host {node}` keeps what it wrote, and starts it again"));
+        plan.warnings.push(format!(
+            "to restart the VM on another host and keep what it wrote, run `landfall site failover \
+                 --lost-host {node}` instead"
+        ));
     }
     plan.steps
         .push("continue with another copy of the replica; if there is none, get a new one from the primary".to_owned());
     if !answers {
         plan.warnings.push(format!(
-            "{node} must be off and stay off: if the VM still runs there, it runs twice once it is started elsewhere"
+            "make sure that {node} is powered off and stays off; otherwise the VM may end up running on two \
+             hosts at once (split brain)"
         ));
     }
     Ok(())

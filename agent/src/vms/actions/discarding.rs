@@ -30,7 +30,7 @@ pub(crate) async fn prepare(
     let id = named(branch)?;
     plan.node = keepers(context, vm, id).await?.first().map(|host| name(&context.node.state(), *host));
     plan.steps.push(format!(
-        "remove branch {id} with everything that was written in it; there is no other copy of this data"
+        "permanently delete branch {id} (a saved version of the VM's disks); there is no other copy of this data"
     ));
     Ok(())
 }
@@ -50,15 +50,22 @@ pub(crate) async fn discard(context: &AgentContext, vm: VmId, branch: Option<&st
 }
 
 pub(super) fn named(branch: Option<&str>) -> Result<PromotionId, Refusal> {
-    let remedy = "give a branch that `landfall failover status VM` shows, 32 hex digits";
+    let remedy = "specify a branch ID (32 hex digits) from `landfall failover status VM`";
     let text = branch.ok_or_else(|| Refusal::invalid("branch", "", remedy))?;
     text.parse().map_err(|_| Refusal::invalid("branch", text, remedy))
 }
 
 pub(super) fn unknown(id: PromotionId) -> Refusal {
-    Refusal::new(Class::NotFound, codes::NO_BRANCH, format!("no host of this site that answers has branch {id}"))
-        .field("branch")
-        .remedy("`landfall failover status VM` shows the branches; run the command at the site that has the branch")
+    Refusal::new(
+        Class::NotFound,
+        codes::NO_BRANCH,
+        format!("branch {id} was not found on any reachable host of this site"),
+    )
+    .field("branch")
+    .remedy(
+        "list the branches with `landfall failover status VM`, and run the command at the site that has the \
+             branch",
+    )
 }
 
 /// The hosts that keep it. The branch of an old copy can have two.

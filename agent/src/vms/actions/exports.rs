@@ -33,18 +33,20 @@ pub(super) async fn outcome<T: Send + 'static, F: Future<Output = Result<T, Refu
     let (done, outcome) = oneshot::channel();
     let work = work(context.clone());
     context.node.tasks.spawn(async move { drop(done.send(work.await)) });
-    let remedy = format!("`landfall vm exports {vm}` shows the progress, and stops it with --stop");
+    let remedy = format!("run `landfall vm exports {vm}` to see the progress, and add --stop to cancel the copy");
     let outcome = match wait {
         Some(wait) => {
-            let late =
-                |_| timed_out("the disks are being copied", "the copying continues", wait).remedy(remedy.clone());
+            let late = |_| {
+                timed_out("the disks are being copied", "the copy continues in the background", wait)
+                    .remedy(remedy.clone())
+            };
             timeout(wait.duration(), outcome).await.map_err(late)?
         }
         None => outcome.await,
     };
     match outcome {
         Ok(Err(lost)) if lost.class == Class::Unreachable && lost.remedy.is_none() => {
-            Err(lost.remedy(format!("that host may still be copying: {remedy}")))
+            Err(lost.remedy(format!("that host may still be copying the disks; {remedy}")))
         }
         Ok(outcome) => outcome,
         Err(_) => Err(Refusal::new(Class::Unreachable, codes::ENDING, "the agent is stopping")),

@@ -166,14 +166,14 @@ async fn carry_out(
 fn said(action: FailoverAction) -> &'static str {
     match action {
         FailoverAction::Test => "a test failover was started",
-        FailoverAction::StopTest => "the test failover was ended",
+        FailoverAction::StopTest => "the test failover was stopped",
         FailoverAction::Planned => "a planned failover was started",
         FailoverAction::Unplanned => "an unplanned failover was started",
         FailoverAction::Complete => "the failover is final",
         FailoverAction::Cancel => "the failover is being cancelled",
         FailoverAction::Reverse => "the replication is being reversed",
-        FailoverAction::Resolve => "the branch to keep was chosen",
-        FailoverAction::Discard => "a branch was removed",
+        FailoverAction::Resolve => "an operator chose which site's version of the VM to keep",
+        FailoverAction::Discard => "a branch (a saved version of the VM's disks) was deleted",
     }
 }
 
@@ -196,8 +196,8 @@ pub(crate) fn confirm_name(vm: &str, typed: Option<&str>, is_sure: bool) -> Resu
         }
         None if !is_sure => {
             let (vm, code) = (quoted(vm), codes::NOT_CONFIRMED);
-            let remedy = format!("confirm with --name {vm} or --yes; --dry-run shows what would be done");
-            Err(Refusal::new(Class::Refused, code, format!("the command for {vm} is not confirmed"))
+            let remedy = format!("confirm with --name {vm} or --yes, or preview the changes with --dry-run");
+            Err(Refusal::new(Class::Refused, code, format!("the command for {vm} needs confirmation"))
                 .field("name")
                 .remedy(remedy))
         }
@@ -241,7 +241,7 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
     let mut prepared = blank(context, &state, vm, request);
     let choosing = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
     if request.point.is_some() && !choosing {
-        let remedy = "give --point only for a test or an unplanned failover";
+        let remedy = "use --point only for a test failover or an unplanned failover";
         prepared.blockers.push(Refusal::invalid("point", &request.point.unwrap_or_default().to_string(), remedy));
     }
     match request.action {
@@ -273,7 +273,7 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             prepared.blockers.extend(gone.await.err());
         }
         FailoverAction::StopTest => {
-            prepared.plan.steps.push("stop the test's VM, and remove it and its images".to_owned());
+            prepared.plan.steps.push("stop the test VM, and delete it and its images".to_owned());
         }
         FailoverAction::Complete => {
             prepared.plan.steps.push("remove the other recovery points from before the failover".to_owned());
@@ -375,12 +375,14 @@ fn judge(state: &State, replica: &Replica, point: &Point, request: &FailoverRequ
         return;
     }
     if request.skip_verify {
-        let message = "the point is unverified: it has not been read back since it was made";
+        let message = "the recovery point is unverified: it has not been read back since it was created";
         prepared.plan.warnings.push(message.to_owned());
     } else {
         let step = match sound::starts_first(state, request.action) {
-            true => format!("read the point back for up to {START_FIRST_SECONDS} s, and the rest while the VM runs"),
-            false => "read the point back and compare it with its hashes".to_owned(),
+            true => format!(
+                "verify the recovery point for up to {START_FIRST_SECONDS} s, and finish verifying while the VM runs"
+            ),
+            false => "verify the recovery point against its checksums".to_owned(),
         };
         prepared.plan.steps.insert(0, step);
         prepared.to_prove = Some(replica.holder);
@@ -392,26 +394,27 @@ pub(super) fn no_point(points: &[Point], asked: Option<u64>) -> Refusal {
     let listed: Vec<String> = listed.map(|point| point.sequence.to_string()).collect();
     let asked = asked.map_or_else(|| "newest".to_owned(), |point| point.to_string());
     Refusal::not_found("point", &asked).remedy(match listed.is_empty() {
-        true => "wait for the first copy: there is no complete point yet".to_owned(),
-        false => format!("the points are: {}", listed.join(", ")),
+        true => "wait for the initial replication to finish; there is no recovery point yet".to_owned(),
+        false => format!("choose one of these recovery points: {}", listed.join(", ")),
     })
 }
 
 fn describe(replica: &Replica, action: FailoverAction, plan: &mut FailoverPlan) {
     let raw = replica.vm.launch.images.iter().any(|image| image.raw);
     plan.steps.push(match raw {
-        true => "copy the point's disks into raw images, checked against their hashes".to_owned(),
-        false => "make an overlay over each of the point's disks".to_owned(),
+        true => "copy the recovery point's disks to raw images and verify their checksums".to_owned(),
+        false => "create an overlay on each disk of the recovery point".to_owned(),
     });
     if action == FailoverAction::Test {
-        plan.steps.push(format!("start it as '{} - Test', with its network adapters disconnected", replica.vm.name));
+        plan.steps
+            .push(format!("start the VM as '{} - Test', with its network adapters disconnected", replica.vm.name));
         plan.warnings.push("replication continues during the test".to_owned());
     } else {
-        plan.steps.push(format!("refuse replication from {} from then on", replica.primary));
+        plan.steps.push(format!("stop accepting replication of the VM from {}", replica.primary));
         plan.steps.push("start the VM on the host of its replica".to_owned());
     }
     if replica.vm.launch.command.is_empty() {
-        let message = "the VM has no start command: its images are made, and you must start it yourself";
+        let message = "the VM has no start command, so Landfall only creates its images; start the VM yourself";
         plan.warnings.push(message.to_owned());
     }
     plan.warnings.extend(naming::note(&replica.vm.launch));
@@ -426,17 +429,21 @@ fn at_rest(state: &State, replica: &Replica, action: FailoverAction) -> Option<R
         return refuse(
             codes::FAILED_OVER,
             format!("{name} is already failed over"),
-            "`landfall failover status VM` shows its failover; to start it from another point, run `landfall \
+            "check the failover with `landfall failover status VM`; to use another recovery point, run `landfall \
              failover cancel VM` first",
         );
     }
     if action == FailoverAction::Test && state.vm(vm).test.is_some() {
-        let remedy = "end it first: `landfall failover test VM --stop`";
+        let remedy = "run `landfall failover test VM --stop` to stop that test first";
         return refuse(codes::TEST_RUNNING, format!("a test failover of {name} is already running"), remedy);
     }
     if !replica.acknowledged {
-        let why = format!("the replica of {name} has no complete point yet");
-        return refuse(codes::NO_POINT, why, "wait for the first copy: `landfall vm show VM` shows how far it is");
+        let why = format!("the replica of {name} has no recovery point yet");
+        return refuse(
+            codes::NO_POINT,
+            why,
+            "wait for the initial replication to finish; run `landfall vm show VM` to see the progress",
+        );
     }
     if replica.seeding.is_some() || replica.handover.is_some() {
         let why = format!("the replica of {name} is being moved or copied again");

@@ -31,7 +31,7 @@ pub async fn show(node: &Node, vm: &VmSelector) -> Result<NetworkStatus, Refusal
 pub async fn set(node: &Node, vm: &VmSelector, request: NetworkSet) -> Result<NetworkStatus, Refusal> {
     let NetworkSet { adapter, addresses, gateways, dns } = request;
     let addresses = Addresses { addresses, gateways, dns };
-    let message = format!("adapter {} gets failover addresses", quoted(&adapter));
+    let message = format!("failover addresses were set for adapter {}", quoted(&adapter));
     change(node, vm, message, |state, vm| {
         let adapter = meant(state, vm, adapter);
         NetworkChange::Set { vm, adapter, addresses }
@@ -43,7 +43,7 @@ pub async fn set(node: &Node, vm: &VmSelector, request: NetworkSet) -> Result<Ne
 pub async fn clear(node: &Node, vm: &VmSelector, request: NetworkClear) -> Result<NetworkStatus, Refusal> {
     let NetworkClear { adapter, families } = request;
     let families = if families.is_empty() { Family::BOTH.to_vec() } else { families };
-    let message = format!("failover addresses of adapter {} are cleared", quoted(&adapter));
+    let message = format!("failover addresses were cleared for adapter {}", quoted(&adapter));
     change(node, vm, message, |state, vm| {
         let adapter = meant(state, vm, adapter);
         NetworkChange::Clear { vm, adapter, families }
@@ -91,7 +91,7 @@ fn status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
             let message = format!("VM {vm} is not replicated, so it has no failover addresses");
             return Err(Refusal::new(Class::Refused, codes::NOT_REPLICATED, message)
                 .field("vm")
-                .remedy("enable its replication first: `landfall vm enable`, at the primary's site"));
+                .remedy("run `landfall vm enable` at the primary site to enable replication first"));
         }
     };
     let mut adapters = spec.adapters.clone();
@@ -120,7 +120,11 @@ fn status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
     });
     let left = plans.iter().flat_map(|plan| {
         plan.left_static().map(|family| {
-            format!("adapter {} has a static {family} address, but none for a failover", quoted(&plan.adapter.name))
+            format!(
+                "adapter {} has a static {family} address, but none for a failover; set one with `landfall \
+                 network set`",
+                quoted(&plan.adapter.name)
+            )
         })
     });
     let warnings = gone.chain(left).collect();
@@ -134,14 +138,17 @@ fn preview(planned: &Planned, role: VmRole, peer: &Fqdn) -> FamilyPreview {
         Origin::Rule((from, to)) => (AddressSource::Rule, format!("a rule maps {from} of {peer} to {to}")),
         Origin::Home if role == VmRole::Primary => {
             let message =
-                format!("the addresses that it has here when it leaves, unless a rule for {peer} changes them");
+                format!("the addresses that the VM has here when it fails over, unless a rule for {peer} changes them");
             (AddressSource::Home, message)
         }
-        Origin::Home => (AddressSource::Home, "the addresses that it had here at home before the failover".to_owned()),
+        Origin::Home => {
+            (AddressSource::Home, "the addresses that the VM had at this site before the failover".to_owned())
+        }
         Origin::Primary => (AddressSource::Primary, "taken from the primary; this site has no override".to_owned()),
         Origin::Unknown if role == VmRole::Primary => {
-            let message =
-                format!("the addresses that it has at {peer} when it returns, changed by the rules for {peer}");
+            let message = format!(
+                "the addresses that the VM has at {peer} when it fails back, translated by the rules for {peer}"
+            );
             (AddressSource::Unknown, message)
         }
         Origin::Unknown => {
@@ -178,7 +185,8 @@ pub fn steps_and_warnings(state: &State, replica: &Replica) -> (Vec<String>, Vec
         }
     }
     warnings.extend(
-        cannot_readdress(state, replica).map(|(why, _)| format!("{why}: only cloud-init can set its addresses")),
+        cannot_readdress(state, replica)
+            .map(|(why, _)| format!("{why}, so only cloud-init can set the guest's addresses")),
     );
     warnings.extend(passed_over(state, replica));
     (steps, warnings)
@@ -192,9 +200,9 @@ pub fn way_home(state: &State, vm: VmId) -> Option<String> {
     let given: Vec<String> = given.map(|adapter| quoted(&adapter.name)).collect();
     (!given.is_empty()).then(|| {
         format!(
-            "adapter {} has an address of this site. At {} it gets the address that `landfall network set` has set \
-             there, or else its former one; if Landfall knows neither, the guest's own cloud-init disk or DHCP \
-             decides",
+            "adapter {} has an address of this site. At {} it gets the address configured at that site with \
+             `landfall network set`, or else its previous address. If Landfall knows neither, the guest's own \
+             cloud-init disk or DHCP assigns one",
             given.join(", "),
             primary.to
         )
@@ -227,10 +235,11 @@ pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMa
         (Some(peer), _) => peer,
         (None, [only]) => (*only).clone(),
         (None, peers) => {
-            let message = format!("this site has {} peers, and the command names none", peers.len());
+            let message =
+                format!("this site is paired with {} sites, and the command does not specify one", peers.len());
             return Err(Refusal::new(Class::Usage, codes::NO_PEER, message)
                 .field("peer")
-                .remedy("name one with --peer CAP; `landfall peer list` shows them"));
+                .remedy("add --peer CAP with a site from `landfall peer list`"));
         }
     };
     let rule = NetworkRule { peer, from, to };
@@ -242,7 +251,7 @@ pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMa
         Command::Site(Form, Box::new(SiteChange::AddRule(Form, rule.clone(), servers)))
     };
     node.proposer.commit(command).await?;
-    let message = format!("a rule maps {from} of {} to {to}", rule.peer);
+    let message = format!("added a rule that maps subnet {from} of {} to {to}", rule.peer);
     node.events.record(Happening::info("network_changed", message).node(&node.name));
     Ok(NetworkMapStatus { rule, gateways, dns })
 }
@@ -253,14 +262,14 @@ pub async fn map_remove(node: &Node, request: NetworkMapRemove) -> Result<Networ
     let rules = map_list(node);
     let mut named =
         rules.into_iter().filter(|rule| rule.from == from && peer.as_ref().is_none_or(|cap| *cap == rule.peer));
-    let remedy = "`landfall network map list` shows the rules; give FROM exactly as it is listed";
+    let remedy = "run `landfall network map list` to see the rules, and specify FROM exactly as it is listed";
     let rule =
         named.next().ok_or_else(|| Refusal::not_found("rule", &from.to_string()).field("from").remedy(remedy))?;
     if named.next().is_some() {
-        let message = format!("several peers have a rule for {from}");
+        let message = format!("more than one paired site has a rule for {from}");
         return Err(Refusal::new(Class::Usage, codes::NO_PEER, message)
             .field("peer")
-            .remedy("name one with --peer CAP"));
+            .remedy("specify the site with --peer CAP"));
     }
     let change = NetworkChange::RemoveRule { peer: rule.peer.clone(), from };
     node.proposer.commit(Command::Network(Box::new(change))).await?;

@@ -78,6 +78,7 @@ fn with_remedy(blocker: Refusal, vm: VmId, to: &Fqdn) -> Refusal {
         return blocker;
     }
     blocker.remedy(format!(
-        "stop its old copy with `landfall failover resolve {vm} --keep there --wait` at {to}, then repeat this command"
+        "stop the VM's old copy with `landfall failover resolve {vm} --keep there --wait` at {to}, then repeat \
+         this command"
     ))
 }

@@ -28,7 +28,7 @@ pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
     let id = replicated(context, vm).await?;
     let node = &context.node;
     node.proposer.commit(Command::Resume(id)).await?;
-    record_event(context, id, "replication_resumed", "is resumed on this side");
+    record_event(context, id, "replication_resumed", "had its replication resumed at this site");
     peers::announce_resumed(node, id);
     show(context, &id.into()).await
 }
@@ -37,7 +37,7 @@ pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
 pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let id = sending_now(context, vm).await?.vm.id;
     context.node.proposer.commit(Command::Resync(id)).await?;
-    record_event(context, id, "resync_asked", "will be compared with its replica");
+    record_event(context, id, "resync_asked", "will be resynced with its replica");
     show(context, &id.into()).await
 }
 
@@ -47,21 +47,21 @@ pub async fn reset_statistics(context: &AgentContext, vm: &VmSelector) -> Result
     let id = sending.vm.id;
     let (node, state) = (&context.node, context.node.state());
     let sender = sending.sender.ok_or_else(|| {
-        Refusal::new(Class::Failed, codes::NO_SENDER, "no host of this site sends the VM now")
+        Refusal::new(Class::Failed, codes::NO_SENDER, "no host of this site is currently replicating the VM")
             .field("vm")
-            .remedy(format!("`landfall vm show {vm}` shows why"))
+            .remedy(format!("run `landfall vm show {vm}` to see why"))
     })?;
     if sender == node.me {
         context.senders.reset_statistics(id)?;
     } else {
         let target = control_target(&state, sender).ok_or_else(|| Refusal::not_found("node", &sender.to_string()))?;
         question::reset_statistics(id).ask(&node.calls, &target, SENDER_DEADLINE).await.map_err(|error| {
-            let message = format!("{}, which sends it, does not answer: {error}", name(&state, sender));
+            let message = format!("{}, which replicates the VM, does not answer: {error}", name(&state, sender));
             Refusal::new(Class::Unreachable, codes::SENDER_UNREACHABLE, message)
-                .remedy("`landfall node list` shows its state")
+                .remedy("check the host with `landfall node list`")
         })??;
     }
-    record_event(context, id, "statistics_reset", "has new statistics, which start at zero");
+    record_event(context, id, "statistics_reset", "had its replication statistics reset");
     show(context, &id.into()).await
 }
 
@@ -80,7 +80,7 @@ pub(crate) async fn replicated(context: &AgentContext, vm: &VmSelector) -> Resul
     }
     Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
         .field("vm")
-        .remedy("enable its replication first: `landfall vm enable VM --to CAP`"))
+        .remedy("run `landfall vm enable VM --to CAP` to enable replication first"))
 }
 
 /// How this site sends the VM, which may be failed over to it.
@@ -90,9 +90,9 @@ pub(crate) async fn sending(context: &AgentContext, vm: &VmSelector) -> Result<P
     refuse_without_record(context, id)?;
     state.sending(id).ok_or_else(|| {
         let site = state.vm(id).peer().map(ToString::to_string).unwrap_or_default();
-        Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, format!("{vm} is a replica here"))
+        Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, format!("this site has only a replica of {vm}"))
             .field("vm")
-            .remedy(format!("run the command at the primary's site, {site}"))
+            .remedy(format!("run the command at the primary site, {site}"))
     })
 }
 
@@ -105,16 +105,16 @@ async fn sending_now(context: &AgentContext, vm: &VmSelector) -> Result<Primary,
         return Err(Refusal::new(
             Class::Refused,
             codes::NO_SENDER,
-            format!("no host has sent {vm} since `cluster recover`"),
+            format!("replication of {vm} has not resumed since `cluster recover`"),
         )
         .field("vm")
-        .remedy(format!("`landfall failover status {vm}` names the next step")));
+        .remedy(format!("run `landfall failover status {vm}` to see the next step")));
     }
     if record.is_released() || record.rival.is_some() {
         return Err(Refusal::new(
             Class::Refused,
             codes::NO_SENDER,
-            format!("{vm} is failed over, so this site does not send it"),
+            format!("{vm} is failed over to the other site, so this site is not replicating it"),
         )
         .field("vm")
         .remedy(format!("run the command at {}", sending.to)));

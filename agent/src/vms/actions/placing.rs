@@ -74,9 +74,9 @@ pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqd
             RecoveryPoints::try_from(points.iter().filter(is_older).take(RECOVERY_POINTS_MAX.into()).count() as u64)
         }
         Err(why) if leaves_open(&why) => {
-            let message = format!("{to} cannot say which recovery points it has of the VM: {}", why.message);
+            let message = format!("could not list the VM's existing recovery points at {to}: {}", why.message);
             Err(Refusal::new(why.class, codes::PEER_UNREACHABLE, message)
-                .remedy("repeat the command, or add `--recovery-points 24` to `vm enable`, which keeps them all"))
+                .remedy("repeat the command, or add `--recovery-points 24` to `vm enable` to keep all existing points"))
         }
         // It has no such replica, or refuses this site, which the placement reports.
         _ => Ok(RecoveryPoints::default()),
@@ -107,9 +107,10 @@ pub(crate) async fn place(
         let Some(at) = located(context, request, vm).await else { return Err(silent) };
         if Instant::now() >= gives_up_at {
             let (to, host) = (&request.to, at.node);
-            let message = format!("{to} answers, but the VM service of {host} has not registered the replica in time");
+            let message =
+                format!("{to} is reachable, but the VM service on {host} did not register the replica in time");
             return Err(Refusal { message, ..silent }
-                .remedy("`landfall node list` there shows the state of that service; then try again"));
+                .remedy("check the VM service with `landfall node list` at that site, then try again"));
         }
     }
 }

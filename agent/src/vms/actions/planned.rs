@@ -30,8 +30,8 @@ const NOTES_DEADLINE: Duration = Duration::from_secs(10);
 pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers: &mut Vec<Refusal>) {
     let Some(primary) = state.primaries.get(&vm) else {
         let refusal =
-            Refusal::new(Class::NotFound, codes::NO_PRIMARY, format!("VM {vm} is not a primary of this site"));
-        let remedy = "run the command at the primary's site";
+            Refusal::new(Class::NotFound, codes::NO_PRIMARY, format!("this site is not the primary site of VM {vm}"));
+        let remedy = "run the command at the primary site";
         return blockers.push(refusal.field("vm").remedy(remedy));
     };
     plan.node = primary.sender.map(|member| name(state, member));
@@ -39,28 +39,29 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
     plan.command = Starter::of(&primary.vm.launch.command).shown();
     plan.warnings.extend(naming::note(&primary.vm.launch));
     plan.steps = vec![
-        "stop the VM and prevent its start".to_owned(),
-        "send its last changes and wait until they are acknowledged".to_owned(),
+        "stop the VM and block it from starting at this site".to_owned(),
+        "send the VM's last changes and wait until they are acknowledged".to_owned(),
         "record that this site hands the VM over".to_owned(),
         format!("{} takes the VM over, and starts it", primary.to),
     ];
     if state.vm(vm).departure.is_some() {
-        let message = format!("{} already has a planned failover", primary.vm.name);
+        let message = format!("a planned failover of {} was already started", primary.vm.name);
         let refusal = Refusal::new(Class::Refused, codes::FAILING_OVER, message).field("vm");
-        blockers.push(refusal.remedy("`landfall failover status VM` shows how far it is"));
+        blockers.push(refusal.remedy("run `landfall failover status VM` to see the progress"));
     }
     if !state.vm(vm).is_sent() {
         let message = format!("{} is not being replicated now", primary.vm.name);
         let refusal = Refusal::new(Class::Refused, codes::NOT_REPLICATING, message).field("vm");
-        blockers.push(refusal.remedy("`landfall vm show VM` shows the reasons"));
+        blockers.push(refusal.remedy("run `landfall vm show VM` to see the reason"));
     }
     blockers.extend(paused(primary));
     if let Some(rival) = state.vm(vm).rival {
-        let message = format!("{} runs its own version of {}", rival.from, primary.vm.name);
+        let message = format!("{} is running its own version of {} (split brain)", rival.from, primary.vm.name);
         let refusal = Refusal::new(Class::Refused, codes::BRANCHED, message).field("vm");
-        blockers.push(
-            refusal.remedy("decide which one is kept: `landfall failover resolve VM --keep here` or `--keep there`"),
-        );
+        blockers
+            .push(refusal.remedy(
+                "choose the version to keep with `landfall failover resolve VM --keep here` or `--keep there`",
+            ));
     }
 }
 
@@ -77,7 +78,7 @@ pub(crate) async fn prepare_there(
     if let Some(sender) = primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) != Some(&true)) {
         let remedy = if_down(context, vm).await.unwrap_or_default();
         plan.warnings.push(format!(
-            "{} has the VM and does not answer: the failover waits for that host; {remedy}",
+            "the VM's host {} does not answer, so the failover will wait for that host; {remedy}",
             name(state, sender)
         ));
     }
@@ -93,9 +94,9 @@ pub(crate) async fn prepare_there(
         Some(fault) if [codes::TWO_DEFINITIONS, codes::OLDER_DISKS].contains(&fault.code.as_str()) => {
             blockers.push(fault)
         }
-        Some(fault) => {
-            plan.warnings.push(format!("the VM is stopped only once its replication works again: {}", fault.message))
-        }
+        Some(fault) => plan
+            .warnings
+            .push(format!("the failover will not stop the VM until its replication works again: {}", fault.message)),
         None => {}
     }
     plan.warnings.extend(silence);

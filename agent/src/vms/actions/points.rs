@@ -35,9 +35,8 @@ pub async fn list(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointSt
     match &holder.fault {
         // With a fault, an empty list would mislead: the points exist, or existed.
         Some(fault) if holder.points.is_empty() => {
-            Err(Refusal::new(Class::Failed, codes::REPLICA_UNUSABLE, fault.clone()).remedy(
-                "correct the fault on the host that receives the replica; `landfall vm locate VM` shows this host",
-            ))
+            Err(Refusal::new(Class::Failed, codes::REPLICA_UNUSABLE, fault.clone())
+                .remedy("fix the problem on the replica host; run `landfall vm locate VM` to find that host"))
         }
         _ => Ok(who_has(context, member, id, holder.points).await),
     }
@@ -165,10 +164,9 @@ async fn export_at(
     request: &PointExport,
 ) -> Result<PointExported, Refusal> {
     let node = &context.node;
-    let folder =
-        request.dir.to_str().map(str::to_owned).ok_or_else(|| {
-            Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a folder whose path is UTF-8")
-        })?;
+    let folder = request.dir.to_str().map(str::to_owned).ok_or_else(|| {
+        Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a directory whose path is valid UTF-8")
+    })?;
     let sequence = point.sequence;
     let write = |context: AgentContext| async move {
         if member == context.node.me {

@@ -59,18 +59,22 @@ pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Re
                 if_down(context, id).await.filter(|_| on).map(|step| format!("; {step}")).unwrap_or_default();
             refused(codes::VM_IS_REPLICA, "is a replica at this site", format!("run the command at {site}{otherwise}"))
         }
-        [] if state.vm(id).is_failed_over() => {
-            refused(codes::NO_NODE, "is on no host that answers", if_down(context, id).await.unwrap_or_default())
-        }
-        [] => {
-            refused(codes::NO_NODE, "is on no host that answers", "`landfall node list` shows which is down".to_owned())
-        }
+        [] if state.vm(id).is_failed_over() => refused(
+            codes::NO_NODE,
+            "was not found on any reachable host",
+            if_down(context, id).await.unwrap_or_default(),
+        ),
+        [] => refused(
+            codes::NO_NODE,
+            "was not found on any reachable host",
+            "run `landfall node list` to see which host is down".to_owned(),
+        ),
         several => {
             let nodes: Vec<&str> = several.iter().map(|(member, _)| member.node.as_str()).collect();
             refused(
                 codes::ON_SEVERAL_NODES,
-                &format!("is on {}", nodes.join(" and ")),
-                "remove it from all but one of them".to_owned(),
+                &format!("exists on more than one host: {}", nodes.join(" and ")),
+                "remove the VM's definition from all but one of these hosts".to_owned(),
             )
         }
     }
@@ -83,7 +87,8 @@ async fn record_purpose(node: &Node, done: &VmPower) {
         && is_off
     {
         let message = format!(
-            "{} is off, but starts again with its host: {}; repeat `landfall vm stop` later",
+            "{} was stopped, but will start again when its host reboots ({}); repeat `landfall vm stop` later to \
+             keep it off",
             done.name, refusal.message
         );
         node.events.record(Happening::warning("vm_power", message).vm(done.uuid).node(&done.node));

@@ -43,10 +43,10 @@ async fn verify_copies(
         return Err(Refusal::new(
             Class::Unreachable,
             codes::POINT_UNREACHABLE,
-            "the point is on a host that does not answer",
+            "the recovery point is on a host that does not answer",
         )
         .field("point")
-        .remedy("`landfall point list VM` shows the hosts that have it"));
+        .remedy("run `landfall point list VM` to see which host stores the point, and bring that host back online"));
     }
     let state = context.node.state();
     let members = state.replicas.get(&id).map(|replica| replica.in_sync.clone()).unwrap_or_default();
@@ -88,15 +88,15 @@ fn is_read(figures: &ProofFigures) -> bool {
 /// Refuses a point that is still being read when `wait` is over.
 fn refuse_unread(figures: &ProofFigures, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
     let Some(wait) = wait.filter(|_| !is_read(figures)) else { return Ok(()) };
-    let missing = format!("{} of {} bytes are read", figures.read_bytes, figures.bytes);
-    Err(timed_out("the point is being read back", &missing, wait))
+    let missing = format!("{} of {} bytes have been read", figures.read_bytes, figures.bytes);
+    Err(timed_out("the recovery point is being read back for verification", &missing, wait))
 }
 
 fn refuse_damage(node: &NodeName, figures: &ProofFigures) -> Result<(), Refusal> {
     let Some(damage) = &figures.damage else { return Ok(()) };
-    let message = format!("point {} is damaged at {node}: {damage}", figures.point);
-    let remedy = "damage is repaired automatically from another copy; a damaged newest point is also compared with its \
-        primary automatically, or immediately with `landfall vm resync VM` at the primary's site";
+    let message = format!("recovery point {} is damaged on {node}: {damage}", figures.point);
+    let remedy = "Landfall repairs the damage automatically from another copy, and resyncs the newest point from the \
+         primary. To resync now, run `landfall vm resync VM` at the primary site";
     Err(Refusal::new(Class::Failed, codes::DAMAGED, message).field("point").remedy(remedy))
 }
 
@@ -183,8 +183,8 @@ pub(crate) async fn before_failover(
     let figures = prove(context, vm, member, point.sequence, Some(wait)).await?;
     refuse_unread(&figures, Some(wait)).map_err(|refusal| {
         refusal.remedy(
-            "verification continues automatically: repeat the command later, or start immediately with \
-             --skip-verify",
+            "verification continues in the background; repeat the command later, or add --skip-verify to start \
+             the VM now",
         )
     })?;
     figures.damage.map_or(Ok(()), |damage| Err(damaged(point, &damage)))
@@ -192,9 +192,9 @@ pub(crate) async fn before_failover(
 
 /// The refusal to fail over to a damaged point.
 pub(crate) fn damaged(point: &Point, damage: &str) -> Refusal {
-    let message = format!("point {} is damaged: {damage}", point.sequence);
+    let message = format!("recovery point {} is damaged: {damage}", point.sequence);
     Refusal::new(Class::Refused, codes::DAMAGED, message).field("point").remedy(
-        "choose another point (`landfall point list VM`), or start the VM with this damage: `landfall \
-         failover unplanned VM --force`",
+        "choose another point from `landfall point list VM`, or run `landfall failover unplanned VM --force` to \
+         start the VM despite the damage",
     )
 }

@@ -66,10 +66,11 @@ async fn answering(node: &Node, cap: &Fqdn, hosts: &[Member], port: Alpn) -> Opt
 fn closed(from: &str, to: &Fqdn, hosts: &[Member]) -> Refusal {
     let ports: Vec<String> = hosts.iter().map(|member| format!("{} ({})", member.data, member.node)).collect();
     let ports = ports.join(", ");
-    let message = format!("{to} answers, but {from} does not reach its data port at {ports}: nothing could be sent");
+    let message =
+        format!("{to} answers, but {from} cannot reach its data port at {ports}, so replication cannot start");
     Refusal::new(Class::Unreachable, codes::DATA_PORT_CLOSED, message).field("to").remedy(format!(
-        "allow UDP from {from} to {ports} through the firewalls of both sites, then repeat the command; `landfall \
-         doctor` tests every connection between the hosts"
+        "allow UDP from {from} to {ports} through the firewalls of both sites, then repeat the command; run \
+         `landfall doctor` to test all connections"
     ))
 }
 

@@ -53,7 +53,7 @@ pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocatio
         (None, None) => {
             return Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
                 .field("vm")
-                .remedy("enable its replication first: `landfall vm enable VM --to CAP`"));
+                .remedy("run `landfall vm enable VM --to CAP` to enable replication first"));
         }
     };
     Ok(VmLocation { uuid: id, node: at.node, address: at.data, epoch: at.epoch })
@@ -75,16 +75,16 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
         )
         .field("vm")
         .remedy(
-            "to change its options, run `landfall vm set`; to replicate it elsewhere, run `landfall vm disable` \
-             first, which also ends its recovery points there",
+            "to change the options, run `landfall vm set`; to replicate to another site, first run `landfall vm \
+             disable`, which also deletes the VM's recovery points at the current replica site",
         ));
     }
     if let Some(replica) = state.replicas.get(&id).filter(|replica| replica.primary == request.to) {
         let remedy = match state.vm(id).is_failed_over() {
-            true => format!("`landfall failover status {vm}` names the step that protects it again"),
-            false => "no action is needed: this site keeps its replica".to_owned(),
+            true => format!("run `landfall failover status {vm}` to see how to protect the VM again"),
+            false => "no action is needed; this site stores the VM's replica".to_owned(),
         };
-        let message = format!("{vm} is replicated from {} to this site", replica.primary);
+        let message = format!("{vm} is already replicated from {} to this site", replica.primary);
         return Err(Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, message).field("vm").remedy(remedy));
     }
     let (host, local) = measured(node, vm, id, &request).await?;
@@ -97,8 +97,8 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
         )
         .field("to")
         .remedy(format!(
-            "pair the sites first: `landfall peer invite` there, then `landfall peer accept CODE` here; paired \
-             with this site: {}",
+            "to pair with that site, run `landfall peer invite` there, then `landfall peer accept CODE` here; \
+             currently paired: {}",
             if known.is_empty() { "none".to_owned() } else { known.join(", ") }
         )));
     }
@@ -151,7 +151,7 @@ pub(crate) async fn begin(
         formats,
     };
     node.proposer.commit(command).await?;
-    let message = format!("{} replicates to {}, where {} receives it", local.vm.name, request.to, placed.node);
+    let message = format!("{} now replicates to {} (replica host {})", local.vm.name, request.to, placed.node);
     node.events.record(Happening::info("replication_enabled", message).vm(id).node(&placed.node));
     Ok(placed)
 }
@@ -162,9 +162,10 @@ fn not_as_before(former: &FormerOptions, request: &VmEnable) -> Option<String> {
         .then(|| format!("--recovery-points {}", former.recovery_points));
     let disks = former.excluded.iter().filter(|disk| !request.exclude.contains(disk));
     let options: Vec<String> = points.into_iter().chain(disks.map(|disk| format!("--exclude {disk}"))).collect();
-    let remedy = "`landfall vm set` changes the number of points; to exclude a disk, run `landfall vm disable` first";
+    let remedy = "run `landfall vm set` to change the number of recovery points; to exclude a disk, run `landfall vm \
+         disable` first";
     (!options.is_empty()).then(|| {
-        format!("its earlier replication had {}, which this command does not repeat; {remedy}", options.join(" "))
+        format!("the VM was previously replicated with {}, which this command omitted; {remedy}", options.join(" "))
     })
 }
 
@@ -178,15 +179,23 @@ pub(crate) async fn measured(
 ) -> Result<(NodeName, LocalVm), Refusal> {
     if request.untracked && request.frequency_seconds != Frequency::QuarterHour {
         let seconds = u32::from(request.frequency_seconds).to_string();
-        return Err(Refusal::invalid("frequency", &seconds, "use 900 with --untracked: each cycle reads whole disks"));
+        return Err(Refusal::invalid(
+            "frequency",
+            &seconds,
+            "use 900 with --untracked, because each replication cycle reads the disks in full",
+        ));
     }
     let fault_of = if request.untracked { fault_beside_untracked } else { fault_without };
     let deadline = Instant::now() + MEASURE_WAIT;
     loop {
         let mut census = census(node).await;
         let (host, report) = census.local.remove(&id).ok_or_else(|| {
-            Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("no live host of this site has the VM {vm}"))
-                .field("vm")
+            Refusal::new(
+                Class::NotFound,
+                codes::NOT_FOUND,
+                format!("VM {vm} was not found on any reachable host of this site"),
+            )
+            .field("vm")
         })?;
         let fault =
             fault_beside_encrypted(report.fault.clone(), &request.exclude, request.decrypted.then_some(&report.vm));
@@ -244,8 +253,12 @@ async fn first_point(context: &AgentContext, vm: VmId, asked_at: Instant, wait: 
                 .map(|reason| &reason.message)
                 .or(status.health_reasons.first())
                 .cloned()
-                .unwrap_or_else(|| "the first copy is running".to_owned());
-            return Err(timed_out("replication is enabled", &format!("no point is acknowledged yet: {why}"), wait));
+                .unwrap_or_else(|| "the initial replication is running".to_owned());
+            return Err(timed_out(
+                "replication is enabled",
+                &format!("the VM has no recovery point yet ({why})"),
+                wait,
+            ));
         }
         sleep(CHECK_INTERVAL).await;
     }
@@ -265,9 +278,9 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
         if let (PeerNotice::Again | PeerNotice::Kept, Err(refusal)) = (notice, answer) {
             let waits = node.state().farewells.contains(&(id, primary.to.clone()));
             ends_by_itself = notice == PeerNotice::Again && waits;
-            let then = if ends_by_itself { "; it is notified as soon as it answers" } else { "" };
+            let then = if ends_by_itself { "; that site will be notified as soon as it is reachable" } else { "" };
             let message = format!(
-                "the replication of {named} is disabled here, but {} keeps its replica: {refusal}{then}",
+                "replication of {named} was disabled at this site, but {} still has the replica: {refusal}{then}",
                 primary.to
             );
             node.events.record(Happening::warning(codes::REPLICA_LEFT, message).vm(id));
@@ -295,9 +308,10 @@ fn refuse_target_of_restore(node: &Node, vm: VmId) -> Result<(), Refusal> {
     let state = node.state();
     let target = state.site.labels_of(vm, node.outside.clock.wall()).find(|label| label.text == Label::IN_PLACE);
     let Some(point) = target.map(|label| label.point.sequence) else { return Ok(()) };
-    let message = format!("a restore in place at its own site may still need point {point} of VM {vm}");
+    let message = format!("an in-place restore at the primary site may still need recovery point {point} of VM {vm}");
     Err(Refusal::new(Class::Refused, codes::SITE_RUN, message).field("vm").remedy(format!(
-        "once `landfall site status` there shows its end, disable the VM there, or first run `landfall point remove {vm} --point {point}`"
+        "wait until `landfall site status` at the primary site shows that the restore has finished; then disable \
+         replication at that site, or first run `landfall point remove {vm} --point {point}` here"
     )))
 }
 
@@ -310,19 +324,22 @@ pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) 
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm}"))
             .field("vm")
             .remedy(match state.vm(id).peer() {
-                Some(site) => format!("run the command at the replica's site, {site}"),
-                None => "enable its replication first: `landfall vm enable VM --to CAP`".to_owned(),
+                Some(site) => format!("run the command at the replica site, {site}"),
+                None => "run `landfall vm enable VM --to CAP` to enable replication first".to_owned(),
             })
     })?;
     let target = state.members.values().find(|member| member.node == request.to).ok_or_else(|| {
         let known: BTreeSet<&str> = state.members.values().map(|member| member.node.as_str()).collect();
         Refusal::not_found("node", request.to.as_str())
             .field("to")
-            .remedy(format!("the members are {}", known.into_iter().collect::<Vec<_>>().join(", ")))
+            .remedy(format!("choose one of this site's hosts: {}", known.into_iter().collect::<Vec<_>>().join(", ")))
     })?;
     if replica.receiver() != target.id && state.makes_own_points(id) {
-        let message = format!("{} is failed over, and runs from its replica", replica.vm.name);
-        let remedy = "add --restart: the VM then shuts down, and starts on that host without loss";
+        let message = format!(
+            "{} is failed over and is running from its replica, so moving it requires a restart",
+            replica.vm.name
+        );
+        let remedy = "add --restart to shut the VM down and start it on the new host without data loss";
         return Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("vm").remedy(remedy));
     }
     if replica.receiver() != target.id {
@@ -332,17 +349,20 @@ pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) 
         copied_once(node, replica, request.wait_seconds).await?;
         let has_it = replica.in_sync.contains(&target.id);
         if has_it && sight::live(node).get(&target.id) != Some(&true) {
-            let message = format!("{} has the replica and does not answer", target.node);
+            let message = format!("{} has a copy of the replica, but does not answer", target.node);
             return Err(Refusal::new(Class::Unreachable, codes::NODE_UNREACHABLE, message)
                 .field("to")
-                .remedy("choose a host that is up; `landfall node list` shows them"));
+                .remedy("choose a host that `landfall node list` shows as up"));
         }
         let command = Command::Handover { vm: id, epoch: replica.epoch, to: Some(target.id) };
         if let (Outcome::Epoch(epoch), _) = node.proposer.commit(command).await?
             && epoch != replica.epoch
         {
             // It holds the replica by that very commit: nothing is copied.
-            let message = format!("{} has every point of {} and is its holder now", target.node, replica.vm.name);
+            let message = format!(
+                "{} is now the replica host of {}; it already had every recovery point",
+                target.node, replica.vm.name
+            );
             let event = Happening::info("replica_moved", message).vm(id).node(&target.node);
             node.events.record(event.with("bytes", &0).with("epoch", &epoch));
             node.tasks.spawn(peers::announce_holder(node.clone(), id, epoch));
@@ -363,18 +383,21 @@ async fn copied_once(node: &Node, replica: &Replica, wait: Option<WaitSeconds>) 
         return Ok(());
     }
     let Some(wait) = wait else {
-        let message = format!("{} has no recovery point yet: its first copy is running", replica.vm.name);
+        let message =
+            format!("{} has no recovery point yet because its initial replication is running", replica.vm.name);
         return Err(Refusal::new(Class::Refused, codes::NO_POINT_YET, message)
             .field("vm")
-            .remedy("give --wait: the replica is then moved once its first point is complete"));
+            .remedy("add --wait to move the replica once the initial replication is complete"));
     };
     let vm = replica.vm.id;
     let mut state = node.consensus.watch_state();
     let copied = state.wait_for(|state| state.replicas.get(&vm).is_none_or(|replica| replica.acknowledged));
     match timeout(wait.duration(), copied).await {
         Ok(_) => Ok(()),
-        Err(_) => Err(timed_out("nothing was moved", "the first copy is not complete", wait)
-            .remedy("`landfall vm show VM` shows how far it is; repeat the command afterwards")),
+        Err(_) => Err(timed_out("nothing was moved", "the initial replication is not complete", wait).remedy(
+            "run `landfall vm show VM` to see the progress, and repeat the command once the VM has a \
+                 recovery point",
+        )),
     }
 }
 
@@ -388,9 +411,9 @@ async fn handed_over(node: &Node, vm: VmId, to: MemberId, wait: WaitSeconds) -> 
         Ok(_) => Err(Refusal::new(
             Class::Failed,
             codes::HANDOVER_ENDED,
-            "the move was given up: the replica stays on its host",
+            "the move was aborted, and the replica remains on its current host",
         )
-        .remedy("`landfall event tail` shows the reason; then try again")),
-        Err(_) => Err(timed_out("the move has started", "the host is not yet the holder of the replica", wait)),
+        .remedy("run `landfall event tail` to see the reason, then try again")),
+        Err(_) => Err(timed_out("the move has started", "the new host has not taken over the replica yet", wait)),
     }
 }

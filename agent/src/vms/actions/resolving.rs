@@ -22,10 +22,7 @@ use crate::vms::status::census::name;
 fn nothing(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("VM {vm} is not failed over to this site"))
         .field("vm")
-        .remedy(
-            "`landfall failover status VM` shows its failover; run the command at the site where the VM runs \
-             now",
-        )
+        .remedy("run the command at the site where the VM runs now; check with `landfall failover status VM`")
 }
 
 /// Everything that stands in the way of replicating the other way, here and at the other cluster.
@@ -43,13 +40,13 @@ pub(crate) async fn prepare_reverse(
     plan.point = Some(promotion.point.sequence);
     (plan.loss_seconds, plan.loss_bytes) = (Some(0), Some(0));
     plan.steps = vec![
-        format!("{} turns the VM's old disks there into a replica", replica.primary),
-        "the VM continues to run here, as a primary of this site".to_owned(),
-        "both sides are compared by hash, and only the differences are sent".to_owned(),
+        format!("{} turns the VM's original disks into a replica", replica.primary),
+        "the VM keeps running here, and this site becomes its primary site".to_owned(),
+        "the disks are resynced, and only the differences are sent".to_owned(),
     ];
     if promotion.order.is_none() {
         let message = format!(
-            "what the old copy wrote at {} after point {} is kept there as a branch",
+            "changes that the VM's old copy made at {} after recovery point {} are saved at that site as a branch",
             replica.primary, promotion.point.sequence
         );
         plan.warnings.push(message);
@@ -58,7 +55,7 @@ pub(crate) async fn prepare_reverse(
         blockers.push(blocker);
     }
     if promotion.state == PromotionState::Reversing {
-        plan.warnings.push("its replication is already being reversed".to_owned());
+        plan.warnings.push("the VM's replication is already being reversed".to_owned());
     }
     match ask_to_keep(&context.node, state, vm, promotion, true).await {
         Ok(there) => blockers.extend(
@@ -69,8 +66,8 @@ pub(crate) async fn prepare_reverse(
         Err(refusal) if refusal.code == codes::PEER_UNREACHABLE => {
             let message = format!("{} does not answer", replica.primary);
             blockers.push(Refusal { message, ..refusal }.remedy(format!(
-                "repeat this once that site is back; the VM keeps running meanwhile. If it is gone for good: \
-                 `landfall failover complete {vm}`, then `landfall vm disable {vm}`"
+                "repeat the command once that site is back; the VM keeps running meanwhile. If the site is \
+                 permanently lost, run `landfall failover complete {vm}`, then `landfall vm disable {vm}`"
             )));
         }
         Err(refusal) => blockers.push(refusal),
@@ -94,10 +91,10 @@ pub(crate) async fn prepare(
             }
             match keep {
                 Side::Here => &[
-                    "the other site stops its VM, and keeps what it wrote as a branch beside the replica",
-                    "both sides are compared, and replication continues from here",
+                    "the other site stops its copy of the VM, and saves what it wrote as a branch",
+                    "the disks are resynced, and replication continues from this site",
                 ],
-                Side::There => &["stop the VM here and prevent its start; its disks are kept"],
+                Side::There => &["stop the VM at this site and block it from starting; its disks are kept"],
             }
         }
         (None, Some(promotion)) => {
@@ -115,17 +112,19 @@ pub(crate) async fn prepare(
                 blockers.into_iter().find(stops).map_or(Ok(()), Err)?;
             }
             match keep {
-                Side::Here => &["the other site stops its VM and prevents its start; its disks are kept"],
+                Side::Here => {
+                    &["the other site stops its copy of the VM and blocks it from starting; its disks are kept"]
+                }
                 Side::There => &[
-                    "stop the VM here, and keep what it wrote as a branch beside the replica",
+                    "stop the VM at this site, and save what it wrote as a branch",
                     "replication continues from the other site",
                 ],
             }
         }
         (None, None) => {
-            let message = format!("VM {vm} has only one version, as far as this site knows");
+            let message = format!("this site knows of no split brain for VM {vm}, so there is nothing to resolve");
             let refusal = Refusal::new(Class::NotFound, codes::NO_BRANCH, message).field("vm");
-            return Err(refusal.remedy("run `landfall failover status VM` at each site to see its branches"));
+            return Err(refusal.remedy("run `landfall failover status VM` at each site to check the VM's state"));
         }
     };
     plan.steps = steps.iter().map(|step| (*step).to_owned()).collect();
@@ -158,10 +157,10 @@ pub(crate) async fn detaching(
     if let Some(peer) = state.peers.get(&replica.primary)
         && let Ok(Ok(_)) = peers::first_answer(&context.node, peer, &question::runs(vm)).await
     {
-        let message = format!("{} answers, and {} is a primary there", replica.primary, replica.vm.name);
+        let message = format!("{} is reachable and is still the primary site of {}", replica.primary, replica.vm.name);
         return Err(Refusal::new(Class::Refused, codes::OTHER_SITE_ANSWERS, message)
             .field("vm")
-            .remedy("reverse the replication first: `landfall failover reverse VM`, then `landfall vm disable VM`"));
+            .remedy("run `landfall failover reverse VM` to reverse the replication, then `landfall vm disable VM`"));
     }
     require_run(context, state, vm).await?;
     Ok(Some(FailoverStep::Detach { id: promotion.id }))

@@ -40,7 +40,8 @@ struct Move {
 }
 
 fn member(state: &State, host: &NodeName, field: &str) -> Result<MemberId, Refusal> {
-    let unknown = || Refusal::not_found("node", host.as_str()).field(field).remedy("`landfall node list` shows them");
+    let unknown =
+        || Refusal::not_found("node", host.as_str()).field(field).remedy("run `landfall node list` to see the hosts");
     state.member_named(host).map(|member| member.id).ok_or_else(unknown)
 }
 
@@ -53,7 +54,7 @@ async fn meant<'a>(context: &AgentContext, state: &'a State, request: &Restart) 
             let replica = failed_over().find(|replica| replica.vm.id == id).ok_or_else(|| {
                 Refusal::new(Class::Refused, codes::NOT_FAILED_OVER, format!("VM {id} is not failed over to this site"))
                     .field("vm")
-                    .remedy("leave out --restart: a replica moves without it, and libvirt migrates any other VM")
+                    .remedy("omit --restart to move a replica; to move an ordinary VM, migrate it with libvirt")
             })?;
             Ok(vec![replica])
         }
@@ -61,7 +62,7 @@ async fn meant<'a>(context: &AgentContext, state: &'a State, request: &Restart) 
             let from = member(state, from, "from")?;
             Ok(failed_over().filter(|replica| replica.holder == from).collect())
         }
-        _ => Err(Refusal::invalid("vm", "", "give either vm or from")),
+        _ => Err(Refusal::invalid("vm", "", "specify either vm or from")),
     }
 }
 
@@ -85,14 +86,16 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
     let Some(&to) = hosts.iter().find(|host| to.or(came_from).is_none_or(|to| to == **host)) else {
         let message = match to {
             Some(to) => format!("{} has no copy of {vm_name}, or does not answer", name(state, to)),
-            None => format!("no other host that answers has a copy of {vm_name}"),
+            None => format!("no other reachable host has a copy of {vm_name}"),
         };
         let remedy = match hosts.first() {
             Some(other) => format!(
-                "`landfall vm move {vm} --to {} --restart` moves it to the host that has its copy",
+                "run `landfall vm move {vm} --to {} --restart` to move the VM to the host that has a copy",
                 name(state, *other)
             ),
-            None => format!("wait for its second copy; `landfall vm show {vm}` shows how far that is"),
+            None => format!(
+                "wait until a second host has a copy of the VM; run `landfall vm show {vm}` to see the progress"
+            ),
         };
         return Err(Refusal::new(Class::Refused, codes::NO_COPY, message).field("to").remedy(remedy));
     };
@@ -104,7 +107,7 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
             format!("{host}, which has the copy of {vm_name}, is drained"),
         )
         .field("to")
-        .remedy(format!("`landfall node restore {host}` takes it back into use")));
+        .remedy(format!("run `landfall node restore {host}` to return the host to service")));
     }
     let step = StayStep::PlanRestart { id: PromotionId(context.node.outside.random.u128()), to };
     state.check_history(vm, &HistoryStep::Stay(Form, step.clone()))?;
@@ -130,7 +133,7 @@ async fn admit(context: &AgentContext, state: &State, moves: &[Move], overcommit
                 .map(|text| Happening::warning("failover", format!("{name} restarts {text}")).vm(one.vm)),
         );
         admission::require(admitted)
-            .map_err(|why| Refusal { message: format!("{name} is not moved: {}", why.message), ..why })?;
+            .map_err(|why| Refusal { message: format!("cannot move {name}: {}", why.message), ..why })?;
     }
     for event in events {
         context.node.events.record(event);
@@ -169,13 +172,17 @@ pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<Res
 async fn call_off(context: &AgentContext, state: &State, replica: &Replica) -> Result<(), Refusal> {
     let vm = replica.vm.id;
     let Some(planned) = state.planned_restart(vm) else { return Ok(()) };
-    known_everywhere(&context.node, "calling a move off", feature::ENDED_RUNS)?;
+    known_everywhere(&context.node, "cancelling a move", feature::ENDED_RUNS)?;
     context.node.proposer.commit(stay_command(vm, StayStep::RecallRestart(planned.id))).await?;
     if context.node.state().running(vm).is_none_or(|running| running.id != planned.id) {
         return Ok(());
     }
-    let message = format!("{} has just moved to {}", replica.vm.name, name(state, planned.to));
-    Err(Refusal::new(Class::Refused, codes::RUN_MOVED_ON, message).remedy("repeat the command to move it back"))
+    let message = format!(
+        "it is too late to cancel the move, because {} has just moved to {}",
+        replica.vm.name,
+        name(state, planned.to)
+    );
+    Err(Refusal::new(Class::Refused, codes::RUN_MOVED_ON, message).remedy("repeat the command to move the VM back"))
 }
 
 async fn wait_for(context: &AgentContext, moves: &[Move], wait: WaitSeconds) -> Result<(), Refusal> {
@@ -204,8 +211,11 @@ async fn what_is_missing(context: &AgentContext, &Move { vm, to, .. }: &Move) ->
         if let Some(why) = state.given_back(vm) {
             return Err(Refusal { message: format!("{vm_name}: {}", why.message), ..why.clone() });
         }
-        return Err(Refusal::new(Class::Failed, codes::HANDOVER_ENDED, format!("the move of {vm_name} was given up"))
-            .remedy("it runs where it was; `landfall event tail --no-follow` on that host shows the reason"));
+        return Err(Refusal::new(Class::Failed, codes::HANDOVER_ENDED, format!("the move of {vm_name} was aborted"))
+            .remedy(
+                "the VM remains on its previous host; run `landfall event tail --no-follow` on that host to see \
+                 the reason",
+            ));
     }
     let run = run_figures(context, &state, to, vm).await.ok().flatten().unwrap_or_default();
     let is_up = state.has_forked(vm) && matches!(Step::of(&run.step), Some(Step::Running | Step::Stopped));

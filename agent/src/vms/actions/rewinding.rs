@@ -67,7 +67,7 @@ pub(crate) async fn here(context: &AgentContext, vm: VmId, asked: RewindRequest)
             }
             RewindAnswer::Point(taken.point, Vec::new())
         }
-        _ => return Err(Refusal::invalid("request", "unknown", "upgrade this host")),
+        _ => return Err(Refusal::invalid("request", "unknown", "upgrade Landfall on this host")),
     })
 }
 
@@ -132,7 +132,7 @@ pub(crate) async fn ask(
     let question = question::member(MemberRequest::Rewind(Form, vm, asked));
     match question.ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await? {
         MemberAnswer::Rewind(_, answer) => Ok(answer),
-        _ => Err(mismatched("its host")),
+        _ => Err(mismatched("the VM's host")),
     }
 }
 
@@ -140,7 +140,7 @@ async fn label_newest(context: &AgentContext, vm: VmId, label: Label) -> Result<
     // Held until the commit: the next change set would take the place of this point.
     let store = context.replicas.store(&context.replicas.history(vm).await?).await?.lock_owned().await;
     if store.points().last().map(name_of) != Some(label.point) {
-        let message = format!("point {} is no longer the newest", label.point.sequence);
+        let message = format!("a newer recovery point arrived before point {} could be labelled", label.point.sequence);
         return Err(Refusal::new(Class::Failed, codes::NOT_SENT, message).remedy("repeat the command"));
     }
     let until = UnixMillis(context.node.outside.clock.wall().0.saturating_add(label.until.0));
@@ -153,22 +153,21 @@ pub(crate) fn sent<'a>(state: &'a State, vm: VmId, command: &str) -> Result<&'a 
     let record = state.vm(vm);
     record.primary.ok_or_else(|| match record.replica {
         Some(replica) if record.is_failed_over() => {
-            let message =
-                format!("{} is failed over to this site, and its recovery points have not begun yet", replica.vm.name);
+            let message = format!("{} is failed over to this site and has no new recovery points yet", replica.vm.name);
             Refusal::new(Class::Refused, codes::FAILED_OVER, message)
-                .remedy(format!("`landfall vm show {vm}` shows why"))
+                .remedy(format!("run `landfall vm show {vm}` to see why"))
         }
         Some(replica) => {
             Refusal::new(Class::Refused, codes::VM_IS_REPLICA, format!("{} is a replica at this site", replica.vm.name))
-                .remedy(format!("type `landfall {command}` at {}, which runs it", replica.primary))
+                .remedy(format!("run `landfall {command}` at {}, the VM's primary site", replica.primary))
         }
         None => Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("VM {vm} is not replicated"))
-            .remedy("enable its replication first: `landfall vm enable VM --to CAP`"),
+            .remedy("run `landfall vm enable VM --to CAP` to enable replication first"),
     })
 }
 
 fn listing(answer: RewindAnswer) -> Result<TrailListing, Refusal> {
-    if let RewindAnswer::Listing(listing) = answer { Ok(*listing) } else { Err(mismatched("the holder")) }
+    if let RewindAnswer::Listing(listing) = answer { Ok(*listing) } else { Err(mismatched("the replica host")) }
 }
 
 /// Refuses a point for whose label the other site has no room, before the VM notices anything.
@@ -224,19 +223,23 @@ pub(crate) async fn left_behind(context: &AgentContext, vm: VmId, number: u64) -
         |disk: &DiskTarget| is_disk_of_guest(disk.as_str()) && then.iter().all(|(kept, _)| kept.target != *disk);
     let dropped = now.into_iter().map(|disk| disk.target).filter(is_dropped);
     Ok(dropped
-        .map(|disk| format!("it starts without its disk {disk}, which that point lacks; the image stays"))
+        .map(|disk| {
+            format!(
+                "the VM will start without disk {disk}, which is not in that recovery point; the disk's image is kept"
+            )
+        })
         .chain(snapshots)
         .collect())
 }
 
 /// Why the points of a VM stay: those of this site, and those of the site that it is sent to.
 pub async fn holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointHolds>, Refusal> {
-    known_everywhere(&context.node, "showing why points stay", feature::STAYS)?;
+    known_everywhere(&context.node, "showing why recovery points are retained", feature::STAYS)?;
     let vm = resolve_any(context, vm).await?;
     let state = context.node.state();
     let listed = |site: Option<Fqdn>, answer: RewindAnswer| match answer {
         RewindAnswer::Holds(_, points) => Ok(points.into_iter().map(move |point| PointHolds::of(site.clone(), point))),
-        _ => Err(mismatched("the holder")),
+        _ => Err(mismatched("the replica host")),
     };
     let mut all = Vec::new();
     match keeper(context, vm).await {
@@ -271,7 +274,7 @@ pub async fn create(context: &AgentContext, vm: &VmSelector, request: PointCreat
     let (text, seconds) = (request.label.trim().to_owned(), request.keep_seconds.unwrap_or(Label::DAYS * 86_400));
     Label::check(&text, seconds)?;
     if seconds == 0 {
-        return Err(Refusal::invalid("keep", "0s", "give a time such as 2h or 30d"));
+        return Err(Refusal::invalid("keep", "0s", "specify a duration such as 2h or 30d"));
     }
     let sender = match state.vm(vm).promotion.filter(|_| state.makes_own_points(vm)) {
         Some(promotion) => promotion.holder,
@@ -283,6 +286,6 @@ pub async fn create(context: &AgentContext, vm: &VmSelector, request: PointCreat
     };
     match ask(context, sender, vm, RewindRequest::Create(text, seconds)).await? {
         RewindAnswer::Point(point, _) => Ok(point.into()),
-        _ => Err(mismatched("its host")),
+        _ => Err(mismatched("the VM's host")),
     }
 }

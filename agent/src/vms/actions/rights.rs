@@ -30,7 +30,10 @@ pub(crate) async fn prepare(
     (choice.right, choice.point) = (right, begin_with(context, state, vm, plan).await);
     plan.steps = steps(state, vm, keep, &right).into_iter().map(str::to_owned).collect();
     if state.vm(vm).unknown_right.is_some_and(|mark| mark.lost_run) && keep == Side::Here {
-        plan.warnings.push("make sure that the host that ran it is off: the VM may still run there".to_owned());
+        plan.warnings.push(
+            "make sure that the VM's previous host is powered off, because the VM may still be running on it"
+                .to_owned(),
+        );
     }
 }
 
@@ -50,18 +53,22 @@ fn steps(state: &State, vm: VmId, keep: Side, right: &Right) -> Vec<&'static str
     match (keep, primary, runs) {
         (Side::Here, true, _) => vec![
             "the VM may be started here again",
-            "the other site is notified; if it has taken the VM over, there are two versions, and you must choose \
-             one",
+            "the other site is notified; if it has already taken the VM over (split brain), you must choose \
+             which version to keep",
         ],
-        (Side::There, true, _) => vec!["the VM is stopped here and cannot be started; its disks are kept"],
-        (Side::Here, false, true) => vec!["the failed-over VM continues here, or is started here from its point"],
-        (Side::Here, false, false) => vec!["take the VM over, and start it from the newest point here"],
+        (Side::There, true, _) => vec!["the VM is stopped at this site and blocked from starting; its disks are kept"],
+        (Side::Here, false, true) => {
+            vec!["the failed-over VM keeps running here, or is started here from its recovery point"]
+        }
+        (Side::Here, false, false) => {
+            vec!["take the VM over, and start it from the newest recovery point at this site"]
+        }
         (Side::There, false, true) => {
-            vec!["the failed-over VM is stopped here; what it wrote is kept as a branch beside the replica"]
+            vec!["the failed-over VM is stopped here, and what it wrote is saved as a branch"]
         }
         (Side::There, false, false) if matches!(right, Right::Released { .. }) => {
             vec!["decline to take the VM over: the other site may run it again"]
         }
-        (Side::There, false, false) => vec!["the replica remains a replica; the other site may run the VM"],
+        (Side::There, false, false) => vec!["this site keeps only a replica, and the other site may run the VM"],
     }
 }

@@ -20,8 +20,9 @@ pub async fn seed(context: &AgentContext, vm: &VmSelector, request: SeedRequest)
     let import = request.action == SeedAction::Import;
     let member = if import { receiver(context, id, vm)? } else { host(context, id, vm).await? };
     let folder = request.dir.to_str().map(str::to_owned);
-    let folder = folder
-        .ok_or_else(|| Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a folder whose path is UTF-8"))?;
+    let folder = folder.ok_or_else(|| {
+        Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a directory whose path is valid UTF-8")
+    })?;
     let copy = |context: AgentContext| async move {
         if member == context.node.me {
             let seed = seed::here(&context.node, &context.replicas, id, folder.into(), import).await?;
@@ -46,9 +47,9 @@ fn receiver(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberI
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm}"))
             .field("vm")
             .remedy(match state.vm(id).peer() {
-                Some(site) => format!("run the command at the replica's site, {site}"),
-                None => "enable its replication first (`landfall vm enable VM --to CAP --start +7d`), then import the \
-                         seed at the replica's site"
+                Some(site) => format!("run the command at the replica site, {site}"),
+                None => "first run `landfall vm enable VM --to CAP --start +7d` at the primary site, then import the \
+                     seed at the replica site"
                     .to_owned(),
             })
     })
@@ -61,18 +62,22 @@ async fn host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<Membe
         return Err(Refusal::new(
             Class::NotFound,
             codes::NOT_FOUND,
-            format!("{vm} is failed over, and has no first copy to send"),
+            format!("cannot export a seed of {vm} while it is failed over"),
         )
         .field("vm")
-        .remedy(format!("`landfall point export {vm} DIR` writes its disks to a folder")));
+        .remedy(format!("run `landfall point export {vm} DIR` to write the VM's disks to a directory")));
     }
     let census = census(&context.node).await;
     let found = census.local.get(&id).and_then(|(node, _)| state.member_named(node));
     // What is left here of a VM that has gone is an old copy.
     let has_left = state.vm(id).is_released() || state.vm(id).returning.is_some();
     found.filter(|_| !has_left).map(|member| member.id).ok_or_else(|| {
-        Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("no live host of this site has the VM {vm}"))
-            .field("vm")
-            .remedy("run the command at the primary's site")
+        Refusal::new(
+            Class::NotFound,
+            codes::NOT_FOUND,
+            format!("VM {vm} was not found on any reachable host of this site"),
+        )
+        .field("vm")
+        .remedy("run the command at the primary site")
     })
 }

@@ -53,11 +53,13 @@ pub(crate) async fn damage_at(node: &Node, site: &Fqdn, vm: VmId) -> Option<Refu
 /// What the plan of a failover says if `vm` has left images here that are newer than its points.
 pub(crate) fn last_images_note(state: &State, vm: VmId) -> Option<String> {
     let LastImages { branch, host, at, .. } = last_images(state, vm)?;
-    let images = format!("its images of {}, which are branch {branch} on {}", Utc(at), name(state, host));
+    let images = format!("its images from {} (saved as branch {branch} on {})", Utc(at), name(state, host));
     Some(match state.replicas.get(&vm)?.holder == host {
-        true => format!("unless you choose a point or a newer one has arrived, it starts from {images}"),
+        true => {
+            format!("the VM will start from {images}, unless you choose a recovery point or a newer one has arrived")
+        }
         false => format!(
-            "it starts without {images}; `landfall point export {vm} DIR --branch {branch}` writes them to files"
+            "the VM will not use {images}; run `landfall point export {vm} DIR --branch {branch}` to export them"
         ),
     })
 }

@@ -80,11 +80,18 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> 
         Outcome::HandOff(answer) => {
             let what = if taking { "take" } else { "decline" };
             let why = obstacle.map_or_else(String::new, |obstacle| format!(" ({obstacle})"));
-            let message = format!("asked by {from} to {what} the right to run {}: {answer:?}{why}", replica.vm.name);
+            let message = format!(
+                "{from} asked this site to {what} the right to run {} in a planned failover; result: {answer:?}{why}",
+                replica.vm.name
+            );
             node.events.record(Happening::info("failover_hand_off", message).vm(vm).node(&node.name));
             Ok(ControlAnswer::HandOff(answer))
         }
-        _ => Err(Refusal::new(Class::Failed, codes::PROTOCOL, "the answer does not match the handover")),
+        _ => Err(Refusal::new(
+            Class::Failed,
+            codes::PROTOCOL,
+            "the site's leader sent an unexpected response during the planned failover",
+        )),
     }
 }
 
@@ -99,7 +106,11 @@ fn present(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusa
         return Ok(PointName { sequence: newest.sequence, root: newest.root });
     }
     let found = newest.map_or_else(|| "none".to_owned(), |newest| newest.sequence.to_string());
-    let message = format!("the newest point here is {found}, but the VM was handed over at point {}", point.sequence);
+    let message = format!(
+        "the replica's newest recovery point ({found}) does not match point {}, the VM's final state at the \
+         primary site",
+        point.sequence
+    );
     Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point"))
 }
 
@@ -116,9 +127,9 @@ pub async fn points_at(
     vm: VmId,
 ) -> Result<HolderFigures, Refusal> {
     replica_at(context, member, vm).await.ok_or_else(|| {
-        let message = format!("{}, which holds it, does not answer", name(state, member));
+        let message = format!("the replica host {} does not answer", name(state, member));
         Refusal::new(Class::Unreachable, codes::HOLDER_UNREACHABLE, message)
-            .remedy("start that host again, because it has the points; `landfall node list` shows its state")
+            .remedy("start that host, which stores the recovery points, and check it with `landfall node list`")
     })
 }
 

@@ -88,7 +88,10 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) ->
         return Ok(blockers);
     }
     commit(context, vm, FailoverStep::Return { back, parent, from: from.clone() }).await?;
-    let message = format!("{from} runs VM {vm}: this site keeps its replica on the host that has its old disks");
+    let message = format!(
+        "replication of VM {vm} was reversed; {from} runs the VM, and this site stores the replica on the host \
+         with the original disks"
+    );
     context.node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&context.node.name));
     Ok(Vec::new())
 }
@@ -123,28 +126,39 @@ async fn take_first_copy(context: &AgentContext, from: &Fqdn, asked: ReturnReque
     let (holder, passed_over) = placement::choose(&sight::candidates(node, vm), &request, seed);
     let holder = holder.ok_or_else(|| placement::no_node(&passed_over))?;
     node.proposer.commit(command_of(vm, HistoryStep::ReturnEmpty { back, parent, from: from.clone(), holder })).await?;
-    let message = format!("{from} runs VM {vm}, and no host here has its old copy: this site gets a first copy");
+    let message = format!(
+        "{from} runs VM {vm}, and no host here has its old copy, so its disks will be replicated to this site in \
+         full"
+    );
     node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&node.name));
     Ok(Vec::new())
 }
 
 fn still_there(state: &State, vm: VmId, runs: bool, from: &Fqdn) -> Refusal {
     if runs {
-        return Refusal::new(Class::Refused, codes::PRIMARY_RUNS, format!("VM {vm} also runs there"))
-            .field("vm")
-            .remedy(keep_what_runs_at(from));
+        return Refusal::new(
+            Class::Refused,
+            codes::PRIMARY_RUNS,
+            format!("VM {vm} is also running at its original site (split brain)"),
+        )
+        .field("vm")
+        .remedy(keep_what_runs_at(from));
     }
     let has_it = state.primaries.get(&vm).and_then(|primary| state.members.get(&primary.sender?));
-    let cap = state.cap().map_or_else(|| "its site".to_owned(), ToString::to_string);
+    let cap = state.cap().map_or_else(|| "the VM's original site".to_owned(), ToString::to_string);
     let Some(node) = has_it.map(|member| &member.node) else {
-        return Refusal::new(Class::Refused, codes::PRIMARY_UNKNOWN, format!("no host that answers has VM {vm} there"))
-            .field("vm")
-            .remedy(format!("`landfall vm show {vm}` at {cap} says what is known of it"));
+        return Refusal::new(
+            Class::Refused,
+            codes::PRIMARY_UNKNOWN,
+            format!("VM {vm} was not found on any reachable host of its original site"),
+        )
+        .field("vm")
+        .remedy(format!("run `landfall vm show {vm}` at {cap} to see the VM's last known state"));
     };
-    let message = format!("the host that has VM {vm} there does not answer");
+    let message = format!("the host of VM {vm} at its original site does not answer");
     Refusal::new(Class::Refused, codes::PRIMARY_UNKNOWN, message).field("vm").remedy(format!(
-        "start {node} again; if it is lost for good, run `landfall node remove {node}` at {cap}, then repeat this \
-         command"
+        "start {node}; if the host is permanently lost, run `landfall node remove {node}` at {cap}, then repeat \
+         this command"
     ))
 }
 
@@ -179,7 +193,10 @@ pub async fn branch(
     let name = primary.vm.name.clone();
     match commit(context, vm, FailoverStep::Branch(Box::new(rival(from, id, parent, point)))).await {
         Ok(()) => {
-            let message = format!("{from} has run {name} since an unplanned failover: the VM now has two versions");
+            let message = format!(
+                "{from} started {name} in an unplanned failover, so each site has its own version (split brain); \
+                 run `landfall status` for the next step"
+            );
             let event = Happening::critical("failover_branch", message).vm(vm).node(&context.node.name);
             context.node.events.record(event);
             ControlAnswer::Done

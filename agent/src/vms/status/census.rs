@@ -67,7 +67,7 @@ pub(crate) async fn ask<A>(
             let programs = programs(&node.state(), &node.view.borrow());
             let version = programs.into_iter().find(|program| program.node == member.node);
             let version = version.map_or_else(|| "an older version".to_owned(), |program| program.version);
-            Err(format!("still runs {version} (level {speaks}), which cannot answer that"))
+            Err(format!("still runs {version} (level {speaks}), which does not support this request"))
         }
         Err(_) => Err(silent()),
     }
@@ -136,7 +136,7 @@ fn find(state: &State, census: &Census, vm: &VmSelector) -> Result<VmId, Refusal
         }
         let same: BTreeSet<VmId> = all.filter(|(_, name)| *name == vm.to_string()).map(|(id, _)| id).collect();
         let choices: Vec<String> = same.iter().take(TOLD_APART_MAX).map(|id| told_apart(state, census, *id)).collect();
-        refusal.remedy(format!("give the VM's UUID instead of its name: {}", choices.join("; ")))
+        refusal.remedy(format!("specify the VM's UUID instead of its name: {}", choices.join("; ")))
     })
 }
 
@@ -149,8 +149,9 @@ pub(crate) async fn resolve_unprotected(node: &Node, vm: &VmSelector) -> Result<
         match (find(&node.state(), &census, vm), census.unlisted.first()) {
             (Err(refusal), Some(host)) if refusal.class == Class::NotFound => {
                 if Instant::now() >= deadline {
-                    let message = format!("{}, unless it is on {host}, which does not list its VMs", refusal.message);
-                    let remedy = format!("check the name, and the state of {host} in `landfall node list`");
+                    let message =
+                        format!("{}; the VM may be on {host}, whose VMs could not be listed", refusal.message);
+                    let remedy = format!("check the name, and check {host} with `landfall node list`");
                     return Err(Refusal { message, ..refusal }.remedy(remedy));
                 }
             }
@@ -183,7 +184,7 @@ fn told_apart(state: &State, census: &Census, id: VmId) -> String {
         (None, Some(primary), Some(node)) => format!("on {node}, replicates to {}", primary.to),
         (None, Some(primary), None) => format!("replicates to {}, but no host of this site has it", primary.to),
         (None, None, Some(node)) => format!("on {node}, is not replicated"),
-        (None, None, None) => "is not here any more".to_owned(),
+        (None, None, None) => "is no longer at this site".to_owned(),
     };
     format!("{id} {what}")
 }

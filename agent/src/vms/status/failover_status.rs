@@ -172,7 +172,8 @@ async fn figures(
             true => without_host(state, vm),
             false => format!("start {node} again"),
         };
-        Refusal { message: format!("{node}, which must do the next step, does not answer"), ..silent }.remedy(remedy)
+        Refusal { message: format!("the failover is waiting for {node}, which does not answer"), ..silent }
+            .remedy(remedy)
     })
 }
 
@@ -198,5 +199,5 @@ pub(crate) async fn remains_of_test(
     if listed.iter().any(|local| local.vm.id == test_vm(id)) {
         return Some(format!("{host} has not removed the test VM yet"));
     }
-    has_files.then(|| format!("{host} has not deleted the test's images yet"))
+    has_files.then(|| format!("{host} has not deleted the test VM's images yet"))
 }

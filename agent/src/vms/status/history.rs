@@ -55,12 +55,12 @@ pub(crate) async fn former_with(
         return Err(no_replica(vm));
     }
     let has = |(_, points): &(Replica, Vec<Point>)| points.iter().any(|point| Some(point.sequence) == asked);
-    let listed = format!("`landfall point list {vm}` shows the points that this site still has");
+    let listed = format!("run `landfall point list {vm}` to see the recovery points that this site still has");
     match (found.iter().position(has), asked) {
         (Some(at), _) => Ok(found.swap_remove(at)),
         (None, Some(asked)) => Err(Refusal::not_found("point", &asked.to_string()).remedy(listed)),
         (None, None) => {
-            Err(no_replica(vm).remedy(format!("run the command at the replica's site, or add --point: {listed}")))
+            Err(no_replica(vm).remedy(format!("run the command at the replica site, or add --point; {listed}")))
         }
     }
 }

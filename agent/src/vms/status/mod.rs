@@ -235,13 +235,14 @@ pub async fn show(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, R
     let state = context.node.state();
     let id = shown.status.uuid;
     let until = state.paused_until(id).map(landfall_api::shapes::Utc::from);
-    shown.notes.extend(until.map(|until| format!("its pause ends at {until}")));
-    shown.notes.extend(state.given_back(id).map(|why| format!("its last move has failed: {why}")));
-    shown.notes.extend(
-        state
-            .stays_off(id)
-            .then(|| format!("it is off on purpose, also after a reboot; `landfall vm start {id}` starts it")),
-    );
+    shown.notes.extend(until.map(|until| format!("replication resumes automatically at {until}")));
+    shown.notes.extend(state.given_back(id).map(|why| format!("the VM's last move failed: {why}")));
+    shown.notes.extend(state.stays_off(id).then(|| {
+        format!(
+            "the VM was stopped on purpose and stays off after a reboot of its host; run `landfall vm start \
+                 {id}` to start it"
+        )
+    }));
     Ok(shown)
 }
 

@@ -87,7 +87,7 @@ async fn obstacles_elsewhere(node: &Node, state: &State) -> Vec<Finding> {
             remedy: format!(
                 "at {}: {}",
                 primary.to,
-                refusal.remedy.as_deref().unwrap_or("`landfall doctor` says more")
+                refusal.remedy.as_deref().unwrap_or("run `landfall doctor` for details")
             ),
         })
     });

@@ -82,7 +82,7 @@ pub(super) async fn wait(
             FailoverStep::Resolve { .. } => record.rival.is_none_or(|rival| rival.yielded),
             // This cluster's branch was kept: a reversal is refused until the other one is off.
             FailoverStep::Start { .. } => {
-                missing = Some("the VM still runs at the other site".to_owned());
+                missing = Some("the VM is still running at the other site".to_owned());
                 !runs_at_primary(context, &state, vm).await
             }
             _ => true,
@@ -93,9 +93,9 @@ pub(super) async fn wait(
         let recalled = matches!(step, FailoverStep::Recall { .. }) && at == Some(Step::Departed);
         if recalled {
             let message = "the other site has already taken the VM over";
-            return Err(Refusal::new(Class::Refused, codes::DEPARTED, message)
-                .field("vm")
-                .remedy("run `landfall failover cancel VM` there; what the VM wrote there stays for a week"));
+            return Err(Refusal::new(Class::Refused, codes::DEPARTED, message).field("vm").remedy(
+                "run `landfall failover cancel VM` at the other site, which saves the VM's changes for a week",
+            ));
         }
         let is_test = matches!(step, FailoverStep::Test { .. });
         // A node that does not answer may be back soon; one that refuses to start the VM needs a person.
@@ -111,8 +111,8 @@ pub(super) async fn wait(
             let next = of_replicated(context, vm, false).await.and_then(|shown| shown.next);
             let awaited = next.filter(|next| next.need == Need::Waiting).map(|next| next.sentence);
             let why = status.fault.map(|fault| fault.message).or(awaited).or(missing);
-            let why = why.unwrap_or_else(|| format!("it is {}", status.step));
-            return Err(timed_out("the command is accepted, and the agents go on with it", &why, wait));
+            let why = why.unwrap_or_else(|| format!("the failover is in the state '{}'", status.step));
+            return Err(timed_out("the command was accepted, and the agents are still working on it", &why, wait));
         }
         sleep(CHECK_INTERVAL).await;
     }
@@ -120,9 +120,9 @@ pub(super) async fn wait(
 
 fn not_started(vm: VmId, fault: &ErrorBody) -> Refusal {
     let first = fault.remedy.as_ref().map(|remedy| format!("{remedy}. ")).unwrap_or_default();
-    Refusal::new(Class::Failed, codes::TEST_NOT_STARTED, format!("the test does not start: {}", fault.message))
+    Refusal::new(Class::Failed, codes::TEST_NOT_STARTED, format!("the test VM does not start: {}", fault.message))
         .field("vm")
-        .remedy(format!("{first}It is tried again until `landfall failover test {vm} --stop`"))
+        .remedy(format!("{first}Landfall keeps retrying until you run `landfall failover test {vm} --stop`"))
 }
 
 async fn runs_at_primary(context: &AgentContext, state: &State, vm: VmId) -> bool {
@@ -144,11 +144,12 @@ async fn runs_there(
     let there = || ask_there(&context.node, state, primary);
     let departure = state.vm(vm).departure.filter(|departure| departure.id == id);
     let Some(departure) = departure else {
-        let message = format!("{} did not take {}, which runs here again", primary.to, primary.vm.name);
+        let message =
+            format!("{} did not take over {}, so the VM is running at this site again", primary.to, primary.vm.name);
         return Err(match paused(primary).map_or(there().await, There::Kept) {
             There::Kept(why) => Refusal { message: format!("{message}: {}", why.message), ..why },
             _ => Refusal::new(Class::Failed, codes::TAKEN_BACK, message)
-                .remedy(format!("`landfall event tail` at {} shows the reason", primary.to)),
+                .remedy(format!("run `landfall event tail` at {} to see the reason", primary.to)),
         });
     };
     if !matches!(departure.state, DepartureState::Departed(_)) {
@@ -159,8 +160,8 @@ async fn runs_there(
     }
     Ok(match there().await {
         There::Runs | There::Untold => None,
-        There::Off => Some(format!("it is being started at {}", primary.to)),
+        There::Off => Some(format!("the VM is starting at {}", primary.to)),
         There::Kept(why) => Some(why.to_string()),
-        There::Silent => Some(format!("{} has not said whether the VM runs there", primary.to)),
+        There::Silent => Some(format!("{} has not confirmed that the VM is running", primary.to)),
     })
 }

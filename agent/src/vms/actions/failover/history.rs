@@ -39,7 +39,7 @@ pub(super) async fn prepare(
         Some(replica) => (replica.clone(), release::holder_of(context, state, replica).await?.points),
         None => former_with(context, vm, request.point).await?,
     };
-    known_everywhere(&context.node, "starting an older point of a VM that is at this site", feature::HISTORY)?;
+    known_everywhere(&context.node, "starting a VM at this site from an older recovery point", feature::HISTORY)?;
     let listed =
         points.iter().find(|point| Some(point.sequence) == request.point && point.state != PointState::Unreachable);
     let point = listed.ok_or_else(|| no_point(&points, request.point))?;
@@ -47,20 +47,26 @@ pub(super) async fn prepare(
     choose(context, &replica, &points, point, prepared).await;
     prepared.plan.node = Some(name(state, replica.holder));
     prepared.plan.steps = match request.action {
-        FailoverAction::Test => vec![format!("start point {number} as '{vm_name} - Test', without a network")],
+        FailoverAction::Test => vec![format!("start recovery point {number} as '{vm_name} - Test', without a network")],
         _ => vec![
-            format!("stop {vm_name}, which is at this site, and keep what it has written as a branch"),
-            format!("start it from point {number}; it is not replicated until `landfall failover reverse {vm}`"),
+            format!("stop {vm_name} at this site, and save its current disks as a branch"),
+            format!(
+                "start the VM from recovery point {number}; it is not replicated until you run `landfall \
+                 failover reverse {vm}`"
+            ),
         ],
     };
     if point.state == PointState::Damaged {
-        let damaged = Refusal::new(Class::Refused, codes::DAMAGED, format!("point {number} is damaged")).field("point");
-        return Err(damaged.remedy(format!("choose another one from `landfall point list {vm}`")));
+        let damaged =
+            Refusal::new(Class::Refused, codes::DAMAGED, format!("recovery point {number} is damaged")).field("point");
+        return Err(damaged.remedy(format!("choose another recovery point from `landfall point list {vm}`")));
     }
     if request.action == FailoverAction::Unplanned && !request.force {
-        let message =
-            format!("{vm_name} already runs at this site, and point {number} is older than its present state");
-        let remedy = "add --force to stop it and start it from that point; what it has written stays as a branch";
+        let message = format!(
+            "{vm_name} is already running at this site, and recovery point {number} is older than its \
+                 current state"
+        );
+        let remedy = "add --force to restart the VM from that point; its current disks will be saved as a branch";
         return Err(Refusal::new(Class::Refused, codes::RUNS_HERE, message).field("force").remedy(remedy));
     }
     if request.action == FailoverAction::Unplanned {

@@ -33,24 +33,36 @@ pub(super) async fn ask(
         None
     };
     let found = match runs {
-        Ok(Ok(Some(true))) if force => Ok(format!("the VM runs at {site}: it will run twice")),
-        Ok(Ok(Some(true))) => Err(refusal(codes::PRIMARY_RUNS, format!("{name} runs at {site}, which answers"))
-            .remedy("run `landfall failover planned VM` at the primary's site; with --force, the VM runs twice")),
-        Ok(Ok(Some(false))) => {
-            Ok(format!("{site} answers, and the VM is off there: a planned failover would lose no data"))
+        Ok(Ok(Some(true))) if force => {
+            Ok(format!("the VM is still running at {site} and will run at both sites (split brain)"))
         }
-        Ok(_) => Ok(format!("{site} answers, but cannot say whether the VM runs")),
+        Ok(Ok(Some(true))) => {
+            Err(refusal(codes::PRIMARY_RUNS, format!("{name} is still running at {site}, which is reachable")).remedy(
+                "run `landfall failover planned VM` at the primary site; with --force, the VM runs at both sites \
+                 (split brain)",
+            ))
+        }
+        Ok(Ok(Some(false))) => Ok(format!(
+            "the VM is off, but {site} is reachable, so a planned failover from that site would lose no data"
+        )),
+        Ok(_) => Ok(format!(
+            "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at \
+             that site"
+        )),
         Err(_) if !force && is_heard(&context.node, site, asked_at).await => {
             let message = format!(
-                "{site} does not answer requests, but has just sent data to this site: {name} may still run there"
+                "{site} does not answer requests, but it just sent data to this site, so {name} may still be running"
             );
             Err(refusal(codes::PRIMARY_HEARD, message).remedy(
-                "run `landfall failover planned VM` at the primary's site; if you know that the VM is down, add --force",
+                "run `landfall failover planned VM` at the primary site; if you know that the VM is down, add \
+                 --force",
             ))
         }
         Err(_) => {
             count_as_dead(context, site, prepared);
-            Ok(format!("{site} does not answer: it is unknown whether the VM is off there"))
+            Ok(format!(
+                "{site} does not answer; make sure that the VM is off at that site, or it will run at both sites"
+            ))
         }
     };
     // A planned failover is no alternative then.

@@ -33,13 +33,16 @@ pub(super) async fn plan(
     if let Some(other) = whole.first() {
         let other = name(state, *other);
         let step = format!(
-            "repair the point, which is damaged on {holder}, from the copy on {other}; if that fails, {other} takes \
-             the replica over"
+            "repair the recovery point, which is damaged on {holder}, from the copy on {other}; if that fails, \
+             {other} becomes the replica host"
         );
         prepared.plan.steps.insert(0, step);
         prepared.to_prove = Some(replica.holder);
     } else if request.force && !is_copied(replica) {
-        prepared.plan.warnings.push("the point is damaged, and the VM starts with this damage".to_owned());
+        prepared
+            .plan
+            .warnings
+            .push("the recovery point is damaged, so the VM will start with corrupt data on its disks".to_owned());
     } else {
         prepared.blockers.push(damaged(replica, held, point, request.action));
     }
@@ -52,15 +55,18 @@ fn is_copied(replica: &Replica) -> bool {
 
 /// The refusal to begin with a point that no node has whole.
 fn damaged(replica: &Replica, held: &HolderFigures, point: &Point, action: FailoverAction) -> Refusal {
-    let (vm, damage) = (replica.vm.id, held.damage.as_deref().unwrap_or("`landfall point list VM` shows it"));
-    let message = format!("point {} is damaged on every host that answers and has it: {damage}", point.sequence);
+    let (vm, damage) = (replica.vm.id, held.damage.as_deref().unwrap_or("run `landfall point list VM` for details"));
+    let message =
+        format!("recovery point {} is damaged on every reachable host that stores it: {damage}", point.sequence);
     let whole = held.points.iter().rev().find(|other| other.state == PointState::Listed);
     let whole = whole.map_or_else(
         || "start the hosts that are down: one of them may have an intact copy".to_owned(),
-        |whole| format!("choose the newest intact point: --point {}", whole.sequence),
+        |whole| format!("add --point {} to use the newest intact recovery point", whole.sequence),
     );
     let remedy = match action == FailoverAction::Unplanned && !is_copied(replica) {
-        true => format!("{whole}; or start the VM with this damage: `landfall failover unplanned {vm} --force`"),
+        true => {
+            format!("{whole}; or run `landfall failover unplanned {vm} --force` to start the VM despite the damage")
+        }
         false => whole,
     };
     Refusal::new(Class::Refused, Code::Damaged.word(), message).field("point").remedy(remedy)
@@ -81,7 +87,7 @@ pub(super) async fn prove(
     };
     let refusal = match request.skip_verify {
         // This case arises only for a point with known damage, so no reading is awaited.
-        true => proofs::damaged(point, "it was read back before"),
+        true => proofs::damaged(point, "the damage was found when the point was last read back"),
         false => match read(holder).await {
             Ok(()) => return Ok(()),
             Err(refusal) => refusal,
@@ -93,23 +99,26 @@ pub(super) async fn prove(
     let state = context.node.state();
     let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     if state.vm(vm).test.is_some() {
-        let message = format!("{}, and cannot be repaired while a test reads it", refusal.message);
+        let message = format!("{}; the point cannot be repaired while a test failover is using it", refusal.message);
         return Err(Refusal::new(Class::Refused, codes::TEST_RUNNING, message)
             .field("point")
-            .remedy(format!("end the test, then repeat the command: `landfall failover test {vm} --stop`")));
+            .remedy(format!("run `landfall failover test {vm} --stop` to stop the test, then repeat the command")));
     }
     let reports = copies(context, replica).await;
     for member in whole_at(point, reports.iter().map(|(member, figures)| (*member, figures.points.as_slice()))) {
         if !request.skip_verify
             && let Err(refusal) = read(member).await
         {
-            tracing::info!(%vm, %member, %refusal, "the point is damaged in another copy too");
+            tracing::info!(%vm, %member, %refusal, "the recovery point is damaged in another copy of the replica too");
             continue;
         }
         let command = Command::Handover { vm, epoch: replica.epoch, to: Some(member) };
         context.node.proposer.commit(command).await?;
         let (from, to) = (name(&state, holder), name(&state, member));
-        let message = format!("{to} holds the replica of {} now: its point is damaged on {from}", replica.vm.name);
+        let message = format!(
+            "{to} is now the replica host of {}, because the recovery point is damaged on {from}",
+            replica.vm.name
+        );
         context.node.events.record(Happening::warning("replica_moved", message).vm(vm).node(&to));
         return Ok(());
     }
