@@ -138,12 +138,12 @@ impl Agent {
             Refusal::new(
                 Class::Refused,
                 codes::NO_CLUSTER,
-                format!("host {} belongs to no site yet", self.inner.config.node),
+                format!("host {} is not part of a site yet", self.inner.config.node),
             )
             .remedy(
-                "to join a site, run `landfall token create` there and `landfall cluster join TOKEN` here; to \
-                 create one, run `landfall cluster init`; if this host was a member before, its data_dir is not \
-                 mounted",
+                "to join a site, run `landfall token create` on one of its hosts and `landfall cluster join \
+                 TOKEN` here; to create a site, run `landfall cluster init`; if this host was a member before, \
+                 check that data_dir is mounted",
             )
         })
     }
@@ -296,7 +296,8 @@ impl Agent {
         let config = &self.inner.config;
         for (field, own) in [("advertise", config.advertise), ("data_advertise", config.data_advertise)] {
             if cap.has(&own.ip()) {
-                let remedy = format!("use an address that no machine has: this one is the host's own ({field})");
+                let remedy =
+                    format!("this is the host's own address ({field}); choose an address that no machine uses");
                 return Err(Refusal::invalid("cap_address", &own.ip().to_string(), &remedy));
             }
         }
@@ -312,8 +313,8 @@ impl Agent {
                 let cluster = &membership.enrolment.found.cluster;
                 let message = format!("host {} already belongs to site {cluster}", self.inner.config.node);
                 Err(Refusal::new(Class::Refused, codes::ALREADY_MEMBER, message).remedy(
-                    "run `landfall cluster leave` first, with --force if no other host answers: a host \
-                     belongs to only one site",
+                    "a host can belong to only one site, so run `landfall cluster leave` first (add --force if \
+                     no other host is reachable)",
                 ))
             }
         }
@@ -368,8 +369,8 @@ impl Agent {
         }
         match timeout(HAND_OVER_DEADLINE, owner::order(node, None)).await {
             Ok(Ok(_)) => {}
-            Ok(Err(refusal)) => tracing::info!(%refusal, "the CAP is not handed over before this agent stops"),
-            Err(_) => tracing::warn!("the CAP was not handed over in time: the other hosts elect its next owner"),
+            Ok(Err(refusal)) => tracing::info!(%refusal, "the agent is stopping without handing over the leader role"),
+            Err(_) => tracing::warn!("handing over the leader role timed out; the other hosts will elect a new leader"),
         }
     }
 
@@ -380,7 +381,7 @@ impl Agent {
         let inner = &self.inner;
         let _enrolling = inner.enrolling.lock().await;
         let membership = inner.membership.send_replace(None).ok_or_else(|| {
-            Refusal::new(Class::Refused, codes::NO_CLUSTER, format!("host {} belongs to no site", inner.config.node))
+            Refusal::new(Class::Refused, codes::NO_CLUSTER, format!("host {} is not part of a site", inner.config.node))
         })?;
         membership.stop().await;
         let (kv, enrolment) = (membership.store(), membership.enrolment.clone());
@@ -397,7 +398,7 @@ impl Agent {
             enrolment.line = state.ca.line.clone();
             let listed = state.member_list().map_or(Ok(()), |list| inner.identity_files.remember(&list));
             if let Err(refusal) = listed.and_then(|()| inner.identity_files.enrol(&enrolment, &[])) {
-                tracing::error!(%refusal, "the site's recovery is not recorded in the host's files yet");
+                tracing::error!(%refusal, "failed to record the site's recovery in this host's data directory");
             }
         }
         self.take_up_on(kv, enrolment, false).await?;

@@ -110,7 +110,10 @@ async fn serve_metrics(address: SocketAddr, operations: Arc<dyn Operations>) {
         match tokio::net::TcpListener::bind(address).await {
             Ok(listener) => match landfall_api::metrics::serve(listener, operations).await {},
             Err(error) => {
-                tracing::error!("no metrics are served at {address}: {error}; correct `metrics` in the host's file")
+                tracing::error!(
+                    "cannot serve metrics at {address}: {error}; free the port or correct `metrics` in the \
+                     configuration file"
+                )
             }
         }
         sleep(Duration::from_secs(60)).await;
@@ -128,7 +131,7 @@ async fn keep_vm_service(agent: Agent, spawn: Spawn) {
                 let message = format!("the host's VM service was started (process {pid})");
                 agent.events().record(Happening::info("vm_service_started", message).node(&agent.config().node));
             }
-            Err(refusal) if failing => tracing::debug!(%refusal, "the VM service still does not start"),
+            Err(refusal) if failing => tracing::debug!(%refusal, "the VM service failed to start again"),
             Err(refusal) => {
                 failing = true;
                 let happening = Happening::warning("vm_service_not_started", refusal.to_string());

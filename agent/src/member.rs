@@ -297,7 +297,7 @@ impl Membership {
         if let Some(keeper) = &self.control.node.cap_address
             && let Err(refusal) = keeper.give_up().await
         {
-            tracing::error!(%refusal, "the agent stops while it still holds the CAP's address");
+            tracing::error!(%refusal, "the agent is stopping but failed to release the CAP's address");
         }
         self.tasks.end().await;
         self.control.replicas.close_all().await;
@@ -345,8 +345,11 @@ fn listen(node: &Node, services: &Arc<Services>) {
 }
 
 fn cannot_go_on(part: &str, why: &str) -> Refusal {
-    Refusal::new(Class::Failed, codes::INTERNAL, format!("the agent ends, because its {part} has failed: {why}"))
-        .remedy("start it again, as systemd does, and report this with its log; the VMs keep running")
+    Refusal::new(Class::Failed, codes::INTERNAL, format!("the agent is exiting because its {part} failed: {why}"))
+        .remedy(
+            "restart the agent unless systemd has done so, and report this bug with the agent's log; the VMs \
+             keep running",
+        )
 }
 
 /// Ensures at the founder that the cluster's first command is committed, also after a crash.
@@ -383,15 +386,16 @@ async fn watch_store(node: Node, mut health: watch::Receiver<Health>, broken: wa
             return;
         }
     };
-    let message = format!("this host's store failed, so the host no longer votes ({failed})");
+    let message = format!(
+        "this host's database in data_dir failed, so the host no longer counts toward the site's quorum ({failed})"
+    );
     node.events.record(Happening::critical("store_failed", message.clone()).node(&node.name));
     node.consensus.set_heartbeats(false);
     node.consensus.shutdown().await;
-    broken.send_replace(Some(
-        Refusal::new(Class::Failed, codes::STORE_FAILED, message)
-            .field("data_dir")
-            .remedy("free some space on that file system, or repair it, then restart the agent"),
-    ));
+    broken.send_replace(Some(Refusal::new(Class::Failed, codes::STORE_FAILED, message).field("data_dir").remedy(
+        "free up disk space on the file system of data_dir, or repair the file system, then restart the \
+                 agent",
+    )));
 }
 
 /// Reports the callers that the endpoint for `alpn` has turned away.

@@ -66,7 +66,7 @@ impl Storage for Disk {
             let message = format!("data_dir: {} cannot be used: {error}", folder.display());
             Refusal::new(Class::Failed, codes::DATA_FOLDER, message)
                 .field("data_dir")
-                .remedy("make it a folder that the agent's user can write to")
+                .remedy("make data_dir a directory that the agent's user can write to")
         })?;
         Ok(Arc::new(files))
     }

@@ -72,7 +72,7 @@ async fn status(operations: &dyn Operations) -> String {
     let owner = cluster
         .owner
         .filter(|_| cluster.quorate)
-        .map_or_else(|| "no owner".to_owned(), |owner| format!("owner {owner}"));
+        .map_or_else(|| "no leader".to_owned(), |owner| format!("leader {owner}"));
     let vms = operations.vm_list().await.unwrap_or_default();
     let worst = match vms.iter().filter_map(|vm| Some((vm.exposure()?, &vm.name))).max() {
         None => String::new(),

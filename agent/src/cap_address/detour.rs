@@ -43,7 +43,7 @@ impl Detour {
     /// Makes one for the interface of that number.
     pub fn open(interface: u32) -> io::Result<Self> {
         let device = DeviceBuilder::new().name(DEVICE).layer(Layer::L2).enable(true).build_sync();
-        let device = device.map_err(|error| because("no tap device can be created with /dev/net/tun", &error))?;
+        let device = device.map_err(|error| because("cannot create a tap device with /dev/net/tun", &error))?;
         device.set_nonblocking(true)?;
         let mut detour = Self { device, kernel: Rtnetlink::open()?, interface, looks: false };
         detour
@@ -87,7 +87,7 @@ impl Drop for Detour {
     fn drop(&mut self) {
         // The interface may be gone, and all of it with it.
         if let Err(error) = self.leave() {
-            tracing::debug!(%error, "an unused traffic filter stays on the interface of the CAP's address");
+            tracing::debug!(%error, "failed to remove an unused traffic filter from the interface of the CAP's address");
         }
     }
 }

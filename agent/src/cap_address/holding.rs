@@ -97,7 +97,7 @@ impl CapAddressKeeper {
         let orders = Arc::new(Orders::default());
         let given = Arc::clone(&orders);
         std::thread::Builder::new().name("cap-address".to_owned()).spawn(move || keeper.run(&given)).map_err(
-            |error| Refusal::new(Class::Failed, codes::CAP_ADDRESS, format!("no thread can be started: {error}")),
+            |error| Refusal::new(Class::Failed, codes::CAP_ADDRESS, format!("cannot start a thread: {error}")),
         )?;
         Ok(Self { cap, interface, orders, standing: seen, dropped, lease })
     }
@@ -136,12 +136,12 @@ impl CapAddressKeeper {
         let fault = match done {
             Ok(Ok(done)) => done.fault.clone(),
             Ok(Err(_)) => None,
-            Err(_) => Some(format!("it has not answered within {DROP_DEADLINE:?}")),
+            Err(_) => Some(format!("no response within {DROP_DEADLINE:?}")),
         };
         fault.map_or(Ok(()), |why| {
             let message = format!("the kernel has not removed the CAP's address: {why}");
             Err(Refusal::new(Class::Failed, codes::ADDRESS_HELD, message)
-                .remedy("the address expires within 2 s; then try again"))
+                .remedy("wait 2 s for the address to expire, then try again"))
         })
     }
 }
@@ -161,7 +161,7 @@ pub fn check(hosts: &dyn Hosts, interface: &InterfaceName, cap: &CapAddress) -> 
 }
 
 fn untold(error: &io::Error) -> Refusal {
-    let message = format!("the kernel does not list this machine's addresses: {error}");
+    let message = format!("cannot list this host's IP addresses: {error}");
     Refusal::new(Class::Failed, codes::CAP_ADDRESS, message)
         .field("cap_interface")
         .remedy("allow the agent to open netlink sockets (in a systemd unit: RestrictAddressFamilies=... AF_NETLINK)")

@@ -181,7 +181,7 @@ impl Keeper {
                 Renewal::Send => sent = self.host.put(&link, address),
             }
             if cap_address::is_late(hold.t0, self.lease, self.clock.now()) {
-                tracing::warn!("the CAP's address was sent to the kernel too late and is removed");
+                tracing::warn!("the CAP's address was renewed too late and is being removed from this host");
                 drop(self.release());
                 return;
             }
@@ -219,7 +219,8 @@ impl Keeper {
         let now = self.clock.now();
         let announcements = Announcements::new(now);
         self.having = Some(Having { announcements, probed: None, rival: Rival::default() });
-        let message = format!("{} has the CAP's address {}, on {}", self.node, self.text(), self.interface);
+        let message =
+            format!("{} now holds the CAP's address {} on interface {}", self.node, self.text(), self.interface);
         self.tell(Happening::info("cap_address_taken", message));
         self.stand(|standing| (standing.held, standing.fault) = (true, None));
     }
@@ -322,8 +323,11 @@ impl Keeper {
             self.unannounced(&error);
         }
         for who in alarms {
-            let message =
-                format!("{who} also has the CAP's address {}: clients may reach it instead of the owner", self.text());
+            let message = format!(
+                "IP address conflict: {who} also has the CAP's address {}, so other sites may not reach this \
+                     site; remove the address from that machine",
+                self.text()
+            );
             self.tell(Happening::critical("cap_address_foreign", message).with("link_address", &who));
         }
         if let Some(who) = gone {
@@ -339,7 +343,10 @@ impl Keeper {
         if self.standing.borrow().unannounced.as_ref() == Some(&why) {
             return;
         }
-        let message = format!("the CAP's address {} cannot be announced correctly: {why}", self.text());
+        let message = format!(
+            "cannot announce the CAP's address {} on the network, so other sites may be slow to reconnect: {why}",
+            self.text()
+        );
         self.tell(Happening::warning("cap_address_unannounced", message));
         self.stand(|standing| standing.unannounced = Some(why));
     }
@@ -363,7 +370,7 @@ impl Keeper {
 
 /// What the kernel's refusal means for the address.
 fn refused(interface: &InterfaceName, error: &io::Error) -> String {
-    format!("the kernel refuses it on {interface}: {error}")
+    format!("the kernel refuses to add the address to {interface}: {error}")
 }
 
 #[cfg(test)]

@@ -182,7 +182,7 @@ impl Rtnetlink {
                 return Ok(());
             }
         }
-        Err(io::Error::other("the kernel's answer has no end"))
+        Err(io::Error::other("the kernel's answer is too long"))
     }
 
     /// Takes one datagram of an answer apart; whether it was the last.

@@ -200,7 +200,7 @@ impl BusyGuard {
         let fault = self.this.node.supervisor.contain("failovers", work).await.flatten().err();
         self.this.fault(self.vm, task, fault.clone());
         if let Some(refusal) = fault {
-            tracing::info!(vm = %self.vm, ?task, %refusal, "a step of a failover failed and is tried again");
+            tracing::info!(vm = %self.vm, ?task, %refusal, "a failover step failed; retrying");
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }

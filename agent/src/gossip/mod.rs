@@ -86,9 +86,13 @@ impl Gossip {
             extra_liveness_predicate: None,
         };
         let transport = transport::QuicTransport::new(links, inbox.clone());
-        let handle = spawn_chitchat(config, Vec::new(), &transport)
-            .await
-            .map_err(|error| Refusal::new(Class::Failed, codes::GOSSIP, format!("gossip did not start: {error}")))?;
+        let handle = spawn_chitchat(config, Vec::new(), &transport).await.map_err(|error| {
+            Refusal::new(
+                Class::Failed,
+                codes::GOSSIP,
+                format!("failed to start the exchange of status messages between hosts (gossip): {error}"),
+            )
+        })?;
         Ok(Self { handle, inbox, view: watch::Sender::new(Arc::default()), silence: pace.round * SILENT_ROUNDS })
     }
 

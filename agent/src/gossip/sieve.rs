@@ -52,10 +52,10 @@ impl Unfit {
     pub fn why(self) -> &'static str {
         match self {
             Self::Malformed => "the message is malformed or too large",
-            Self::TooMany => "it sends more messages than gossip needs",
-            Self::OtherCluster => "the message names another site",
-            Self::TooManyLives => "it reports restarts too often",
-            Self::Beyond => "it reports more entries, or higher numbers, than a host can have",
+            Self::TooMany => "the host is sending too many status messages",
+            Self::OtherCluster => "the message is for another site",
+            Self::TooManyLives => "the host reports restarts too often",
+            Self::Beyond => "the host's status message has too many entries or out-of-range values",
         }
     }
 }

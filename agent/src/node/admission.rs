@@ -57,7 +57,8 @@ pub fn admit(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Resu
     if verb.is_allowed(&parties(&state, caller, vm)) || vm.zip(site).is_some_and(is_concerned) {
         return Ok(());
     }
-    let refusal = not_allowed(caller, verb).remedy("only hosts of this site, or of that VM's sites, may request it");
+    let refusal = not_allowed(caller, verb)
+        .remedy("only hosts of this site, or of the VM's primary or replica site, may send this request");
     node.events.turn_away("request_refused", &who(caller), &refusal);
     Err(refusal)
 }

@@ -20,5 +20,9 @@ pub fn fits<T: Serialize>(all: &[T]) -> usize {
 
 /// `who` sent an answer of a kind that the request cannot have.
 pub fn mismatched(who: &str) -> Refusal {
-    Refusal::new(Class::Failed, codes::PROTOCOL, format!("{who} sent an answer that does not match the request"))
+    Refusal::new(
+        Class::Failed,
+        codes::PROTOCOL,
+        format!("{who} sent an answer that does not match the request (protocol error)"),
+    )
 }

@@ -15,7 +15,7 @@ pub fn replica_of<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a 
     let none = || {
         Refusal::new(Class::NotFound, Code::NoReplica.word(), format!("this site has no replica of {vm} for {primary}"))
             .field("vm")
-            .remedy("run `landfall vm disable VM`, then `landfall vm enable VM --to CAP` at the primary's site")
+            .remedy("run `landfall vm disable VM`, then `landfall vm enable VM --to CAP` at the VM's primary site")
     };
     let replica = state.replicas.get(&vm).ok_or_else(none)?;
     if replica.primary == *primary {
@@ -34,10 +34,10 @@ pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result
     if replica.primary == *primary {
         return Ok(replica);
     }
-    let message = format!("the primary of {} is now {}, not {primary}", replica.vm.name, replica.primary);
+    let message = format!("the primary site of {} is now {}, not {primary}", replica.vm.name, replica.primary);
     Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message).field("primary").remedy(format!(
-        "run `landfall vm disable {vm}` at {primary}; if that site's VM is to be replicated again, run it at {} \
-         instead",
+        "run `landfall vm disable {vm}` at {primary}; or, to replicate the VM from {primary} again, run that \
+         command at {} instead",
         replica.primary
     )))
 }
@@ -46,12 +46,14 @@ pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result
 pub fn replica_to_read<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
     let replica = replica_sent_by(state, primary, vm)?;
     let why = match &replica.stopped {
-        _ if state.vm(vm).is_pinned() || state.site.awaits_start(vm) || state.must_fork_back(vm) => "is in a failover",
+        _ if state.vm(vm).is_pinned() || state.site.awaits_start(vm) || state.must_fork_back(vm) => {
+            "is in use by a failover"
+        }
         Some(_) => "is stopped",
         None => return Ok(replica),
     };
     Err(Refusal::new(Class::Refused, codes::NOT_REPLICATING, format!("the replica of {} {why}", replica.vm.name))
-        .remedy(format!("`landfall vm show {vm}` names the next step")))
+        .remedy(format!("run `landfall vm show {vm}` to see what to do next")))
 }
 
 /// The CA of the cluster that is paired as `primary`, if `key` belongs to one of its members. Another cluster of the
@@ -71,7 +73,11 @@ pub fn own_epochs(state: &State, replica: &Replica) -> Result<Epochs, Refusal> {
 pub fn location(state: &State, replica: &Replica) -> Result<Location, Refusal> {
     let id = replica.receiver();
     let member = state.members.get(&id).ok_or_else(|| {
-        Refusal::new(Class::Failed, codes::HOLDER_REMOVED, format!("the replica's host {id} is no longer a member"))
+        Refusal::new(
+            Class::Failed,
+            codes::HOLDER_REMOVED,
+            format!("the replica host (member {id}) is no longer a member of the site"),
+        )
     })?;
     Ok(Location {
         node: member.node.clone(),

@@ -30,7 +30,10 @@ pub async fn await_registered(
         _ => Err(Refusal::new(
             Class::Failed,
             codes::NOT_REGISTERED,
-            format!("the VM service {}", node.vms.state().fault().unwrap_or_else(|| "did not register it".into())),
+            format!(
+                "the VM service {}",
+                node.vms.state().fault().unwrap_or_else(|| "did not register the replica".into())
+            ),
         )),
     }
 }
@@ -45,8 +48,8 @@ pub async fn await_settings(node: &Node, revision: Revision) -> Result<(), Refus
             Class::Failed,
             codes::NOT_APPLIED,
             format!(
-                "its VM service {}",
-                node.vms.state().fault().unwrap_or_else(|| "has not acknowledged it".to_owned())
+                "the host's VM service {}",
+                node.vms.state().fault().unwrap_or_else(|| "has not confirmed the new settings".to_owned())
             ),
         )),
     }

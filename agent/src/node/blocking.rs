@@ -13,7 +13,7 @@ pub async fn blocking<T: Send + 'static>(
         Err(Refusal::new(
             Class::Failed,
             codes::DISK_WORK,
-            "work on the disk failed unexpectedly; the agent's log shows where",
+            "a disk operation failed unexpectedly; see the agent's log (`journalctl -u landfall`)",
         ))
     })
 }

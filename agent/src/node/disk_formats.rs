@@ -108,6 +108,6 @@ async fn carry_out(node: &Node, news: News) {
 }
 
 fn not_read_yet() -> Refusal {
-    let message = "the images have not been checked yet since the VM came to this host";
+    let message = "the VM is new on this host, and its disk images have not been checked yet";
     Refusal::new(Class::Failed, Code::NotMeasured.word(), message).field("disk").remedy("try again in a second")
 }

@@ -9,8 +9,8 @@ use tokio::sync::watch;
 use landfall_api::events::{Events, Happening};
 
 /// What to do about it.
-const REMEDY: &str = "to join again, run `landfall cluster leave --force` here, then `landfall cluster join TOKEN` \
-    with a token of a member; data that only this host has stays on its disks";
+const REMEDY: &str = "to rejoin, run `landfall cluster leave --force` here, then `landfall cluster join TOKEN` with a token \
+     created on a member; the data on this host's disks is kept";
 
 /// Why this node takes no part in its cluster, if it does not.
 #[derive(Clone, Debug, Default)]

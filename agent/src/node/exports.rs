@@ -48,7 +48,7 @@ impl Export {
     pub(crate) fn begin(&self, bytes: u64, folder: &Path) -> Result<(), Refusal> {
         self.figures.lock().total_bytes = bytes;
         // If the folder cannot be used, creating it says why.
-        *self.room.lock() = room::reserve(folder, "the next part of the disks", 0).ok();
+        *self.room.lock() = room::reserve(folder, "writing the disk images", 0).ok();
         self.reach(0)
     }
 
@@ -60,7 +60,9 @@ impl Export {
         drop(figures);
         self.check()?;
         let reserved = self.room.lock().as_mut().map_or(Ok(()), |room| room.resize(AHEAD_BYTES, 0));
-        reserved.map_err(|refusal| refusal.field("dir").remedy("free space on its file system, and repeat the command"))
+        reserved.map_err(|refusal| {
+            refusal.field("dir").remedy("free up disk space in the target directory, then repeat the command")
+        })
     }
 
     /// Refuses if it has to end.
@@ -71,7 +73,7 @@ impl Export {
     fn stop(&self) {
         let message = format!("`{}` was stopped before it was complete", self.figures.lock().command);
         _ = self.ended.set(
-            Refusal::new(Class::Failed, codes::EXPORT_STOPPED, message).remedy("repeat the command to begin anew"),
+            Refusal::new(Class::Failed, codes::EXPORT_STOPPED, message).remedy("repeat the command to start over"),
         );
     }
 
@@ -80,7 +82,7 @@ impl Export {
         let message =
             format!("`{command}` has made no progress in {} for {} minutes", quoted(folder), STALL.as_secs() / 60);
         Refusal::new(Class::Failed, codes::EXPORT_STALLED, message)
-            .remedy("check the disks of that host with `journalctl -k`, then repeat the command")
+            .remedy("run `journalctl -k` on the host to check for disk errors, then repeat the command")
     }
 
     /// Waits for `work`, but not for a thread that hangs in a disk.
@@ -117,18 +119,22 @@ impl Exports {
     /// Lists one more, unless its folder is in use.
     pub(crate) fn add(&self, vm: VmId, figures: ExportFigures) -> Result<Arc<Export>, Refusal> {
         let refused = |message: String, vm: VmId| {
-            let remedy = format!("`landfall vm exports {vm}` shows the progress, and stops it with --stop");
+            let remedy =
+                format!("run `landfall vm exports {vm}` to see the progress, or add --stop to cancel the export");
             Err(Refusal::new(Class::Refused, codes::EXPORT_UNDER_WAY, message).field("dir").remedy(remedy))
         };
         let mut all = self.0.lock();
         all.retain(|export| export.strong_count() > 0);
         for other in all.iter().filter_map(Weak::upgrade) {
             if all.len() >= EXPORTS_MAX {
-                return refused(format!("{EXPORTS_MAX} exports and seeds are under way on this host"), other.vm);
+                return refused(
+                    format!("this host is already running the maximum of {EXPORTS_MAX} exports and seeds"),
+                    other.vm,
+                );
             }
             let ExportFigures { command, folder, .. } = other.figures.lock().clone();
             if Path::new(&folder) == Path::new(&figures.folder) {
-                return refused(format!("`{command}` is still under way in {}", quoted(&folder)), other.vm);
+                return refused(format!("`{command}` is still running in {}", quoted(&folder)), other.vm);
             }
         }
         let figures = Mutex::new(figures);
@@ -163,7 +169,7 @@ pub(crate) async fn run<T, F: Future<Output = Result<T, Refusal>>>(
 ) -> Result<T, Refusal> {
     let shown = folder.to_string_lossy();
     if !folder.is_absolute() {
-        return Err(Refusal::invalid("dir", &shown, "give an absolute path"));
+        return Err(Refusal::invalid("dir", &shown, "use an absolute path"));
     }
     let started_at = node.outside.clock.wall();
     let figures = ExportFigures {
@@ -179,7 +185,7 @@ pub(crate) async fn run<T, F: Future<Output = Result<T, Refusal>>>(
     let event = match &done {
         Ok(_) => Happening::info("export_completed", format!("{what} is complete")),
         Err(_) if export.pulse.beats() == 0 => return done,
-        Err(refusal) => Happening::warning("export_failed", format!("{what} has failed: {}", refusal.message)),
+        Err(refusal) => Happening::warning("export_failed", format!("{what} failed: {}", refusal.message)),
     };
     node.events.record(event.vm(vm).node(&node.name));
     done

@@ -22,8 +22,9 @@ pub(crate) fn is_half_written(node: &Node, vm: VmId) -> bool {
 
 /// Why a VM is neither started nor read.
 pub(crate) fn half_written(vm: VmId) -> Refusal {
-    Refusal::new(Class::Refused, HALF_WRITTEN_CODE, "a restore has left its images half written").remedy(format!(
-        "its host completes them if it can; otherwise `landfall doctor` says why, and `landfall vm unbar {vm}` \
-         there unblocks them"
-    ))
+    Refusal::new(Class::Refused, HALF_WRITTEN_CODE, "an unfinished restore left the VM's disk images half written")
+        .remedy(format!(
+            "the VM's host finishes the restore automatically if it can; otherwise run `landfall doctor` to see why \
+         not. To use the images as they are, run `landfall vm unbar {vm}` on that host"
+        ))
 }

@@ -17,10 +17,10 @@ pub(crate) fn known_everywhere(node: &Node, what: &str, needed: Level) -> Result
         return Ok(());
     }
     let old = too_old(&programs(&state, &node.view.borrow()), needed);
-    let old = if old.is_empty() { format!("the site uses level {}", state.level) } else { old };
+    let old = if old.is_empty() { format!("the site uses compatibility level {}", state.level) } else { old };
     let message = format!("{old}, but {what} needs level {needed} on every host");
     Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
-        .remedy("upgrade the older hosts; `landfall cluster status` shows them"))
+        .remedy("run `landfall cluster status` to find the hosts with an older version of Landfall, and upgrade them"))
 }
 
 /// Refuses a frequency that a node of this cluster, or of the peer `to`, does not know.
@@ -29,8 +29,9 @@ pub(crate) fn check_frequency(node: &Node, to: &Fqdn, frequency: Frequency) -> R
     known_everywhere(node, &what, needed).map_err(|refusal| refusal.field("frequency"))?;
     let theirs = node.state().peers.get(to).map(|peer| peer.list.level.0);
     let Some(level) = theirs.filter(|level| *level < needed) else { return Ok(()) };
-    let message = format!("{to} uses level {level}, but {what} needs level {needed} at both sites");
+    let message = format!("{to} uses compatibility level {level}, but {what} needs level {needed} at both sites");
     Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).field("frequency").remedy(format!(
-        "use --frequency 30, or upgrade the older hosts of {to}; `landfall cluster status` there shows them"
+        "use --frequency 30, or upgrade Landfall at {to} (run `landfall cluster status` at that site to find the \
+         older hosts)"
     )))
 }

@@ -7,7 +7,10 @@ pub fn no_quorum() -> Refusal {
     Refusal::new(
         Class::Unreachable,
         Code::NoQuorum.word(),
-        "no owner of the CAP answers: the site may have lost its quorum",
+        "the site has no reachable leader and may have lost its quorum",
     )
-    .remedy("`landfall cluster status` shows the voters; more than half of them must be up and reach each other")
+    .remedy(
+        "run `landfall cluster status`, and make sure that more than half of the voting hosts are up and can \
+         reach each other",
+    )
 }

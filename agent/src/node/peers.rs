@@ -42,7 +42,7 @@ const PEER_DEADLINE: Duration = Duration::from_secs(3);
 pub async fn exchange(node: &Node, cap: &Fqdn, news: News) -> ControlAnswer {
     let taken = match *cap == news.list.cap {
         true => take_in(node, news).await,
-        false => Err(Refusal::invalid("cap", news.list.cap.as_str(), "a site sends its own member list only")),
+        false => Err(Refusal::invalid("cap", news.list.cap.as_str(), "a site may send only its own member list")),
     };
     match taken.and_then(|()| own_news(&node.state(), cap)) {
         Ok(own) => ControlAnswer::Members(Box::new(own)),
@@ -84,12 +84,14 @@ async fn follow(node: &Node, cap: &Fqdn, line: CaLine) {
     match node.proposer.commit(Command::Follow { cap: cap.clone(), line: Box::new(line) }).await {
         Ok(_) => {
             let message = match rotating {
-                true => format!("{cap} switches to a new CA, which its old CA has signed: {ca}"),
+                true => format!("{cap} is switching to the new CA {ca}, signed by its old CA"),
                 false => format!("{cap} has retired its old CA: only {ca} is valid from now on"),
             };
             node.events.record(Happening::info("peer_ca", message).with("cap", cap).with("ca", &ca));
         }
-        Err(refusal) if has(&node.state()) => tracing::debug!(%cap, %refusal, "another host has committed it"),
+        Err(refusal) if has(&node.state()) => {
+            tracing::debug!(%cap, %refusal, "another host has already committed the other site's new CA")
+        }
         Err(refusal) => node.events.refuse("peer_ca_refused", cap.as_str(), &refusal.to_string()),
     }
 }
@@ -113,8 +115,8 @@ pub async fn relist(node: &Node, list: MemberList) -> Result<(), Refusal> {
         node.proposer.commit(Command::Relist(list)).await?;
         if position.incarnation() > before.incarnation() {
             let message = format!(
-                "{cap} was recovered and is now in incarnation {}: its latest decisions may be lost, and its former \
-                 members are refused",
+                "{cap} was rebuilt with `cluster recover` (generation {}); its latest configuration changes may \
+                 be lost, and its former hosts are no longer accepted",
                 position.incarnation()
             );
             node.events.record(Happening::warning("peer_recovered", message).node(&node.name));
@@ -189,8 +191,8 @@ impl Silence {
         }
         *reported = true;
         let message = format!(
-            "{cap} cannot be sent this site's member list: {}; check that an agent runs there and that UDP passes \
-             between the sites; if the hosts of both have new addresses, run `landfall peer connect {cap} ADDRESS`",
+            "cannot sync with site {cap}: {}; check that it has an agent running and that UDP is not blocked; if \
+             both sites changed addresses, run `landfall peer connect {cap} ADDRESS`",
             refusal.message
         );
         node.events.record(Happening::warning("peer_unreachable", message).with("cap", cap));
@@ -203,7 +205,7 @@ pub async fn tell(node: &Node, peer: &Peer) -> Result<(), Refusal> {
     own.list = own.list.known_at(peer.list.level.0);
     let theirs = first_answer(node, peer, &question::members(own)).await??;
     if theirs.list.cap != peer.list.cap {
-        return Err(mismatched("the peer"));
+        return Err(mismatched("the other site"));
     }
     take_in(node, theirs).await
 }
@@ -263,7 +265,7 @@ pub async fn first_answer_within<A>(
         answer.map_err(|error| unreachable(format!("{}: {error}", target.address)))
     });
     let answer = first_of(asks, deadline / PEER_PATIENCE_PARTS).await;
-    answer.map_err(|last| last.unwrap_or_else(|| unreachable(format!("{} has no member", peer.list.cap))))
+    answer.map_err(|last| last.unwrap_or_else(|| unreachable(format!("no hosts of site {} are known", peer.list.cap))))
 }
 
 /// The first answer of `asks`, which are begun in turn: the next one once all before it have failed, or one has kept

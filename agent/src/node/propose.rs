@@ -147,7 +147,8 @@ impl Proposer {
             // As when the deadline cuts this attempt short: no successor has come either.
             CallError::Dial(DialError::Silent(_)) | CallError::Silent | CallError::Late(_) => no_quorum(),
             error => Refusal::new(Class::Unreachable, codes::OWNER_UNREACHABLE, error.to_string()).remedy(
-                "check with `landfall node list` on another host that the owner runs and that this host is a member",
+                "run `landfall node list` on another host to check that the site's leader is up and that this \
+                 host is a member",
             ),
         })?
     }
@@ -184,10 +185,12 @@ impl Proposer {
             Err(error @ ProposeError::OldMembers { needs, .. }) => {
                 let state = self.consensus.state();
                 let old = levels::too_old(&programs(&state, &self.view.borrow()), needs);
-                let mut refusal =
-                    error.refusal().remedy("upgrade the older hosts; `landfall cluster status` shows them");
+                let mut refusal = error.refusal().remedy(
+                    "run `landfall cluster status` to find the hosts with an older version of Landfall, and \
+                         upgrade them",
+                );
                 if !old.is_empty() {
-                    refusal.message = format!("{old}, but this needs level {needs} on every host");
+                    refusal.message = format!("{old}, but this operation needs level {needs} on every host");
                 }
                 Ok((Err(refusal), state.applied))
             }
@@ -219,10 +222,10 @@ impl Proposer {
             return Ok(Err(Refusal::new(
                 Class::Refused,
                 codes::VOTE_NEEDED,
-                "without this host fewer than half of the voters would be left",
+                "without this host, the site would not have enough running hosts for a quorum",
             )
             .field("node")
-            .remedy("start the hosts that are down first (`landfall node list` shows them), or remove them")));
+            .remedy("first start or remove the hosts that `landfall node list` shows as down")));
         }
         self.consensus
             .change_voters(rest)
@@ -271,7 +274,7 @@ fn leaving(state: &State, command: &Command) -> Option<MemberId> {
 
 /// `failure` of a command that was handed to an owner: it may be in a log that a later owner carries out.
 fn perhaps_done(failure: Refusal) -> Refusal {
-    let message = format!("{}; the request may still be carried out once an owner answers", failure.message);
+    let message = format!("{}; the request may still be carried out once a leader is reachable", failure.message);
     Refusal { message, ..failure }
 }
 
@@ -281,9 +284,11 @@ fn sender_not_down(state: &State, sender: MemberId) -> Refusal {
     Refusal::new(
         Class::Failed,
         Code::SenderNotDown.word(),
-        format!("{name}, which sends the VM, is not considered lost"),
+        format!(
+            "this host cannot take over replicating the VM because its source host {name} is not considered lost yet"
+        ),
     )
-    .remedy("no action is needed: the claim is repeated until the owner considers that host lost")
+    .remedy("no action is needed; Landfall retries automatically")
 }
 
 #[cfg(test)]

@@ -100,7 +100,7 @@ pub fn allowing(node: &Node, target: &Target, deadline: Duration) -> Duration {
 pub async fn ask_back(node: &Node, target: &Target) -> Result<(Reach, Reach), String> {
     node.calls.link(target, Alpn::Control).await.map_err(|error| error.to_string())?;
     let answer = question::reach_back().ask(&node.calls, target, allowing(node, target, BACK_DEADLINE)).await;
-    answer.map_err(|error| error.to_string())?.map_err(|_| "it could not be checked".to_owned())
+    answer.map_err(|error| error.to_string())?.map_err(|_| "the other host could not test the connection".to_owned())
 }
 
 /// Tries both ports of the node that asks, and of no other, so that no agent can be made to connect to strangers.
@@ -110,7 +110,7 @@ pub async fn back(node: &Node, caller: &Caller) -> ControlAnswer {
         (Caller::Member { member }, Some(cap)) => (cap, member),
         (Caller::PeerNode { cap, member }, _) => (cap, member),
         _ => {
-            let message = "only listed hosts are called back";
+            let message = "only hosts of this site or of a paired site may request a connection test";
             return ControlAnswer::Refused(Refusal::new(Class::Refused, codes::NOT_ALLOWED, message));
         }
     };

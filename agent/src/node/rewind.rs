@@ -32,14 +32,14 @@ pub async fn ask(node: &Node, primary: &Primary, asked: RewindRequest) -> Result
         return Err(Refusal::new(
             Class::Refused,
             codes::OLDER_VERSION,
-            format!("{to} has hosts whose version is too old for this"),
+            format!("some hosts of {to} run a version of Landfall that is too old for this operation"),
         )
-        .remedy("upgrade them; `landfall cluster status` there shows them"));
+        .remedy("run `landfall cluster status` at that site to find the older hosts, and upgrade them"));
     }
     let question = question::site(SiteRequest::Rewind(Form, primary.vm.id, asked));
     let silent = |why: Refusal| {
-        let message = format!("{to}, which has the VM's points, does not answer: {}", why.message);
-        Refusal { message, ..why }.remedy("repeat this once that site is back; `landfall status` shows when")
+        let message = format!("{to}, which stores the VM's recovery points, does not answer: {}", why.message);
+        Refusal { message, ..why }.remedy("try again once `landfall status` shows that the site is reachable")
     };
     match peers::first_answer_within(node, peer, &question, DEADLINE).await.map_err(silent)?? {
         SiteAnswer::Rewind(_, answer) => Ok(answer),
@@ -58,7 +58,7 @@ where
             RewindAnswer::Point(point, disks) if !matches!(which, Which::Number(asked) if asked != point.sequence) => {
                 return Ok((point, disks));
             }
-            _ => return Err(mismatched("the holder")),
+            _ => return Err(mismatched("the replica host")),
         }
     }
 }

@@ -51,7 +51,9 @@ pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
                 witness: member.witness,
                 state: if up { NodeState::Up } else { NodeState::Suspect },
                 drained: state.drained.contains(&member.id),
-                kept_out: facts.rolled_back.map(|_| "was rolled back and takes no part".to_owned()),
+                kept_out: facts
+                    .rolled_back
+                    .map(|_| "was rolled back to an older state and is excluded from the site".to_owned()),
                 quarantine: quarantined.get(&member.id).map(Quarantined::reason),
                 vm_service_fault: fault,
                 rooms: facts

@@ -131,8 +131,9 @@ pub async fn refuse_running_elsewhere(node: &Node, vm: VmId, age: Duration) -> R
     let Some(other) = runs_on.iter().filter(|host| **host != node.me).find_map(|host| state.members.get(host)) else {
         return Ok(());
     };
-    let (host, message) = (&other.node, format!("the VM runs on {}", other.node));
-    let remedy = format!("no action is needed if it is migrating or shutting down; otherwise switch it off on {host}");
+    let (host, message) = (&other.node, format!("the VM is still running on {}", other.node));
+    let remedy =
+        format!("no action is needed if the VM is migrating or shutting down; otherwise shut it down on {host}");
     Err(Refusal::new(Class::Failed, codes::STILL_RUNNING, message).field("vm").remedy(remedy))
 }
 
@@ -147,12 +148,14 @@ pub async fn refuse_migrated(node: &Node, vm: VmId, age: Duration) -> Result<(),
         Refusal::new(Class::Failed, Code::VmBusy.word(), message).field("vm")
     };
     if let Some(host) = other(&round.silent) {
-        return Err(busy(format!("may run on {host}, which does not answer"))
-            .remedy(format!("start the agent of {host}; if that host is dead, start the VM on another one")));
+        return Err(busy(format!("may be running on {host}, which does not answer"))
+            .remedy(format!("start the agent on {host}; if that host has failed, start the VM on another host")));
     }
     let Some(host) = other(&round.of(vm).off_on) else { return Ok(()) };
-    Err(busy(format!("may have newer disks on {host}, where it is off"))
-        .remedy(format!("start the VM, or remove its old definition on {}: `virsh undefine {vm}`", node.name)))
+    Err(busy(format!("may have newer disks on {host}, where it is shut off")).remedy(format!(
+        "start the VM on {host}, or remove its old definition on {} with `virsh undefine {vm}`",
+        node.name
+    )))
 }
 
 /// Refuses a VM that is off here, if another host has it too and may have run it unseen.
@@ -172,12 +175,11 @@ pub async fn refuse_second_definition(node: &Node, vm: VmId, age: Duration) -> R
     node.sightings.since_run.lock().entry(vm).or_default().suspect = other.map(|member| member.id);
     let Some(other) = other else { return Ok(()) };
     let message = format!(
-        "the VM is off, and defined on {} and on {}: either host may have the newer disks",
+        "the VM is off and is defined on both {} and {}, so either host may have the newer disks",
         node.name, other.node
     );
     let remedy = format!(
-        "start it on the host that has run it last, or remove its definition on the host with the older disks: \
-         `virsh undefine {vm}`"
+        "start the VM on the host that ran it last, or run `virsh undefine {vm}` on the host with the older disks"
     );
     Err(Refusal::new(Class::Refused, codes::TWO_DEFINITIONS, message).field("vm").remedy(remedy))
 }
@@ -193,11 +195,12 @@ pub async fn refuse_unreachable_host(node: &Node, vm: VmId, age: Duration) -> Re
     }
     let Some(Member { node: host, .. }) = others.first() else { return Ok(()) };
     let message = format!(
-        "the VM is off on {} and may be running on {host}, which does not answer, so it gets no new recovery point",
+        "replication is on hold because the VM is off on {} and may be running on {host}, which does not answer",
         node.name
     );
     let remedy = format!(
-        "start the agent of {host}. If that host is switched off, `landfall vm start {vm}` resumes replication; if it is gone for good, run `landfall node remove {host}`"
+        "start the agent on {host}. If that host is powered off, run `landfall vm start {vm}` to resume \
+         replication; if it is permanently lost, run `landfall node remove {host}`"
     );
     // Of this code, so that the restart of an agent raises no alert.
     Err(Refusal::new(Class::Failed, Code::VmBusy.word(), message).field("vm").remedy(remedy))
@@ -210,8 +213,8 @@ pub async fn silence(node: &Node) -> Option<String> {
         round.silent.iter().filter_map(|host| Some(state.members.get(host)?.node.as_str())).collect();
     let site = state.cap().filter(|_| !hosts.is_empty())?;
     Some(format!(
-        "No answer from {} at {site}: a VM may still run there. Once a host is back, it bars the VMs that have left \
-         from starting.",
+        "No answer from {} at {site}, where VMs may still be running. When a host comes back, it blocks the \
+         failed-over VMs from starting.",
         hosts.join(", ")
     ))
 }

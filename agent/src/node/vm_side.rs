@@ -66,7 +66,7 @@ impl VmServiceState {
             Self::Running => None,
             Self::Degraded(reason) => Some(format!("is degraded: {reason}")),
             Self::Stopped(reason) => Some(format!("is stopped: {reason}")),
-            Self::Absent => Some("is not there".to_owned()),
+            Self::Absent => Some("is not configured".to_owned()),
         }
     }
 
@@ -135,7 +135,7 @@ impl VmSide {
     /// The service, to be called; refused on a witness.
     pub fn service(&self) -> Result<&Arc<dyn VmService>, Refusal> {
         self.service.as_ref().ok_or_else(|| {
-            Refusal::new(Class::Refused, codes::NO_VM_SERVICE, "this host is a witness: it runs no VM")
+            Refusal::new(Class::Refused, codes::NO_VM_SERVICE, "this host is a witness and cannot run VMs")
                 .remedy("run the command on a host that can run VMs")
         })
     }
@@ -223,7 +223,7 @@ impl VmSide {
             *reported = Arc::new(Reported {
                 at: Some(now),
                 degraded: (status.state == Condition::Degraded)
-                    .then(|| status.reason.unwrap_or_else(|| "it gave no reason".to_owned())),
+                    .then(|| status.reason.unwrap_or_else(|| "no reason was reported".to_owned())),
                 vms: status.vms.into(),
                 storage: status.storage,
                 first_seen,
@@ -345,7 +345,11 @@ fn local(report: &VmReport) -> LocalVm {
 
 /// Why the VM of a test failover is not replicated itself.
 fn test_vm() -> Refusal {
-    Refusal::new(Class::Refused, codes::TEST_VM, "this VM is a test failover, which is removed when the test ends")
-        .field("vm")
-        .remedy("name the VM that is being tested")
+    Refusal::new(
+        Class::Refused,
+        codes::TEST_VM,
+        "this VM is a temporary copy for a test failover, and is removed when the test ends",
+    )
+    .field("vm")
+    .remedy("specify the original VM instead")
 }

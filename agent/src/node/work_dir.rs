@@ -21,7 +21,7 @@ pub(crate) fn check(folder: &Path) -> Result<(), Refusal> {
     if folder.is_dir() {
         return Ok(());
     }
-    Err(Refusal::invalid("work_dir", &folder.to_string_lossy(), "mount or create that folder"))
+    Err(Refusal::invalid("work_dir", &folder.to_string_lossy(), "mount or create the directory"))
 }
 
 /// Moves the folders if `work_dir` has changed. The caller has the store open, so no other agent uses them.
@@ -34,8 +34,8 @@ pub(crate) async fn follow(config: &NodeConfig, work_dir: Option<&Path>, events:
             && let Err(refusal) = blocking(move || relocation.run()).await
         {
             let message = format!(
-                "the folder '{name}' is not where the host's file wants it: {}; mount, enlarge or correct work_dir, \
-                 and restart the agent",
+                "cannot move the directory '{name}' to match the work_dir setting: {}; check that work_dir is \
+                 correct, mounted and large enough, then restart the agent",
                 refusal.message
             );
             events.record(Happening::critical("work_dir_unusable", message).node(&config.node));

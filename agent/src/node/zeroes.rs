@@ -71,9 +71,13 @@ fn check_covered(host: &NodeName, covered: u64, disk: &DiskSpec) -> Result<(), R
     if disk.bytes <= covered.saturating_add(STEP_BYTES) {
         return Ok(());
     }
-    let message = format!("{host} is hashing empty space for disk {}: {} %", disk.target, covered * 100 / disk.bytes);
+    let message = format!(
+        "{host} is precomputing checksums before it can replicate a disk as large as {}: {} %",
+        disk.target,
+        covered * 100 / disk.bytes
+    );
     Err(Refusal::new(Class::Unreachable, codes::ZEROES_PENDING, message)
-        .remedy("each host does this once, on idle cores; sending then begins automatically"))
+        .remedy("no action is needed; each host does this once, and replication then starts automatically"))
 }
 
 /// Runs until the task is dropped.
@@ -90,7 +94,8 @@ pub async fn keep(node: Node) {
             let task = Arc::downgrade(&task);
             if let Err(refusal) = blocking(move || grow(&path, &task)).await {
                 if node.zeroes.0.lock().fault.replace(refusal.clone()).is_none() {
-                    tracing::warn!(%refusal, "the table of zeroes cannot be saved: thin disks are slow after each restart");
+                    tracing::warn!(%refusal, "cannot save the precomputed checksums for empty disk space, so thin disks will be slow \
+                         to replicate after each restart");
                 }
                 sleep(RETRY_PAUSE).await;
             }

@@ -86,8 +86,8 @@ impl Senders {
 }
 
 fn not_yet(why: &str) -> Refusal {
-    Refusal::new(Class::Failed, codes::NOT_SENT, format!("its newest recovery point cannot be sent yet: {why}"))
-        .remedy("this is retried automatically; `landfall doctor` says if its points have stopped")
+    Refusal::new(Class::Failed, codes::NOT_SENT, format!("the VM's newest recovery point cannot be sent yet: {why}"))
+        .remedy("this is retried automatically; if the problem persists, run `landfall doctor`")
 }
 
 impl Sender {
@@ -97,7 +97,7 @@ impl Sender {
         *self.sender_folder.form.lock() = IndexForm::Leaves;
         let empty = self.in_folder(|folder| folder.remove().and_then(|()| folder.indexes().map(drop)));
         if let Err(refusal) = empty.await {
-            tracing::warn!(vm = %self.primary.vm.name, %refusal, "the folder for sending points cannot be emptied");
+            tracing::warn!(vm = %self.primary.vm.name, %refusal, "failed to clear the staging directory for sending recovery points");
         }
         let mut before = Duration::MAX;
         loop {
@@ -150,17 +150,19 @@ impl Sender {
         self.drop_backlog(line).await?;
         line.point = None;
         let replica = self.node.state().replicas.get(&self.primary.vm.id).cloned();
-        let mut store = self.replicas.forked(&replica.ok_or_else(|| not_yet("its failover has ended"))?).await?;
+        let mut store = self.replicas.forked(&replica.ok_or_else(|| not_yet("the VM's failover has ended"))?).await?;
         let folder = self.sender_folder.clone();
         let pinning = blocking(move || {
             let _turn = folder.enter();
             let newest = folder.take_indexes(&mut store)?;
-            store.pin(Some(newest.ok_or_else(|| not_yet("a large change of the VM is being recorded"))?.sequence))
+            store.pin(Some(
+                newest.ok_or_else(|| not_yet("a large batch of the VM's changes is still being saved"))?.sequence,
+            ))
         });
         let point = pinning.await?;
         let disks = point.entry().specs();
         if !disks.iter().map(|(spec, _)| spec).eq(&self.primary.vm.disks) {
-            return Err(not_yet("it lacks the latest change of the VM's disks").into());
+            return Err(not_yet("the VM's disk layout changed after the point was created").into());
         }
         let mut backlog = Backlog::new(&self.primary, session.newest);
         for (spec, root) in disks {
@@ -183,9 +185,11 @@ impl Sender {
         if backlog.disks.iter().map(|disk| disk.root).ne(entry.disks.iter().map(|disk| disk.root)) {
             line.point = None;
             line.wrong_roots += 1;
-            let message = format!("point {} does not read as it was recorded", entry.sequence);
-            return Err(Refusal::new(Class::Failed, codes::DAMAGED, message)
-                .remedy(format!("`landfall point verify {}` repairs it", self.primary.vm.id)));
+            let message = format!("recovery point {} does not match its checksum", entry.sequence);
+            return Err(Refusal::new(Class::Failed, codes::DAMAGED, message).remedy(format!(
+                "run `landfall point verify {}` to check and repair the replica",
+                self.primary.vm.id
+            )));
         }
         let sequence = line.next_point(backlog.base);
         let of_guest = backlog.disks.iter().filter(|disk| is_disk_of_guest(disk.spec.target.as_str()));

@@ -35,7 +35,13 @@ impl Sender {
         let to = &self.primary.to;
         let level = self.node.state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
         if level < Consistency::APPLICATION_SINCE {
-            self.record_freeze(line, 0, Some(format!("{to} runs a version without such points (level {level})")));
+            self.record_freeze(
+                line,
+                0,
+                Some(format!(
+                    "{to} runs a version of Landfall without application-consistent recovery points (level {level})"
+                )),
+            );
         }
         level >= Consistency::APPLICATION_SINCE
     }

@@ -21,7 +21,10 @@ impl Senders {
         let peer = state.peers.get(to).ok_or_else(|| {
             Refusal::new(Class::NotFound, Code::UnknownPeer.word(), format!("this site is not paired with {to}"))
                 .field("to")
-                .remedy("pair the sites first: `landfall peer invite` there, then `landfall peer accept CODE` here")
+                .remedy(
+                    "to pair the sites, run `landfall peer invite` at the other site, then `landfall peer accept \
+                     CODE` here",
+                )
         })?;
         let agents = peer.list.dialled().collect();
         Ok(BrokerClient::new(self.node().calls.clone(), to.clone(), agents))

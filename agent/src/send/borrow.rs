@@ -81,7 +81,7 @@ impl Sender {
                 Ok(true)
             }
             Err(why) => {
-                tracing::info!(vm = %self.primary.vm.name, why, "no other host has the VM's indexes");
+                tracing::info!(vm = %self.primary.vm.name, why, "could not fetch the VM's checksum indexes from another host");
                 Ok(false)
             }
         }
@@ -95,12 +95,12 @@ impl Sender {
         };
         let asked: Vec<_> = others.filter_map(|member| control_target(&state, member.id)).map(ask).collect();
         if asked.is_empty() {
-            return Err("there is none".to_owned());
+            return Err("there is no other host".to_owned());
         }
         let (from, IndexAnswer::Roots(roots)) = select_ok(asked).await?.0 else { return Err(unexpected()) };
         let disks: Vec<_> = self.primary.vm.disks.iter().cloned().zip(roots.iter().map(|(_, root)| *root)).collect();
         if content_root_of(&disks) != content {
-            return Err("its disks have changed since".to_owned());
+            return Err("the VM's disks have changed since they were indexed".to_owned());
         }
         for (disk, root) in disks {
             self.fetch_disk(&from, disk, root).await?;

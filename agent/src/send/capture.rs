@@ -73,7 +73,7 @@ impl Sender {
             Refusal::new(
                 Class::Failed,
                 codes::SCAN,
-                "the scan of the disks ended unexpectedly; the agent's log shows where",
+                "scanning the VM's disks failed unexpectedly; see the agent's log (`journalctl -u landfall`)",
             )
         });
         let is_whole = refuse_torn(node, primary.vm.id, method, Duration::ZERO).await;
@@ -141,8 +141,8 @@ pub(super) fn nanos(clock: &dyn Clock) -> i128 {
 }
 
 pub(super) fn lost_index(target: &DiskTarget) -> Refusal {
-    Refusal::new(Class::Failed, codes::INDEX_LOST, format!("the index of disk '{target}' is missing"))
-        .remedy("the index is rebuilt automatically, by a comparison of both sides")
+    Refusal::new(Class::Failed, codes::INDEX_LOST, format!("the checksum index of disk '{target}' is missing"))
+        .remedy("Landfall rebuilds the index automatically with a resync")
 }
 
 /// Removes a spool that is no longer needed. Blocks.

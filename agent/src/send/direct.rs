@@ -61,8 +61,9 @@ impl Offered {
 }
 
 fn overtaken() -> Refusal {
-    let message = "the VM has stopped, migrated or got another image while its disks were read";
-    Refusal::new(Class::Failed, Code::VmBusy.word(), message).remedy("the disks are read again")
+    let message = "the VM stopped, migrated or switched to another image while its disks were being read";
+    Refusal::new(Class::Failed, Code::VmBusy.word(), message)
+        .remedy("no action is needed; Landfall reads the disks again")
 }
 
 /// What the readers are told.

@@ -94,7 +94,7 @@ impl Sender {
         if back == Back::Resend {
             return Ok(());
         }
-        tracing::warn!(vm = %self.primary.vm.name, ?back, "the change set that was being sent is dropped");
+        tracing::warn!(vm = %self.primary.vm.name, ?back, "discarding the change set that was being sent; the changes will be read again");
         if back == Back::Compare {
             line.wrong_roots += 1;
             line.record.acknowledged = None;

@@ -73,7 +73,7 @@ impl SenderFolder {
         let ahead = self.ahead();
         let _turn = ahead.enter();
         if let Err(refusal) = ahead.remove() {
-            tracing::warn!(%refusal, "the files of an ended transfer stay");
+            tracing::warn!(%refusal, "failed to remove the temporary files of a transfer");
         }
     }
 
@@ -120,10 +120,10 @@ impl SenderFolder {
             && self.form() == IndexForm::Leaves
             && let Ok(_room) = self.reserve_index(target, index.stored_bytes()? * DATA_FOR_A_BYTE)
         {
-            tracing::info!(index = %index.path().display(), "an index is converted to its smaller form");
+            tracing::info!(index = %index.path().display(), "converting an index to the compact format");
             let was_behind = self.is_behind.swap(true, Ordering::Relaxed);
             if let Err(refusal) = indexes.convert(target, &index) {
-                tracing::warn!(%refusal, "an index keeps its larger form");
+                tracing::warn!(%refusal, "failed to convert an index to the compact format; keeping the old format");
             }
             self.is_behind.store(was_behind, Ordering::Relaxed);
             return indexes.find(target, &disk.root);

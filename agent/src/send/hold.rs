@@ -137,13 +137,15 @@ impl Sender {
         let window = self.node.state().resolved_settings().auto_resync;
         let (name, why) = (&self.primary.vm.name, because.sentence());
         if because.waits() && !self.is_own() && !resync::resync_due(now, window) {
-            let message = format!("both sides of {name} must be compared: {why}; this waits for auto_resync={window}");
+            let message = format!(
+                "{name} needs a resync because {why}; replication is on hold until auto_resync={window} allows it"
+            );
             return Err(Refusal::new(Class::Refused, Code::ResyncRequired.word(), message)
-                .remedy(format!("start it now: landfall vm resync {}", self.primary.vm.id)));
+                .remedy(format!("to start the resync now, run `landfall vm resync {}`", self.primary.vm.id)));
         }
         let compared = Compared { code: because.code().to_owned(), message: why.to_owned(), at: now };
         self.figures.send_modify(|figures| figures.compared = Some(compared));
-        let message = format!("both sides of {name} are being compared: {why}");
+        let message = format!("{name} is being resynced because {why}");
         let event = Happening::info("resync", message).vm(self.primary.vm.id).node(&self.node.name);
         self.node.events.record(event.with("because", because.code()));
         Ok(())

@@ -45,10 +45,13 @@ pub(super) fn fault_of_others(primary: &Primary, report: &VmReport) -> Option<Re
 /// The obstacle to a move of a VM with a disk that is left out for this `reason`: the VM would arrive without it.
 pub(crate) fn obstacle(primary: &Primary, reason: &Refusal) -> Refusal {
     let vm = primary.vm.id;
-    let message = format!("{} would move without a disk that is not replicated: {}", primary.vm.name, reason.message);
+    let message = format!(
+        "{} would move without a disk, because that disk is not replicated: {}",
+        primary.vm.name, reason.message
+    );
     Refusal::new(Class::Refused, codes::DISK_LEFT_OUT, message).field("vm").remedy(format!(
-        "repair or detach that disk; or exclude it: `landfall vm disable {vm}`, then `landfall vm enable {vm} --to \
-         {} --exclude DISK`",
+        "repair or detach the disk; or, to exclude it, run `landfall vm disable {vm}`, then `landfall vm enable \
+         {vm} --to {} --exclude DISK`",
         primary.to
     ))
 }

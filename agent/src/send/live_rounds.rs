@@ -30,7 +30,11 @@ use crate::node::blocking::blocking;
 const OPEN_DEADLINE: Duration = Duration::from_secs(60);
 
 fn moved_on() -> Refusal {
-    Refusal::new(Class::Failed, codes::RUN_MOVED_ON, "the round begins again with a newer state")
+    Refusal::new(
+        Class::Failed,
+        codes::RUN_MOVED_ON,
+        "the failback transfer is restarting from a newer state of the VM's disks",
+    )
 }
 
 impl Senders {
@@ -68,10 +72,14 @@ impl Senders {
             return Ok((spec, report));
         };
         let message = format!(
-            "no recovery point fits, and its disk {} has got a new image or a snapshot since the failover",
+            "there is no disk space for a recovery point, and the VM's disk {} cannot be sent directly because \
+             it has a new image or a snapshot since the failover",
             other.target
         );
-        Err(Refusal::new(Class::Failed, codes::NO_ROOM, message).remedy(format!("free space; or run `landfall site cancel`, and replicate the VM to its home with `landfall failover reverse {vm}`")))
+        Err(Refusal::new(Class::Failed, codes::NO_ROOM, message).remedy(format!(
+            "free up disk space where the VM runs; or run `landfall site cancel`, then `landfall failover \
+             reverse {vm}` to replicate the VM to its home site"
+        )))
     }
 
     fn live_of(&self, vm: VmId) -> SharedDisks {
@@ -157,7 +165,7 @@ impl LiveRounds for Senders {
             Refusal::new(
                 Class::Unreachable,
                 codes::RETURNING,
-                "no recovery point fits, so the VM's disks are being read",
+                "there is no disk space for a recovery point, so the failback is reading the VM's disks directly",
             )
         };
         let offered = timeout(OPEN_DEADLINE, opening).await.map_err(reading)??;
@@ -165,7 +173,7 @@ impl LiveRounds for Senders {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::DISKS_CHANGED,
-                "its disks have changed since it was stopped",
+                "the VM's disks have changed since it was stopped",
             ));
         }
         Ok(offered)

@@ -67,7 +67,8 @@ impl Sender {
             Err(refusal) => return Err(SessionError::Refused(refusal)),
         };
         line.at = Some(at.clone());
-        let message = format!("{} was asked: {} receives {}", self.primary.to, at.node, self.primary.vm.name);
+        let message =
+            format!("{} reports that {} is the replica host of {}", self.primary.to, at.node, self.primary.vm.name);
         let event = Happening::info("replica_located", message).vm(self.primary.vm.id).node(&self.node.name);
         self.node.events.record(event.with("epoch", &at.epoch));
         self.received_at(&at);

@@ -150,7 +150,7 @@ impl Sender {
         let sender_folder = self.sender_folder.clone();
         let loaded = blocking(move || load(&sender_folder, relationship)).await;
         let (record, flight) = loaded.unwrap_or_else(|refusal| {
-            tracing::warn!(vm = %self.primary.vm.name, %refusal, "the sender's saved record cannot be read");
+            tracing::warn!(vm = %self.primary.vm.name, %refusal, "cannot read the VM's saved replication state");
             (Record { relationship, ..Record::default() }, None)
         });
         self.tally.load(&self.sender_folder.folder).await;

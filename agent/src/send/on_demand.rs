@@ -69,8 +69,8 @@ impl Senders {
     /// Takes a point of `vm` now, and waits until it is acknowledged.
     pub(crate) async fn point_now(&self, vm: VmId, application: bool) -> Result<Taken, Refusal> {
         let not_sent = |why: &str| {
-            Refusal::new(Class::Failed, codes::NOT_SENT, format!("no point of the VM is taken: {why}"))
-                .remedy(format!("`landfall vm show {vm}` shows the reason"))
+            Refusal::new(Class::Failed, codes::NOT_SENT, format!("cannot create a recovery point of the VM: {why}"))
+                .remedy(format!("run `landfall vm show {vm}` for details"))
         };
         let taken = async {
             let (answer, taken) = oneshot::channel();
@@ -81,7 +81,8 @@ impl Senders {
             let mut has_failed = false;
             loop {
                 if self.node().state().sending(vm).is_some_and(|primary| primary.paused.is_some()) {
-                    return not_sent("it is paused").remedy(format!("resume it: `landfall vm resume {vm}`"));
+                    return not_sent("replication is paused")
+                        .remedy(format!("run `landfall vm resume {vm}` to resume replication"));
                 }
                 match self.any_figures(vm).and_then(|figures| figures.fault) {
                     Some(fault) if has_failed => return not_sent(&fault.message),
@@ -91,7 +92,7 @@ impl Senders {
             }
         };
         tokio::select! {
-            taken = taken => taken.ok_or_else(|| not_sent("its sending has stopped, or the replica's site has no quorum")),
+            taken = taken => taken.ok_or_else(|| not_sent("replication has stopped, or the replica site has no quorum")),
             fault = lasting_fault => Err(fault),
         }
     }

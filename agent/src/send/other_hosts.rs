@@ -131,8 +131,8 @@ impl Sender {
 
     fn warn_of_local_front(&self) {
         let message = format!(
-            "{} is resynced, because another host may have run it without its qcow2 front on {}. To avoid these resyncs, keep one \
-             front on a file system that the hosts share",
+            "{} is being resynced because another host may have run it without the qcow2 front file that tracks \
+             its writes on {}. To avoid these resyncs, put the front file on shared storage",
             self.primary.vm.name, self.node.name
         );
         self.node.events.record(Happening::warning("front_not_shared", message).vm(self.primary.vm.id));

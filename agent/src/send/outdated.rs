@@ -88,13 +88,14 @@ impl Sender {
         self.drop_backlog(line).await?;
         let vm = self.primary.vm.id;
         let message = format!(
-            "its disks on {} are older than the point that another host sent at {}, and differ from it",
+            "replication is on hold because the VM's disks on {} are older than the point that another host \
+             replicated at {}, and differ from it",
             self.node.name,
             Utc(taken_at)
         );
         let remedy = format!(
-            "define it again on the host that has run it last, and start it there; or, if these disks are to replace the \
-             replica: `landfall vm resync {vm}`"
+            "define and start the VM on the host that ran it last; or, to overwrite the replica with these older \
+             disks, run `landfall vm resync {vm}`"
         );
         let refusal = Refusal::new(Class::Refused, codes::OLDER_DISKS, message).field("vm").remedy(remedy);
         line.outdated = Some(Outdated { run, refusal: refusal.clone() });

@@ -137,7 +137,7 @@ impl Senders {
                 (Some(fault), _) => ("it is failed over, and gets no new recovery points", fault),
                 (None, left_out) => ("it is failed over, and its new recovery points lack a disk", left_out?),
             };
-            let remedy = why.remedy.unwrap_or_else(|| "`landfall event tail --no-follow` shows more".to_owned());
+            let remedy = why.remedy.unwrap_or_else(|| "run `landfall event tail --no-follow` for details".to_owned());
             Some(Note {
                 vm,
                 code: codes::POINTS_STOPPED.to_owned(),
@@ -159,7 +159,7 @@ impl Senders {
             if sender_folder.folder.exists() { sender_folder.give_up(&[]) } else { Ok(()) }
         };
         if let Err(refusal) = blocking(forget).await {
-            tracing::warn!(%vm, %refusal, "the indexes of an ended failover could not be removed");
+            tracing::warn!(%vm, %refusal, "failed to remove the checksum indexes left over from a failover");
         }
     }
 }

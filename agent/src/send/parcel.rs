@@ -74,7 +74,7 @@ impl Wrapper {
             (Purpose::ChangeSet, Carried::Packed(packed)) => DataRequest::ExtentPacked(packed),
         };
         let frame = frame::encode_about(expected, &request, Alpn::Data.frame_max()).map_err(|error| {
-            Refusal::new(Class::Failed, codes::BAD_EXTENT, format!("an extent cannot be sent: {error}"))
+            Refusal::new(Class::Failed, codes::BAD_EXTENT, format!("cannot encode disk data for sending: {error}"))
         })?;
         if let DataRequest::Extent(extent) = request {
             spool.reuse(extent);

@@ -69,7 +69,7 @@ impl Record {
         let Some(rest) = bytes.strip_prefix(CHECKED) else { return codec::decode(bytes).ok() };
         let (check, body) = rest.split_first_chunk::<CHECK_BYTES>()?;
         if blake3::hash(body) != *check {
-            tracing::warn!("a sender's record is damaged: both sides are compared");
+            tracing::warn!("a VM's saved replication state is damaged; the VM will be resynced");
             return None;
         }
         codec::decode(body).ok()
@@ -78,7 +78,11 @@ impl Record {
     /// Writes it durably. Blocks.
     pub fn save(&self, folder: &Path) -> Result<(), Refusal> {
         let body = codec::encode(self).map_err(|error| {
-            Refusal::new(landfall_proto::Class::Failed, codes::RECORD, format!("the sender's record: {error}"))
+            Refusal::new(
+                landfall_proto::Class::Failed,
+                codes::RECORD,
+                format!("cannot save the VM's replication state: {error}"),
+            )
         })?;
         durable::replace(&path(folder), &[CHECKED, blake3::hash(&body).as_bytes(), &body].concat())
     }

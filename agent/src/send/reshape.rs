@@ -46,7 +46,10 @@ impl Senders {
                 if this.unfollowed().record(vm, &ended)
                     && let Err(refusal) = ended
                 {
-                    let message = format!("the changed disks of {} are not replicated yet: {refusal}", primary.vm.name);
+                    let message = format!(
+                        "the change to the disk layout of {} is not replicated yet: {refusal}",
+                        primary.vm.name
+                    );
                     this.node().events.record(Happening::warning("disks_not_followed", message).vm(vm));
                 }
                 this.end_step(vm);
@@ -118,10 +121,10 @@ pub(super) fn format_change(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
         !image.raw && before.launch.images.iter().any(is_same)
     };
     let image = now.launch.images.iter().find(was_raw)?;
-    let message = format!("image {} of disk '{}' was raw and is read as qcow2 now", quoted(&image.path), image.target);
+    let message = format!("image {} of disk '{}' was raw but now looks like qcow2", quoted(&image.path), image.target);
     Some(Refusal::new(Class::Refused, codes::FORMAT_UNCLEAR, message).field("disk.format").remedy(format!(
-        "if the guest has written that, add format = \"raw\" to this [[disk]] in vm.toml; if you have converted the \
-         image, run `landfall vm enable {}` again as at first",
+        "if the guest wrote the qcow2 header, add format = \"raw\" to this [[disk]] in vm.toml; if you converted \
+         the image, run `landfall vm enable {}` again with the original options",
         now.id
     )))
 }
@@ -131,7 +134,7 @@ fn changes(before: &VmSpec, now: &VmSpec) -> Option<String> {
     let mut phrases = Vec::new();
     for disk in &now.disks {
         match bytes_of(before, &disk.target) {
-            None => phrases.push(format!("{} is added", disk.target)),
+            None => phrases.push(format!("{} was added", disk.target)),
             Some(bytes) if bytes != disk.bytes => {
                 phrases.push(format!("{} has grown from {bytes} to {} bytes", disk.target, disk.bytes));
             }
@@ -139,7 +142,7 @@ fn changes(before: &VmSpec, now: &VmSpec) -> Option<String> {
         }
     }
     for disk in before.disks.iter().filter(|disk| bytes_of(now, &disk.target).is_none()) {
-        phrases.push(format!("{} is removed", disk.target));
+        phrases.push(format!("{} was removed", disk.target));
     }
     (!phrases.is_empty()).then(|| phrases.join(", "))
 }

@@ -67,13 +67,15 @@ impl Senders {
                 let sends =
                     self.node().state().primaries.get(&vm).is_some_and(|now| now.sender == Some(self.node().me));
                 let message = match step {
-                    Step::Claim { .. } if sends => format!("this host sends {name} now"),
-                    Step::Claim { .. } => format!("{name} is on this host and also on the host that sends it"),
-                    Step::Release => format!("{name} is no longer on this host: this host stops sending it"),
+                    Step::Claim { .. } if sends => format!("{name} is now replicated from this host"),
+                    Step::Claim { .. } => {
+                        format!("{name} exists on this host, but also on another host that is replicating it")
+                    }
+                    Step::Release => format!("{name} is no longer on this host, so this host stopped replicating it"),
                 };
                 self.node().events.record(Happening::info("sender_role", message).vm(vm).node(&self.node().name));
             }
-            Err(refusal) => tracing::info!(%vm, ?step, %refusal, "sender role not committed"),
+            Err(refusal) => tracing::info!(%vm, ?step, %refusal, "failed to record a change of the VM's source host"),
         }
     }
 

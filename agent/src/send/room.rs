@@ -66,8 +66,8 @@ pub(super) fn with_upgrade(refusal: Refusal, holder: &Fqdn) -> Refusal {
         return refusal;
     }
     refusal.remedy(format!(
-        "upgrade every host of {holder} to Landfall 0.5.0, which takes large changes in parts; or free space on this \
-         file system. Sending then continues automatically"
+        "free up disk space on this file system, or upgrade every host of {holder} to Landfall 0.5.0, which \
+         accepts large changes in batches. Replication then resumes automatically"
     ))
 }
 
@@ -154,7 +154,7 @@ pub fn clear_spools(senders: &Path) -> Result<(), Refusal> {
         if durable::free_bytes(senders)? >= room::STATE_BYTES {
             break;
         }
-        tracing::warn!(spool = %spool.display(), "a waiting change set is dropped, because the disk is full");
+        tracing::warn!(spool = %spool.display(), "discarding a queued change set because the disk is full; the changes will be read again");
         durable::remove(&spool)?;
     }
     Ok(())

@@ -44,11 +44,12 @@ impl Senders {
             Refusal::new(
                 Class::Failed,
                 codes::NOT_SENT,
-                "a large change of the VM is still being sent, so the VM keeps running",
+                "a large backlog of the VM's changes is still being sent, so the VM has not been shut down yet",
             )
             .field("vm")
             .remedy(format!(
-                "wait for its next recovery point, or shut it down yourself; `landfall vm show {vm}` shows the progress"
+                "wait for the next recovery point, or shut the VM down yourself; run `landfall vm show {vm}` to \
+                 see the progress"
             ))
         })
     }

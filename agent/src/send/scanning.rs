@@ -93,7 +93,11 @@ impl Spool {
         let bytes = extent::data_length(&extent);
         self.is_full = self.room.as_ref().is_some_and(|room| room.bytes() < bytes);
         if self.is_full {
-            return Err(Refusal::new(Class::Failed, Code::DiskFull.word(), "the spool is full"));
+            return Err(Refusal::new(
+                Class::Failed,
+                Code::DiskFull.word(),
+                "the disk space reserved for outgoing changes is used up",
+            ));
         }
         self.writer.append_carried(&self.packer.pack(extent))?;
         self.room.iter_mut().for_each(|room| room.written(bytes));
@@ -144,7 +148,7 @@ impl Job {
                 && backlog.unread_from.is_none()
                 && let Some(end) = cut_end_outside(&source, &self.sender_folder.index_of(backlog)?, to_read)?
             {
-                tracing::info!(disk = %spec.target, from = end.start, "the end of a disk is compared, because it may have shrunk");
+                tracing::info!(disk = %spec.target, from = end.start, "resyncing the end of a disk because the disk may have shrunk");
                 to_read.insert(end);
             }
         }

@@ -83,16 +83,18 @@ impl Seed {
             Err(error) => return Err(fault("check", &path, &error)),
         };
         if length > NOTE_MAX {
-            return Err(bad(folder, "contains a description that is too long"));
+            return Err(bad(folder, "contains a seed whose metadata file is too large"));
         }
         let text = fs::read_to_string(&path).map_err(|error| fault("read", &path, &error))?;
-        let (title, body) = text.split_once('\n').ok_or_else(|| bad(folder, "contains a damaged description"))?;
-        let check = title.strip_prefix(TITLE).ok_or_else(|| bad(folder, "contains a seed of another version"))?;
+        let (title, body) = text.split_once('\n').ok_or_else(|| bad(folder, "contains damaged seed metadata"))?;
+        let check = title
+            .strip_prefix(TITLE)
+            .ok_or_else(|| bad(folder, "contains a seed from an incompatible version of Landfall"))?;
         let body = body.trim_end_matches('\n');
         if check != blake3::hash(body.as_bytes()).to_hex().as_str() {
-            return Err(bad(folder, "contains a damaged description: its checksum does not match"));
+            return Err(bad(folder, "contains damaged seed metadata (checksum does not match)"));
         }
-        serde_json::from_str(body).map_err(|error| bad(folder, &format!("contains a damaged description: {error}")))
+        serde_json::from_str(body).map_err(|error| bad(folder, &format!("contains damaged seed metadata: {error}")))
     }
 }
 
@@ -100,7 +102,7 @@ fn bad(folder: &Path, why: &str) -> Refusal {
     let message = format!("{} {why}", quoted(&folder.to_string_lossy()));
     Refusal::new(Class::Refused, codes::BAD_SEED, message)
         .field("dir")
-        .remedy("give the complete folder that `landfall vm seed export` wrote at the primary's site")
+        .remedy("specify a complete copy of the directory that `landfall vm seed export` wrote at the primary site")
 }
 
 fn image_path(folder: &Path, target: &DiskTarget) -> PathBuf {
@@ -115,7 +117,7 @@ pub async fn here(node: &Node, replicas: &Replicas, vm: VmId, folder: PathBuf, i
         false => exports::run(node, vm, "vm seed export", &folder, |export| writing::write(node, vm, to, export)).await,
     };
     let seed = done?;
-    let what = if import { "is imported, and will be compared with the VM's disks" } else { "is written" };
+    let what = if import { "was imported and will be resynced with the VM's disks" } else { "was exported" };
     let message = format!("a seed of {} {what}", seed.name);
     let kind = if import { "seed_imported" } else { "seed_exported" };
     node.events.record(Happening::info(kind, message).vm(vm).node(&node.name));
@@ -131,7 +133,7 @@ async fn take(
 ) -> Result<Seed, Refusal> {
     let state = node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.receiver() == node.me).ok_or_else(|| {
-        Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("{} does not receive a replica of {vm}", node.name))
+        Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("{} is not the replica host of VM {vm}", node.name))
             .field("vm")
     })?;
     let store = replicas.store(replica).await?;
@@ -159,10 +161,10 @@ async fn take(
 /// The images of a seed, if it belongs to `vm` and fits its disks.
 fn checked(seed: &Seed, vm: VmId, wanted: &[DiskSpec], folder: &Path) -> Result<Vec<Image>, Refusal> {
     if seed.vm != vm {
-        let message = format!("the seed is of {} ({}), not of VM {vm}", quoted(&seed.name), seed.vm);
+        let message = format!("the seed is a copy of {} ({}), not of VM {vm}", quoted(&seed.name), seed.vm);
         return Err(Refusal::new(Class::Refused, codes::OTHER_VM, message)
             .field("dir")
-            .remedy("give the folder with the seed of this VM"));
+            .remedy("specify the directory that contains this VM's seed"));
     }
     let shown = |disks: &mut dyn Iterator<Item = (&DiskTarget, u64)>| -> String {
         disks.map(|(target, bytes)| format!("{target} with {bytes} bytes")).collect::<Vec<_>>().join(", ")
@@ -171,7 +173,7 @@ fn checked(seed: &Seed, vm: VmId, wanted: &[DiskSpec], folder: &Path) -> Result<
     let ours = wanted.iter().map(|disk| (&disk.target, disk.bytes));
     if !theirs.clone().eq(ours.clone()) {
         let message = format!(
-            "the seed has the disks {}; the VM has {}",
+            "the seed's disks ({}) do not match the VM's disks ({})",
             shown(&mut theirs.into_iter()),
             shown(&mut ours.into_iter())
         );

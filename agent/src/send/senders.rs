@@ -217,7 +217,7 @@ impl Senders {
             if !running.contains_key(&vm) && is_here() {
                 match self.start(state, primary, ended.remove(&vm), Source::Vm) {
                     Ok(sender) => drop(running.insert(vm, sender)),
-                    Err(refusal) => tracing::warn!(%vm, %refusal, "sender not started"),
+                    Err(refusal) => tracing::warn!(%vm, %refusal, "failed to start replicating a VM"),
                 }
             }
         }
@@ -302,7 +302,8 @@ impl Senders {
     pub fn moved(&self, from: &Fqdn, vm: VmId, to: Location) {
         let running = self.running.lock();
         if let Some(sender) = running.get(&vm).filter(|sender| sender.primary.to == *from) {
-            let message = format!("{from} reports that {} receives {} now", to.node, sender.primary.vm.name);
+            let message =
+                format!("{from} reports that {} is now the replica host of {}", to.node, sender.primary.vm.name);
             let event = Happening::info("replica_moved", message).vm(vm).node(&self.node.name).with("epoch", &to.epoch);
             let newer = sender.heard.send_if_modified(|heard| {
                 let newer = heard.as_ref().is_none_or(|heard| heard.epoch < to.epoch);
@@ -397,9 +398,9 @@ impl Senders {
     /// Counts the statistics of a VM that this node sends from zero.
     pub fn reset_statistics(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.running.lock().contains_key(&vm) {
-            return Err(Refusal::new(Class::Failed, codes::NOT_THE_SENDER, "this host does not send the VM")
+            return Err(Refusal::new(Class::Failed, codes::NOT_THE_SENDER, "the VM is not replicated from this host")
                 .field("vm")
-                .remedy("`landfall vm show VM` shows the host that does"));
+                .remedy("run `landfall vm show VM` to find the VM's host"));
         }
         self.tallies.reset(vm, self.node.outside.clock.wall());
         Ok(())

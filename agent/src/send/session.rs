@@ -86,14 +86,16 @@ impl SessionError {
     pub fn refusal(&self) -> Refusal {
         match self {
             Self::Moved(to) => {
-                Refusal::new(Class::Failed, codes::MOVED, format!("{} receives the replica now", to.node))
+                Refusal::new(Class::Failed, codes::MOVED, format!("the replica has moved to {}", to.node))
             }
-            Self::NotHere => Refusal::new(Class::Failed, codes::NOT_HERE, "the host does not receive this replica"),
+            Self::NotHere => {
+                Refusal::new(Class::Failed, codes::NOT_HERE, "the host that was contacted is not the VM's replica host")
+            }
             Self::Refused(refusal) | Self::Spoilt(refusal) | Self::Here(refusal) => refusal.clone(),
             Self::NoNode(why) | Self::Lost(why) => {
                 Refusal::new(Class::Unreachable, codes::CONNECTION_LOST, why.clone()).remedy(
-                    "this is retried automatically; if it lasts, check `landfall node list` \
-                     at the other site",
+                    "this is retried automatically; if the problem persists, check the link and run `landfall \
+                     node list` at the other site",
                 )
             }
         }
@@ -138,7 +140,7 @@ pub struct Meter {
 /// Reads one message, and counts its frame.
 async fn receive<T: DeserializeOwned>(stream: &mut RecvStream, tally: &Tally) -> Result<T, String> {
     let received = frame::receive_sized(stream, Alpn::Data.frame_max()).await.map_err(|error| error.to_string())?;
-    let (message, size) = received.ok_or("the session has ended")?;
+    let (message, size) = received.ok_or("the connection to the replica host was closed")?;
     tally.count_traffic(0, size);
     Ok(message)
 }
@@ -308,7 +310,7 @@ impl Session {
             }
             match unless_stalled(working, stream.write_chunk(piece)).await {
                 Some(written) => written.map_err(|error| SessionError::Lost(error.to_string())),
-                None => Err(SessionError::NoNode("the other side accepts no more data".to_owned())),
+                None => Err(SessionError::NoNode("the replica host has stopped accepting data".to_owned())),
             }
         };
         unless_answered(answers, written).await
@@ -317,8 +319,8 @@ impl Session {
     async fn answer(&mut self) -> Result<DataAnswer, SessionError> {
         match unless_stalled(&mut self.working, self.answers.recv()).await {
             Some(Some(answer)) => answer.map_err(SessionError::Lost),
-            Some(None) => Err(SessionError::Lost("the session has ended".to_owned())),
-            None => Err(SessionError::NoNode("the other side does not answer".to_owned())),
+            Some(None) => Err(SessionError::Lost("the connection to the replica host was closed".to_owned())),
+            None => Err(SessionError::NoNode("the replica host does not answer".to_owned())),
         }
     }
 }
@@ -350,7 +352,7 @@ async fn unless_answered<T>(
         early = answers.recv() => Err(match early {
             Some(Ok(answer)) => unexpected(answer),
             Some(Err(error)) => SessionError::Lost(error),
-            None => SessionError::Lost("the session has ended".to_owned()),
+            None => SessionError::Lost("the connection to the replica host was closed".to_owned()),
         }),
         done = work => done,
     }
@@ -361,7 +363,7 @@ fn unexpected(answer: DataAnswer) -> SessionError {
         DataAnswer::Moved(to) => SessionError::Moved(Box::new(to)),
         DataAnswer::Refused(refusal) => SessionError::Refused(refusal),
         DataAnswer::Hashes(_) | DataAnswer::Go | DataAnswer::Acknowledged { .. } | DataAnswer::Working(_) => {
-            SessionError::Lost("the other side sent an answer that was not requested".to_owned())
+            SessionError::Lost("the replica host sent an answer that was not requested (protocol error)".to_owned())
         }
     }
 }

@@ -276,7 +276,7 @@ impl Slices {
         let (standstill, instant) = self.wait(busy.until_free(|| async {
             // This thread outlives its sender, and an operator pauses a VM to free it for another program.
             if states.borrow().paused_since(*vm).is_some() {
-                return Err(Refusal::new(Class::Refused, codes::PAUSED, "the replication is paused")
+                return Err(Refusal::new(Class::Refused, codes::PAUSED, "the VM's replication is paused")
                     .remedy(format!("run `landfall vm resume {vm}` first")));
             }
             *asked.lock() = clock.now();

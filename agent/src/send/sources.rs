@@ -34,7 +34,13 @@ impl DiskSource {
 impl Sender {
     /// The VM as its service has last reported it.
     pub(super) fn report(&self) -> Result<VmReport, Refusal> {
-        let gone = || Refusal::new(Class::Failed, codes::VM_GONE, "the VM service does not list the VM now");
+        let gone = || {
+            Refusal::new(
+                Class::Failed,
+                codes::VM_GONE,
+                "the host's VM service no longer lists the VM; it may have been migrated or undefined",
+            )
+        };
         self.node.vms.vm(self.primary.vm.id).ok_or_else(gone)
     }
 

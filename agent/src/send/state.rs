@@ -122,7 +122,7 @@ pub(super) fn load(
     Backlog::load(sender_folder, relationship);
     let sealed = spool.exists().then(|| inspect(&spool)).transpose();
     let sealed = sealed.unwrap_or_else(|refusal| {
-        tracing::warn!(%refusal, "a waiting change set cannot be read: a new one is taken");
+        tracing::warn!(%refusal, "a queued change set is unreadable; the changes will be read again");
         None
     });
     Ok((record, sealed.filter(|found| found.complete).and_then(|found| found.change_set)))

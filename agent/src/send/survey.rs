@@ -32,7 +32,7 @@ const SAVE_EVERY: Duration = Duration::from_secs(10);
 const HASHED_FOR_A_BYTE: u64 = 64;
 
 fn ended() -> Refusal {
-    Refusal::new(Class::Failed, codes::SESSION_ENDED, "the session has ended")
+    Refusal::new(Class::Failed, codes::SESSION_ENDED, "the connection to the replica host was closed")
 }
 
 impl Sender {
@@ -54,7 +54,7 @@ impl Sender {
     }
 
     async fn read_unread(&self, line: &mut SenderState, mut backlog: Backlog) -> Result<Backlog, Refusal> {
-        tracing::info!(vm = %self.primary.vm.name, "the disks are read and compared with their indexes");
+        tracing::info!(vm = %self.primary.vm.name, "scanning the VM's disks for changes");
         self.activity(Activity::Comparing);
         line.progress = None;
         let progress = Arc::new(Progress::of(self, backlog.unread_bytes()));

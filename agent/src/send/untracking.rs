@@ -57,7 +57,7 @@ async fn forget_unused(node: &Node, tries: &mut BTreeMap<(VmId, u64), Tried>) {
         let tried = match service.forget_marks(vm).await {
             Ok(()) => Tried::Done,
             Err(refusal) => {
-                tracing::info!(vm = %report.vm.name, %refusal, "its bitmaps are not removed yet");
+                tracing::info!(vm = %report.vm.name, %refusal, "failed to remove the VM's unused dirty bitmaps; retrying");
                 Tried::Failed { at: Instant::now(), pause }
             }
         };

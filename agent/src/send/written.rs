@@ -212,8 +212,8 @@ impl Sender {
 
     fn record_missed(&self, disk: &DiskTarget, bytes: u64) {
         let message = format!(
-            "disk {disk} of {}: {bytes} bytes had changed that the VM service did not report; they are sent now. \
-             `landfall vm resync {}` compares all disks immediately",
+            "change tracking missed {bytes} bytes on disk {disk} of {}; they are being replicated now. Run \
+             `landfall vm resync {}` to check all of the VM's disks",
             self.primary.vm.name, self.primary.vm.id
         );
         self.node.events.record(Happening::warning("tracking_wrong", message).vm(self.primary.vm.id));
@@ -246,8 +246,8 @@ impl Sender {
         if !lost.is_empty() && !just_marked {
             let disks = lost.join(", ");
             let why = format!(
-                "there was no record of the writes to {disks}, as after a crash of QEMU or of its host, or for a raw disk \
-                 after a stop or a migration"
+                "change tracking was lost for {disks}, which happens after a QEMU or host crash, or for a raw \
+                 disk after a shutdown or migration"
             );
             self.record_whole_reading("tracking_lost", why);
         }
@@ -293,7 +293,8 @@ impl Sender {
         let cursor = blocking(move || Cursor::load(&folder, now)).await?;
         let slice = cursor.slice(&tracked, self.interval(), now);
         if slice.is_some() && !cursor.is_open() {
-            let why = "once a week the disks are read, a slice in each cycle, to check that tracking misses no write";
+            let why = "the weekly check reads part of the disks in each cycle to verify that change tracking has \
+                 missed no writes";
             self.record_whole_reading("weekly_check", why.to_owned());
         }
         Ok(slice)

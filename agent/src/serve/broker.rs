@@ -140,11 +140,12 @@ async fn take_over(node: &Node, own: Option<&Replicas>, primary: &Fqdn, place: P
         retains: Since(retains),
     };
     let (Outcome::Placed { replica, .. }, _) = node.proposer.commit_as(request, command).await? else {
-        return Err(mismatched("the owner"));
+        return Err(mismatched("the leader"));
     };
     let at = location(&node.state(), &replica)?;
-    let stays = retains.map(|point| format!("; point {point} of {before} stays for a week")).unwrap_or_default();
-    let message = format!("{primary} is the primary of {name} from now on{stays}");
+    let stays =
+        retains.map(|point| format!("; recovery point {point} from {before} is kept for a week")).unwrap_or_default();
+    let message = format!("{primary} is now the primary site of {name}{stays}");
     node.events.record(Happening::warning("replica_taken_over", message).vm(replica.vm.id).node(&at.node));
     Ok(BrokerAnswer::Placed { at, passed_over: Vec::new() })
 }
@@ -157,7 +158,7 @@ async fn holder_figures(node: &Node, own: Option<&Replicas>, replica: &Replica) 
         None => question::figures(vm).answer_of(node, receiver, FIGURES_DEADLINE).await.and_then(|all| all.holder),
     };
     figures.ok_or_else(|| {
-        let message = format!("the host that receives the replica of {} does not answer", replica.vm.name);
+        let message = format!("the replica host of {} does not answer", replica.vm.name);
         Refusal::new(Class::Unreachable, codes::HOLDER_UNREACHABLE, message)
             .remedy("try again when `landfall node list` at the replica's site shows that host as up")
     })
@@ -238,7 +239,7 @@ async fn refuse_own_vm(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Result<(), R
     let runs_on = sightings::recent(node, SIGHTING_AGE).await.of(vm.id).runs_on;
     let Some(host) = runs_on.iter().find_map(|host| state.members.get(host)) else { return Ok(()) };
     let site = state.cap().unwrap_or(primary);
-    let message = format!("a VM with the UUID of {} runs on {} at {site}", vm.name, host.node);
+    let message = format!("a VM with the same UUID as {} is already running on {} at {site}", vm.name, host.node);
     Err(Refusal::new(Class::Refused, codes::VM_EXISTS, message)
         .field("vm")
         .remedy("find out which of the two VMs is the old copy, and stop it or give it a new UUID"))
@@ -288,7 +289,7 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         let request = (attempt == 0).then_some(place.request);
         let (answer, position) = node.proposer.commit_here(request, term, command).await?;
         let Outcome::Placed { replica, created } = answer? else {
-            return Err(mismatched("the owner"));
+            return Err(mismatched("the leader"));
         };
         let state = node.proposer.applied(position, Instant::now() + CATCH_UP).await?;
         let at = location(&state, &replica)?;
@@ -297,7 +298,7 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         }
         match registered(node, &replica, position).await {
             Ok(()) => {
-                let message = format!("{} is placed on {} for {primary}", replica.vm.name, at.node);
+                let message = format!("the replica of {} from {primary} was placed on {}", replica.vm.name, at.node);
                 node.events.record(Happening::info("replica_placed", message).vm(replica.vm.id).node(&at.node));
                 let passed_over = with_silent(passed_over, &silent);
                 return Ok(BrokerAnswer::Placed { at, passed_over });
@@ -312,8 +313,12 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
             }
         }
     }
-    Err(Refusal::new(Class::Failed, codes::NOT_REGISTERED, "no chosen host registered the replica in time")
-        .remedy("`landfall node list` shows the state of the hosts' VM services"))
+    Err(Refusal::new(
+        Class::Failed,
+        codes::NOT_REGISTERED,
+        "the replica was not created because none of the selected hosts registered it in time",
+    )
+    .remedy("run `landfall node list` at the replica site to check each host's VM service"))
 }
 
 /// Prefers the nodes that have memory left to start another VM.
@@ -356,7 +361,7 @@ fn kept(passed_over: &[PassedOver], at: &NodeName) -> Vec<PassedOver> {
     passed_over
         .iter()
         .filter(|node| node.node != *at)
-        .map(|node| PassedOver { reason: "the replica exists elsewhere".to_owned(), ..node.clone() })
+        .map(|node| PassedOver { reason: "the replica already exists on another host".to_owned(), ..node.clone() })
         .collect()
 }
 

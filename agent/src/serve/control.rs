@@ -240,7 +240,7 @@ async fn vms_after(node: &Node, after: Option<VmId>) -> ControlAnswer {
         return ControlAnswer::Refused(Refusal::new(
             Class::Failed,
             codes::VM_SERVICE_SILENT,
-            "its VM service sends no status to its agent",
+            "the host's VM service is not responding; check `systemctl status landfall-vms` on that host",
         ));
     };
     let (vms, more) = vm_list::page(all, after);

@@ -65,10 +65,10 @@ pub async fn accept(endpoint: Endpoint, services: Arc<Services>) {
             }
             Err(Gone::ShutDown) => return,
             Err(Gone::Lost) => {
-                tracing::error!("the endpoint's task is gone: starting it again");
+                tracing::error!("the network listener stopped unexpectedly; restarting it");
                 sleep(RESTART_PAUSE).await;
                 if let Err(refusal) = endpoint.restart() {
-                    tracing::error!(%refusal, "the endpoint does not start");
+                    tracing::error!(%refusal, "failed to restart the network listener");
                 }
             }
         }

@@ -97,7 +97,7 @@ impl IdentityFiles {
         let Some(bytes) = read else { return Ok(None) };
         let enrolment: Enrolment = codec::decode(&bytes).map_err(|error| unreadable(ENROLMENT_FILE, &error))?;
         if enrolment.node != *node {
-            let message = format!("the data folder belongs to host '{}', not to '{node}'", enrolment.node);
+            let message = format!("the data directory belongs to host '{}', not to '{node}'", enrolment.node);
             return Err(Refusal::new(Class::Refused, codes::FOREIGN_DATA_FOLDER, message)
                 .field("data_dir")
                 .remedy("give each host its own data_dir, or change `node` back to its old name"));
@@ -182,7 +182,7 @@ impl IdentityFiles {
         self.files.write(name, bytes, SECRET).map_err(|error| {
             Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("{name} could not be written: {error}"))
                 .field("data_dir")
-                .remedy("free some space on that file system, or repair it, then try again")
+                .remedy("free up disk space on the file system of data_dir, or repair the file system, then try again")
         })
     }
 }
@@ -217,16 +217,16 @@ pub fn or_start_over(refusal: Refusal, folder: &Path, node: &NodeName) -> Refusa
 /// second cluster.
 pub fn store_missing(folder: &Path, enrolment: &Enrolment) -> Refusal {
     let Enrolment { node, found, .. } = enrolment;
-    let message = format!("{node} is a member of {}, but its store {} is missing", found.cluster, folder.display());
+    let message = format!("{node} is a member of {}, but its database {} is missing", found.cluster, folder.display());
     let refusal = Refusal::new(Class::Failed, codes::STORE_MISSING, message).field("data_dir");
-    or_start_over(refusal.remedy("mount its file system"), folder, node)
+    or_start_over(refusal.remedy("mount the file system that holds the database"), folder, node)
 }
 
 /// The system denies this agent access to a file.
 fn out_of_reach(name: &str, error: &dyn std::fmt::Display) -> Refusal {
-    Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("{name} in the data folder cannot be read: {error}"))
+    Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("cannot read {name} in the data directory: {error}"))
         .field("data_dir")
-        .remedy("give the data folder's files to the agent's user (`chown`), or repair their file system")
+        .remedy("make the agent's user the owner of the files in data_dir (`chown`), or repair the file system")
 }
 
 /// A file has another content than what was written.
@@ -240,7 +240,7 @@ fn unreadable(name: &str, error: &dyn std::fmt::Display) -> Refusal {
         }
         _ => start_over("DATA_DIR", "HOST"),
     };
-    Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("{name} in the data folder is damaged: {error}"))
+    Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("{name} in the data directory is damaged: {error}"))
         .field("data_dir")
         .remedy(format!("nothing was changed; {remedy}"))
 }
@@ -257,9 +257,13 @@ pub fn is_empty(kv: &dyn Kv) -> Result<bool, Refusal> {
 /// A member whose store has nothing: a version without a journal has opened a damaged one as if it were new.
 pub fn emptied(folder: &Path, enrolment: &Enrolment) -> Refusal {
     let Enrolment { node, found, .. } = enrolment;
-    let message = format!("{node} is a member of {}, but its store {} is empty", found.cluster, folder.display());
+    let message = format!("{node} is a member of {}, but its database {} is empty", found.cluster, folder.display());
     let refusal = Refusal::new(Class::Failed, codes::STORE_DAMAGED, message).field("data_dir");
-    or_start_over(refusal.remedy("if the site has no other host, restore the whole folder from a backup"), folder, node)
+    or_start_over(
+        refusal.remedy("if the site has no other host, restore the whole data directory from a backup"),
+        folder,
+        node,
+    )
 }
 
 #[cfg(test)]

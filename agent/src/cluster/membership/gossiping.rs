@@ -48,7 +48,7 @@ pub async fn run(node: Node, inbox: GossipInbox, view: watch::Sender<Arc<View>>)
         // Older versions identify the sender by the address that the list had when the connection began.
         let links = node.calls.endpoint(Alpn::Gossip).links();
         let own = |link: &&Link| link.alpn() == Alpn::Gossip && link.direction() == Direction::Outbound;
-        links.iter().filter(own).for_each(|link| link.close(Close::Done, "gossip starts again"));
+        links.iter().filter(own).for_each(|link| link.close(Close::Done, "gossip is restarting"));
     }
 }
 

@@ -45,7 +45,7 @@ async fn keep_in_step(node: &Node, steady: &mut BTreeMap<MemberId, Time>) {
     tracing::info!(?change, "changing the consensus group");
     match timeout(CHANGE_DEADLINE, carry_out(&node.consensus, &change)).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(?change, %error, "the consensus group was not changed"),
+        Ok(Err(error)) => tracing::warn!(?change, %error, "failed to change the consensus group; retrying"),
         Err(_) => tracing::warn!(?change, "changing the consensus group is taking a long time"),
     }
 }

@@ -82,7 +82,7 @@ async fn admit(
                 Command::Join { ticket: ticket.id, key, node: name.clone(), fqdn: fqdn.clone(), control, data };
             let (outcome, position) = node.proposer.commit(command).await?;
             let Outcome::Joined(member) = outcome else {
-                return Err(mismatched("the owner"));
+                return Err(mismatched("the leader"));
             };
             let state = node.proposer.applied(position, Instant::now() + COMMIT_DEADLINE).await?;
             let certificate = renewal::issue(node, &authority, &fqdn, member, &public_key)?;
@@ -103,7 +103,8 @@ async fn admit(
             let peer = Box::new(peer.known_at(state.level));
             let command = Command::Pair { peer, ticket: Some((ticket.id, key)) };
             node.proposer.commit(command).await?;
-            let authorized = if *kind == TicketKind::Pair { "" } else { ", by a code that lets it replicate here" };
+            let authorized =
+                if *kind == TicketKind::Pair { "" } else { ", which is now authorized to replicate to this site" };
             node.events
                 .record(Happening::info("peer_paired", format!("paired with {cap}{authorized}")).with("cap", &cap));
             Ok(JoinAnswer::Paired(Box::new(own_record(node)?)))
@@ -111,9 +112,12 @@ async fn admit(
         _ => Err(Refusal::new(
             Class::Usage,
             codes::WRONG_TICKET,
-            "a join token admits a host, and a pairing code pairs a site",
+            "a join token was used as a pairing code, or a pairing code as a join token",
         )
-        .remedy("use `landfall cluster join` with a token, `landfall peer accept` with a code")),
+        .remedy(
+            "run `landfall cluster join` with a token to add a host, or `landfall peer accept` with a code to \
+             pair a site",
+        )),
     }
 }
 
@@ -188,9 +192,9 @@ pub async fn ask_which(
     let mut last = Refusal::new(
         Class::Unreachable,
         codes::NOBODY_ANSWERS,
-        "none of the agents that the token or code names answers",
+        "none of the agents listed in the token or pairing code is reachable",
     )
-    .remedy("check that this host reaches the addresses that the other site's agents advertise (UDP)");
+    .remedy("check that this host can reach the other hosts' `advertise` addresses over UDP");
     while let Some(agent) = agents.iter().find(|agent| !asked.contains(agent)).copied() {
         if asked.len() >= HOPS_MAX {
             break;
@@ -232,7 +236,8 @@ async fn ask_one(
         // Older versions take that number for an unknown ticket.
         JoinAnswer::Refused(refusal) if invitation.ticket == BY_KEY && refusal.code == codes::UNKNOWN_TOKEN => {
             let message = format!("{agent} runs an older version of Landfall, which cannot admit a member by its key");
-            Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy("upgrade it first"))
+            Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
+                .remedy("upgrade Landfall on that host first"))
         }
         answer => Ok((answer, link.caller().key())),
     }
@@ -256,14 +261,17 @@ async fn dial(endpoint: &Endpoint, agent: SocketAddr, invitation: &Invitation, a
 /// The other site announces an address that a node of this one has.
 fn same_subnet(agent: SocketAddr, node: &NodeName, invitation: &Invitation) -> Refusal {
     let cap = &invitation.cap;
-    let message = format!("{agent} is {node} of this site, so it cannot lead to {cap}: both sites use that subnet");
+    let message = format!(
+        "{agent} is the address of this site's host {node}, so {cap} cannot be reached at it: both sites use \
+         that subnet"
+    );
     let (field, then) = match invitation.ticket {
-        BY_KEY => ("address", "give that address here"),
-        _ => ("code", "make a new code there with `landfall peer invite`"),
+        BY_KEY => ("address", "try again with the forwarded address"),
+        _ => ("code", "run `landfall peer invite` on that host for a new code"),
     };
     Refusal::new(Class::Refused, Code::OtherCluster.word(), message).field(field).remedy(format!(
-        "forward two UDP ports at the router of {cap}, name the first as outside = \"HOST:PORT\" in its host's file, \
-         restart that agent, and {then}"
+        "forward two UDP ports on the router of {cap} to one of its hosts, set outside = \"HOST:PORT\" to the \
+         first port in that host's configuration file, restart its agent, and {then}"
     ))
 }
 
@@ -273,7 +281,8 @@ fn not_reached(agent: &HostPort, error: &DialError, invitation: &Invitation, ask
         return match invitation.ticket {
             BY_KEY => {
                 Refusal::new(Class::Unreachable, codes::NOBODY_ANSWERS, error.to_string()).field("address").remedy(
-                    "check the address (`advertise` in that host's file), that its agent runs, and that UDP passes",
+                    "check that the address matches `advertise` in that host's configuration file, that its \
+                     agent is running, and that no firewall blocks UDP",
                 )
             }
             _ => silent(agent, error),
@@ -286,23 +295,24 @@ fn not_reached(agent: &HostPort, error: &DialError, invitation: &Invitation, ask
         let message = format!("{agent} does not belong to the site {}: {distrust}", invitation.cap);
         return Refusal::new(Class::Refused, Code::OtherCluster.word(), message)
             .field("address")
-            .remedy("give the address that a host of that site announces now (`advertise` in its file)");
+            .remedy("use the current address of a host of that site (`advertise` in its configuration file)");
     }
     let (field, command) = match ask {
         Ask::Member { .. } => ("token", "landfall token create"),
         Ask::Pair { .. } => ("code", "landfall peer invite"),
     };
-    let message = format!("{agent} does not belong to the site {} that made this {field}: {distrust}", invitation.cap);
+    let message =
+        format!("{agent} does not belong to the site {} that created this {field}: {distrust}", invitation.cap);
     Refusal::new(Class::Refused, Code::OtherCluster.word(), message)
         .field(field)
-        .remedy(format!("make a new {field} on a host of the right site: `{command}`"))
+        .remedy(format!("run `{command}` on a host of the intended site to create a new {field}"))
 }
 
 fn silent(agent: &HostPort, error: &dyn Display) -> Refusal {
     Refusal::new(Class::Unreachable, codes::NOBODY_ANSWERS, format!("{agent}: {error}")).remedy(
-        "check that this host reaches the addresses that the other site's agents advertise (UDP), and that the \
-         clocks agree. A site behind a router needs `outside` in its hosts' files, and one that only TCP reaches \
-         `tcp_listen`",
+        "check that this host can reach the other site's `advertise` addresses over UDP, and that the clocks are \
+         in sync. If that site is behind NAT, set `outside` in its hosts' configuration files; if UDP is \
+         blocked, set `tcp_listen`",
     )
 }
 
@@ -311,16 +321,18 @@ fn unknown_ticket() -> Refusal {
     Refusal::new(
         Class::Refused,
         codes::UNKNOWN_TOKEN,
-        "this token or code is unknown: it was revoked, or it has expired",
+        "this token or pairing code is not valid; it was revoked or has expired",
     )
     .field("token")
-    .remedy("make a new one with `landfall token create` or `landfall peer invite`")
+    .remedy("create a new one with `landfall token create` or `landfall peer invite`")
 }
 
 /// The cluster has committed what the program on `node` cannot read.
 fn too_old(node: &NodeName, speaks: Level, needs: Level) -> Refusal {
-    let message =
-        format!("{node} runs a version of Landfall that has level {speaks}, but this site needs level {needs}");
+    let message = format!(
+        "Landfall on {node} is too old: it supports compatibility level {speaks}, but this site needs level \
+             {needs}"
+    );
     Refusal::new(Class::Refused, OLDER_VERSION, message)
         .field("version")
         .remedy("install the version that `landfall cluster status` shows for the members, then join again")
@@ -328,12 +340,13 @@ fn too_old(node: &NodeName, speaks: Level, needs: Level) -> Refusal {
 
 fn witness_mismatch(invited: bool) -> Refusal {
     let message = match invited {
-        true => "the token admits a witness, but this host's file has witness = false",
-        false => "the token admits a host for VMs, but this host's file has witness = true",
+        true => "the token is for a witness, but this host's configuration file has witness = false",
+        false => "the token is for a VM host, but this host's configuration file has witness = true",
     };
-    Refusal::new(Class::Refused, codes::WITNESS_MISMATCH, message)
-        .field("witness")
-        .remedy("change the host's file, or make another token: `landfall token create`, for a witness with --witness")
+    Refusal::new(Class::Refused, codes::WITNESS_MISMATCH, message).field("witness").remedy(
+        "change `witness` in the configuration file, or run `landfall token create` for a new token (add \
+             --witness for a witness)",
+    )
 }
 
 /// What a joining node is known as before it has a name in a certificate.

@@ -79,13 +79,13 @@ pub async fn serve(node: &Node, caller: &Caller, call: RaftFrame) -> Option<Raft
     let refuse = |why: &str| node.events.refuse("request_refused", &admission::who(caller), why);
     let speaker = speaker(call.rpc, &call.payload);
     if speaker.is_none() || speaker != caller.member_id() {
-        refuse("its consensus message names another member as sender, or cannot be read");
+        refuse("the consensus message is malformed or claims to be from another host");
         return None;
     }
     match node.consensus.serve(call.rpc, &call.payload).await {
         Ok(payload) => Some(RaftFrame { rpc: call.rpc, payload }),
         Err(ServeError::Malformed(why)) => {
-            refuse(&format!("its consensus call cannot be read: {why}"));
+            refuse(&format!("the consensus message is malformed: {why}"));
             None
         }
         Err(error) => {

@@ -58,8 +58,8 @@ pub fn not_here(node: &Node) -> Option<String> {
         .filter(|_| !here.is_empty())?;
     let here: Vec<String> = here.iter().filter(|ip| !ip.is_loopback()).map(ToString::to_string).collect();
     Some(format!(
-        "{field} is {address}, but this machine has {}: unless a router translates that address, change it in the \
-         host's file and restart the agent",
+        "{field} is {address}, but this machine has {}; unless you use NAT, correct the address in the \
+         configuration file and restart the agent",
         if here.is_empty() { "no network address".to_owned() } else { here.join(", ") }
     ))
 }
@@ -105,7 +105,8 @@ async fn announce_if_due(node: &Node, own: NodeAddresses, memory: &mut Memory) {
     if answer.is_some() && answer != *refused {
         *refused = answer;
         if let Some(refusal) = refused {
-            let message = format!("{} cannot get the address {} at its site: {refusal}", node.name, own.control);
+            let message =
+                format!("{} cannot register its new address {} with the site: {refusal}", node.name, own.control);
             node.events.record(Happening::critical("address_refused", message).node(&node.name));
         }
     }
@@ -123,13 +124,13 @@ pub async fn until_announced(node: &Node) -> Result<(), Refusal> {
     if node.external.is_empty() || timeout(ANNOUNCE_DEADLINE, states.wait_for(is_listed)).await.is_ok() {
         return Ok(());
     }
-    known_everywhere(node, "`outside` or `tcp_listen` in this host's file", feature::OUTSIDE_ADDRESSES)
+    known_everywhere(node, "`outside` or `tcp_listen` in this host's configuration file", feature::OUTSIDE_ADDRESSES)
         .and(Err(no_quorum()))
 }
 
 fn record_move(node: &Node, before: NodeAddresses, now: NodeAddresses) {
     let message = format!(
-        "{} is reached at {} (data {}) from now on; before, it was at {} (data {})",
+        "{} changed its address to {} (data {}) from {} (data {})",
         node.name, now.control, now.data, before.control, before.data
     );
     node.events.record(Happening::info("node_readdressed", message).node(&node.name));
@@ -156,7 +157,7 @@ async fn announce(node: &Node, list: &MemberList, own: NodeAddresses, outside: E
         match question.ask(&node.calls, &target, ANNOUNCE_DEADLINE).await {
             Ok(reply) => reply.ok()?.0.err(),
             Err(error) => {
-                tracing::debug!(node = %member.node, %error, "this host's new address is not announced there");
+                tracing::debug!(node = %member.node, %error, "failed to send this host's new address to another host");
                 None
             }
         }
@@ -176,7 +177,7 @@ pub fn take_in(node: &Node, from: &Member, command: &Command) {
 /// Dials `member` at `to` from now on, unless the list has it there.
 pub fn redirect(node: &Node, member: &Member, to: NodeAddresses) {
     if listed(member) != to && node.calls.redirected(&member.key) != Some(to) {
-        tracing::info!(node = %member.node, control = %to.control, "it announces another address than the member list has");
+        tracing::info!(node = %member.node, control = %to.control, "a host announced an address that differs from the member list; using the new address");
         node.calls.redirect(member.key, to);
     }
 }

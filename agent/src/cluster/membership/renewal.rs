@@ -75,15 +75,16 @@ pub async fn run(node: Node, identity_files: IdentityFiles) {
                     let happening = Happening::info("certificate_renewed", message).with("good_until_ms", &until.0);
                     node.events.record(happening.node(&node.name));
                 }
-                Err(refusal) if failing => tracing::debug!(%refusal, "the certificate is still not renewed"),
+                Err(refusal) if failing => tracing::debug!(%refusal, "certificate renewal failed again"),
                 Err(refusal) => {
                     failing = true;
-                    let message = format!("this host's certificate cannot be renewed: {refusal}");
+                    let message =
+                        format!("failed to renew this host's certificate (Landfall keeps retrying): {refusal}");
                     node.events.record(Happening::warning("certificate_not_renewed", message).node(&node.name));
                 }
             }
         } else if let Err(refusal) = follow_retired(&node, &identity_files).await {
-            tracing::debug!(%refusal, "no host has answered whether this host's CA was retired");
+            tracing::debug!(%refusal, "could not check with any host whether this host's CA was retired");
         }
         settled = commit_rotated(&node, &identity_files).await;
     }
@@ -255,11 +256,12 @@ pub fn issue(
 /// Asks the members that may have the CA's key, one after the other.
 async fn ask(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
     let state = node.state();
-    let mut last = Refusal::new(Class::Unreachable, codes::NOBODY_ISSUES, "no member with the CA's key answers")
-        .remedy(
-            "start a host that can run VMs (`landfall node list` shows them); the certificate is then requested \
-         again automatically",
-        );
+    let mut last =
+        Refusal::new(Class::Unreachable, codes::NOBODY_ISSUES, "no host that can issue certificates is reachable")
+            .remedy(
+                "start a host that is not a witness (see `landfall node list`); Landfall then requests the \
+             certificate again automatically",
+            );
     for member in issuers(&state, node.me) {
         let Some(target) = control_target(&state, member.id) else { continue };
         match question::renew(public_key.to_vec()).ask(&node.calls, &target, ISSUE_DEADLINE).await {
@@ -268,7 +270,7 @@ async fn ask(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
                 return Ok(certificate);
             }
             Ok(Ok(_)) => {
-                last.message = format!("{} does not know the newest CA yet", member.node);
+                last.message = format!("{} has not received the site's new CA certificate yet", member.node);
             }
             Ok(Err(refusal)) => last = refusal,
             Err(error) => last.message = format!("{}: {error}", member.node),
@@ -284,7 +286,7 @@ pub fn answer(node: &Node, identity_files: &IdentityFiles, member: &Member, publ
             return Err(Refusal::new(
                 Class::Refused,
                 codes::OTHER_KEY,
-                "this is not the key with which the member joined",
+                "the key in the certificate request differs from the key that the host joined with",
             )
             .field("public_key"));
         }

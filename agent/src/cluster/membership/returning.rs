@@ -57,7 +57,7 @@ fn readmit(
     let own = view.own.as_ref().ok_or_else(no_quorum)?;
     let member = own.list.by_key(key).ok_or_else(unlisted)?;
     if member.id == node.me {
-        let remedy = "give the address of another member";
+        let remedy = "use the address of another host of this site";
         return Err(Refusal::invalid("address", &format!("{} of {} itself", at.control, node.name), remedy));
     }
     let enrolment = identity_files.enrolment(&node.name)?.ok_or_else(no_quorum)?;
@@ -90,8 +90,8 @@ async fn follow_peer(node: &Node, key: &Fingerprint, peer: Peer) -> Result<JoinA
 fn unlisted() -> Refusal {
     let message = "this host's key is not on the member list: the host was removed, or it belongs to another site";
     Refusal::new(Class::Refused, codes::NOT_A_MEMBER, message).field("key").remedy(
-        "to admit it again, run `landfall cluster leave --force` there, then `landfall cluster join TOKEN` with a new \
-         token",
+        "to add the host again, run `landfall cluster leave --force` on it, then `landfall cluster join TOKEN` \
+         with a new token",
     )
 }
 
@@ -110,8 +110,12 @@ pub async fn ask(node: &Node) -> Result<Welcome, Refusal> {
         witness: node.config.witness,
     };
     let ca = ca_fingerprint(node.cas().newest());
-    let mut last = Refusal::new(Class::Unreachable, codes::NOBODY_ISSUES, "no host that can run VMs answers")
-        .remedy("start one (`landfall node list` shows them); the certificate is then requested again automatically");
+    let mut last =
+        Refusal::new(Class::Unreachable, codes::NOBODY_ISSUES, "no host that can issue certificates is reachable")
+            .remedy(
+                "start a host that is not a witness (see `landfall node list`); Landfall then requests the \
+             certificate again automatically",
+            );
     for member in own.list.members.iter().filter(|member| !member.witness && member.id != node.me) {
         let at = readdressing::present(node, member).control;
         let invitation = Invitation::by_key(own.cap.clone(), ca, at);
@@ -132,8 +136,8 @@ pub fn take_in(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) ->
         let message =
             format!("the token belongs to another site: this host is a member of {}", enrolment.found.cluster);
         return Err(Refusal::new(Class::Refused, codes::OTHER_CLUSTER, message).field("token").remedy(
-            "make the token in this host's site; if that has removed this host, run `landfall cluster leave \
-             --force` here first",
+            "create the token at this host's own site; if this host was removed from that site, run `landfall \
+             cluster leave --force` here first",
         ));
     }
     let members = welcome.members.members.clone();

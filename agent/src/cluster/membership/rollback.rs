@@ -56,7 +56,7 @@ pub async fn ask_after_start(node: Node, listed: MemberList) {
         match verdict {
             Verdict::Open => sleep(lease / ROUNDS_PER_LEASE).await,
             Verdict::Whole => {
-                tracing::info!(answers = answers.len(), kept = %asking.kept, "no member knows of a longer log on this host");
+                tracing::info!(answers = answers.len(), kept = %asking.kept, "startup check passed: no other host reports that this host's consensus log was rolled back");
                 node.gate.open();
                 return;
             }
@@ -107,7 +107,7 @@ async fn one_round(
                 asking.answers.insert(member, Remembered { noted, led });
             }
             Some((member, other)) => {
-                tracing::debug!(%member, ?other, "a member has not said how long this host's log was")
+                tracing::debug!(%member, ?other, "a member did not answer the startup check of this host's consensus log")
             }
             None => {
                 asking.asked_for = node.outside.clock.now().since(begun);
@@ -132,7 +132,7 @@ pub fn answer(node: &Node, member: MemberId) -> ControlAnswer {
 
 /// The answer of a node that takes no part yet, or never again, when another one asks what it knows.
 pub fn takes_no_part() -> Refusal {
-    Refusal::new(Class::Failed, codes::TAKES_NO_PART, "this host takes no part in consensus")
+    Refusal::new(Class::Failed, codes::TAKES_NO_PART, "this host is not taking part in the site's quorum")
 }
 
 /// Whether a consensus call is to be answered. If a node has had no followers since its start and is called anyway, its

@@ -48,9 +48,9 @@ pub async fn begin(
         return Err(refusal);
     }
     let present = identity_files.authority(state.ca.line.newest())?.ok_or_else(|| {
-        Refusal::new(Class::Refused, codes::NO_AUTHORITY, "the owner does not have the CA's key")
+        Refusal::new(Class::Refused, codes::NO_AUTHORITY, "the site's leader does not have the CA's key")
             .field("node")
-            .remedy("move the CAP to another host that can run VMs: `landfall broker move HOST`")
+            .remedy("run `landfall broker move HOST` to make another host the leader")
     })?;
     let issuers: Vec<Member> = issuers(&state, node.me).cloned().collect();
     if dry_run {
@@ -67,16 +67,17 @@ pub async fn begin(
     let missed = ask_all(node, &state, &issuers, &question::keep_ca(term, step.clone(), key)).await;
     decided::check_issuers(issuers.len() + 1, &missed)?;
     let (_, position) = node.proposer.commit(Command::RotateCa(Box::new(step))).await?;
-    let message = format!("the CA {} starts to replace {}", next.fingerprint(), present.fingerprint());
+    let message =
+        format!("CA rotation started: the new CA {} is replacing {}", next.fingerprint(), present.fingerprint());
     node.events.record(Happening::info("ca_rotation_begun", message).with("ca", &next.fingerprint()));
     Ok((missed, position))
 }
 
 /// The refusal if there is no rotation to end.
 pub fn nothing_to_finish() -> Refusal {
-    Refusal::new(Class::Refused, codes::NO_ROTATION, "no rotation of the CA is under way")
+    Refusal::new(Class::Refused, codes::NO_ROTATION, "no CA rotation is in progress")
         .field("finish")
-        .remedy("`landfall cluster rotate-ca` without --finish starts one")
+        .remedy("to start one, run `landfall cluster rotate-ca` without --finish")
 }
 
 /// Asks all of `members` at the same time; returns which have not done it.
@@ -85,7 +86,7 @@ async fn ask_all<A>(node: &Node, state: &State, members: &[Member], question: &Q
         let target = control_target(state, member.id)?;
         let refusal =
             question.ask(&node.calls, &target, KEEP_DEADLINE).await.unwrap_or_else(|error| Err(error.into())).err()?;
-        tracing::debug!(node = %member.node, %refusal, "this host could not do its part in the CA rotation");
+        tracing::debug!(node = %member.node, %refusal, "a host failed its step of the CA rotation");
         Some(member.node.clone())
     });
     join_all(asked).await.into_iter().flatten().collect()
@@ -105,7 +106,8 @@ pub fn retain_key(
         let state = node.state();
         let owner = state.claim.is_none_or(|claim| claim.term < term || claim.member == from);
         if node.config.witness || !owner || state.ca.rotation.is_some() {
-            let message = "this host does not accept a CA's key from that host now";
+            let message = "the new CA key was rejected because the sender is not the leader, a rotation is in progress, or \
+                 this host is a witness";
             return Err(Refusal::new(Class::Refused, codes::NOT_OWNER, message).field("term"));
         }
         let cap = state.cap().ok_or_else(no_quorum)?;
@@ -176,9 +178,12 @@ pub async fn retire(node: &Node, state: &State, give_up: bool) -> Result<Positio
     let (_, position) = node.proposer.commit(Command::RetireCa { ca, give_up }).await?;
     let names = state.names_waited_for();
     let happening = match names.is_empty() {
-        true => Happening::info("ca_rotated", format!("only the CA {ca} is valid from now on")),
+        true => Happening::info("ca_rotated", format!("CA rotation finished; only the CA {ca} is valid from now on")),
         false => {
-            let message = format!("only the CA {ca} is valid from now on; {} did not switch to it", names.join(", "));
+            let message = format!(
+                "CA rotation finished; only the CA {ca} is valid from now on, but {} did not switch to it",
+                names.join(", ")
+            );
             Happening::warning("ca_rotated", message)
         }
     };

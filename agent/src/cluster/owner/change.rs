@@ -99,13 +99,17 @@ pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<OwnerChang
     let gap = acts(node, owner, term).await.since(stopped);
     let name = |member| node.state().members.get(&member).map(|member| member.node.to_string()).unwrap_or_default();
     if owner != to {
-        let message = format!("{} did not take over the CAP: {} owns it now, in term {term}", name(to), name(owner));
+        let message = format!(
+            "{} did not take over as the site's leader; the leader is now {} (term {term})",
+            name(to),
+            name(owner)
+        );
         return Err(Refusal::new(Class::Failed, codes::NOT_TAKEN_OVER, message)
             .field("node")
-            .remedy("try again, or name another host; `landfall node list` shows their states"));
+            .remedy("try again, or choose another host from `landfall node list`"));
     }
     let message =
-        format!("{} owns the CAP now: no host acted as the owner for at most {} ms", name(owner), gap.as_millis());
+        format!("{} is now the site's leader; the site had no leader for at most {} ms", name(owner), gap.as_millis());
     node.events
         .record(Happening::info("cap_handed_over", message).with("term", &term).with("gap_ms", &gap.as_millis()));
     Ok(OwnerChanged { owner, term, gap })
@@ -132,8 +136,10 @@ async fn acts(node: &Node, owner: MemberId, term: Term) -> Time {
 }
 
 fn nobody() -> Refusal {
-    Refusal::new(Class::Refused, codes::NO_HEIR, "no other host can own the CAP now")
-        .remedy("another host that can run VMs must be up, vote, and not be drained; `landfall node list` shows them")
+    Refusal::new(Class::Refused, codes::NO_HEIR, "no other host can take over as the site's leader").remedy(
+        "run `landfall node list` and check that another host is up, is a voter, and is neither drained nor \
+             a witness",
+    )
 }
 
 /// Every other member as a next owner.

@@ -50,7 +50,7 @@ async fn empty_drained(node: &Node, memory: &mut Memory) {
     if state.drained.contains(&node.me) && rested {
         *offered = Some(now);
         if let Err(refusal) = owner::order(node, None).await {
-            tracing::info!(%refusal, "this host is drained but still owns the CAP");
+            tracing::info!(%refusal, "this host is drained but could not hand over the leader role; retrying");
         }
     }
 }
@@ -84,7 +84,7 @@ async fn step(node: &Node, state: &State, member: MemberId, begun: &mut BTreeMap
             {
                 node.tasks.spawn(peers::announce_holder(node.clone(), vm, new));
             }
-            let message = format!("{from} is drained: the replica of {name} moves to {to}");
+            let message = format!("{from} is drained, so the replica of {name} is moving to {to}");
             node.events.record(Happening::info("replica_drained", message).vm(vm).node(&to));
         }
         Ok((Err(refusal), _)) | Err(refusal) => {

@@ -52,17 +52,21 @@ async fn notify(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
     let notice = record_answer(node, vm, cap, farewell.at, &answer).await;
     let event = match (notice, &answer) {
         (PeerNotice::Ended, _) => {
-            let message =
-                format!("{cap} was notified that {} is no longer replicated, and has ended its side", farewell.name);
+            let message = format!(
+                "{cap} was notified that {} is no longer replicated, and has ended the replication on its side",
+                farewell.name
+            );
             Happening::info("replica_ended", message)
         }
         (PeerNotice::Kept, Err(refusal)) => {
-            let message =
-                format!("{} is no longer replicated, but {cap} keeps what it has of it: {refusal}", farewell.name);
+            let message = format!(
+                "{} is no longer replicated, but {cap} did not remove its copy of the VM: {refusal}",
+                farewell.name
+            );
             Happening::warning(codes::REPLICA_LEFT, message)
         }
         _ => {
-            tracing::debug!(%vm, %cap, ?answer, "the other site is not notified yet of an ended replication");
+            tracing::debug!(%vm, %cap, ?answer, "could not notify the other site that replication was disabled; retrying");
             return notice;
         }
     };

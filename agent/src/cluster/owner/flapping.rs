@@ -38,7 +38,7 @@ async fn check(node: &Node, memory: &mut Memory) {
     let restored = restored.get_or_insert_with(|| state.restored.clone());
     if state.restored != *restored {
         for (member, at) in state.restored.iter().filter(|(member, at)| restored.get(member) != Some(*at)) {
-            tracing::debug!(%member, %at, "an operator has ended its quarantine");
+            tracing::debug!(%member, %at, "an operator has ended a host's quarantine");
             changes.extend(flapping.forgive(*member).then_some(Change::Ended(*member)));
         }
         *restored = state.restored.clone();

@@ -157,7 +157,11 @@ fn publish(node: &Node, state: &State, watch: &Watch, down: &watch::Sender<DownS
     down.send_if_modified(|down| {
         for member in fresh.keys().filter(|member| !down.contains_key(member)) {
             if let Some(member) = state.members.get(member) {
-                let message = format!("{} is considered lost: no host reaches it", member.node);
+                let message = format!(
+                    "{} is considered lost because no other host can reach it; check the host, its network and \
+                     its Landfall agent",
+                    member.node
+                );
                 node.events.record(Happening::critical("node_down", message).node(&member.node));
             }
         }
@@ -191,10 +195,10 @@ impl Storage {
         let before = unable.clone();
         unable.heard(faults, now);
         for (storage, why) in faults.storage.iter().filter(|(name, _)| !before.storage.contains_key(name)) {
-            tracing::warn!(%member, %storage, why, "a receiver cannot store anything");
+            tracing::warn!(%member, %storage, why, "a replica host cannot write to a storage location");
         }
         for (vm, why) in faults.replicas.iter().filter(|(vm, _)| !before.replicas.contains_key(vm)) {
-            tracing::warn!(%member, %vm, why, "a receiver cannot stage a replica");
+            tracing::warn!(%member, %vm, why, "a replica host cannot store incoming changes for a replica");
         }
     }
 }
@@ -227,9 +231,9 @@ async fn carry_out(node: &Node, state: &State, replica: &Replica, rehome: Rehome
             let Some(replica) = state.replicas.get(&vm) else { return };
             let Ok(at) = assignment::location(&state, replica) else { return };
             let message = match rehome {
-                Rehome::Assign(_) => format!("the replica of {} is taken over by {}", replica.vm.name, at.node),
+                Rehome::Assign(_) => format!("the replica of {} was taken over by {}", replica.vm.name, at.node),
                 Rehome::Seed { .. } => format!(
-                    "no host with a copy of the replica of {} answers: {} gets a new copy from the primary",
+                    "no host with a replica of {} is reachable, so the primary site will send a full copy to {}",
                     replica.vm.name, at.node
                 ),
             };
@@ -247,7 +251,7 @@ async fn carry_out(node: &Node, state: &State, replica: &Replica, rehome: Rehome
             }
         }
         Ok((Err(refusal), _)) | Err(refusal) => {
-            tracing::info!(%vm, %refusal, "the replica's new holder is not committed yet")
+            tracing::info!(%vm, %refusal, "the change of replica host is not committed yet")
         }
     }
 }
@@ -263,7 +267,7 @@ fn new_home(node: &Node, state: &State, replica: &Replica, instead_of: MemberId)
     let request = PlacementRequest::of(replica, Some(instead_of));
     let (chosen, passed_over) = placement::choose(&candidates, &request, sight::draw(state, replica.vm.id, DRAW));
     if chosen.is_none() {
-        tracing::warn!(vm = %replica.vm.id, ?passed_over, "no host can take a new copy");
+        tracing::warn!(vm = %replica.vm.id, ?passed_over, "no host is available to store a new copy of the replica");
     }
     chosen
 }

@@ -79,7 +79,7 @@ pub async fn stand_when_due(node: Node) {
             node.consensus
                 .stand()
                 .await
-                .unwrap_or_else(|error| tracing::warn!(%error, "this host cannot stand for election"));
+                .unwrap_or_else(|error| tracing::warn!(%error, "this host failed to start a leader election"));
         }
         let round = lease / ROUNDS_PER_LEASE;
         // A follower has nothing to ask until its leader's lease ends or is given up. A leader may lose the lead at any

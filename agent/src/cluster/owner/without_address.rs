@@ -45,10 +45,14 @@ pub(super) async fn stand_back(mut standing: watch::Receiver<AddressState>, node
             && let able = who_could(&node).await
             && let Some(heir) = succession::best(&able)
         {
-            let message = format!("{} gives up the CAP, because it cannot hold its address: {fault}", node.name);
+            let message = format!(
+                "{} is stepping down as the site's leader because it cannot hold the site's shared IP address \
+                 (CAP): {fault}",
+                node.name
+            );
             node.events.record(Happening::critical("cap_given_up", message).node(&node.name));
             if let Err(refusal) = owner::give(&node, heir, &able).await {
-                tracing::warn!(%refusal, "the CAP could not be handed over");
+                tracing::warn!(%refusal, "failed to hand over the leader role");
             }
         }
         if let Ok(Err(_)) = timeout(ASK_INTERVAL, standing.changed()).await {

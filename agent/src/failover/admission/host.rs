@@ -38,7 +38,7 @@ impl Failover {
             Some(_) if freshness == Freshness::Recent => self.verdicts.lock().get(&vm).cloned().unwrap_or_default(),
             Some(replica) => self.try_out(replica, freshness).await.unwrap_or_else(|why| Verdict::pending(why.message)),
             None if state.replicas.get(&vm).is_some_and(|replica| !replica.is_kept_at(self.node.me)) => {
-                Verdict::pending("it has no copy of the VM")
+                Verdict::pending("the host has no replica of the VM")
             }
             None => self.verdict_on_old_copy(vm).await,
         };
@@ -86,7 +86,7 @@ impl Failover {
 
     async fn try_candidate(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         let asked = timeout(SERVICE_DEADLINE, self.node.vms.service()?.admit(vm, candidate)).await;
-        asked.unwrap_or_else(|_| Err(silent("say whether a VM can be started")))
+        asked.unwrap_or_else(|_| Err(silent("check whether a VM can start")))
     }
 
     /// Asks the VM service, and records its verdict. `Err` if it does not answer.
@@ -122,7 +122,7 @@ impl Failover {
             notes.extend(admission::refusal(verdict).filter(|_| replica.holder != self.node.me).map(|why| Note {
                 vm: *vm,
                 code: codes::REPLICA_NOT_STARTABLE.to_owned(),
-                message: format!("its second copy could not take over: {}", why.message),
+                message: format!("the VM could not be started from the replica's second copy: {}", why.message),
                 remedy: why.remedy.unwrap_or_default(),
             }));
             notes.extend(admission::forecast(verdict));

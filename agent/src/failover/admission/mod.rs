@@ -94,8 +94,8 @@ impl Failover {
             true => timeout_at(until, self.ask_host(start, freshness)).await.ok().flatten(),
             false => None,
         };
-        let mut verdict =
-            answer.unwrap_or_else(|| self.with_known_memory(start, Verdict::pending("it has not answered in time")));
+        let mut verdict = answer
+            .unwrap_or_else(|| self.with_known_memory(start, Verdict::pending("the host did not respond in time")));
         if start.stays_off {
             verdict.demand = Demand::default();
         }
@@ -129,7 +129,7 @@ impl Failover {
             verdict.notes = notes::of_member(&self.node, host, Some(vm), RECALL_DEADLINE).await;
         }
         if freshness == Freshness::Now {
-            verdict.notes.push(untried(vm, "a host of its site runs an older version"));
+            verdict.notes.push(untried(vm, "a host at that site runs an older version of Landfall"));
         }
         Some(self.with_known_memory(start, verdict))
     }

@@ -20,13 +20,18 @@ use crate::node::{Node, notes, peers, question};
 /// Why the site `peer` tries no VM on request, if it does not.
 pub fn too_old(state: &State, peer: &Fqdn) -> Option<String> {
     let is_older = state.peers.get(peer)?.list.level.0 < feature::ADMISSION;
-    is_older.then(|| format!("{peer} runs an older version, and cannot try now whether a VM starts there"))
+    is_older.then(|| {
+        format!(
+            "{peer} runs an older version of Landfall, which cannot check on request whether a VM would start at \
+         that site"
+        )
+    })
 }
 
 /// Whether the VM of `primary` may be stopped, to start at the site of its replica.
 pub async fn ask(node: &Node, state: &State, primary: &Primary, overcommit: bool) -> Admission {
     let asked = match state.peers.get(&primary.to) {
-        None => Err("it is not paired with this site".to_owned()),
+        None => Err("that site is not paired with this site".to_owned()),
         Some(peer) => match too_old(state, &primary.to) {
             Some(warning) => ask_older(node, peer, primary, warning).await,
             None => ask_now(node, peer, primary.vm.id, overcommit).await,

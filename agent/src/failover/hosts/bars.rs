@@ -129,7 +129,9 @@ impl Failover {
         self.node.proposer.commit(Command::Probe).await?;
         if self.node.state().vm(vm).peer().is_none() && !self.node.state().site.half_restored.contains(&vm) {
             self.set_lock(vm, false).await?;
-            let message = format!("VM {vm} is not replicated with this site any more, and may be started here again");
+            let message = format!(
+                "VM {vm} is no longer replicated to or from this site, so it is no longer blocked from starting here"
+            );
             self.node.events.record(Happening::info("lock_ended", message).vm(vm).node(&self.node.name));
         }
         Ok(())
@@ -176,8 +178,7 @@ impl Failover {
         .await?;
         if !images.is_empty() {
             let message = format!(
-                "a failback of VM {vm} has left {} half written, and will not complete it: start no VM from that \
-                 image",
+                "an abandoned failback of VM {vm} left {} half written; do not start any VM from that image",
                 listed(&images)
             );
             self.node.events.record(Happening::warning("image_abandoned", message).vm(vm).node(&self.node.name));
@@ -188,15 +189,18 @@ impl Failover {
 
 fn half_written(state: &State, vm: VmId, images: &[Image]) -> Note {
     let remedy = match state.replicas.contains(&vm) {
-        true => "complete it: `landfall site failback`. If the other site is lost, `landfall site failover SITE` starts the VM \
-                 from its replica"
+        true => "run `landfall site failback` to finish the failback. If the other site is lost, run `landfall site \
+             failover SITE` to start the VM from its replica"
             .to_owned(),
         false => format!(
-            "at the other site, `landfall vm enable {vm} --to SITE` and `landfall site failback` complete it; `landfall vm unbar \
-             {vm}` gives it up"
+            "to finish the failback, run `landfall vm enable {vm} --to SITE` and `landfall site failback` at the \
+             other site; to abandon it, run `landfall vm unbar {vm}`"
         ),
     };
-    let message = format!("a failback has left {} half written, so no VM may start from that image", listed(images));
+    let message = format!(
+        "an unfinished failback left {} half written, so VMs are blocked from starting from that image",
+        listed(images)
+    );
     Note { vm, code: HALF_WRITTEN_CODE.to_owned(), message, remedy }
 }
 
@@ -204,10 +208,13 @@ fn half_restored(vm: VmId) -> Note {
     Note {
         vm,
         code: HALF_WRITTEN_CODE.to_owned(),
-        message: "a restore may have left its images half written, so it is neither started nor replicated".to_owned(),
+        message: "a restore was interrupted and may have left the VM's disk images half written, so the VM is blocked \
+             from starting and is not being replicated"
+            .to_owned(),
         remedy: format!(
-            "start the host that ran the restore, if it is down; or start the VM at the other site: `landfall \
-             failover unplanned {vm}`; `landfall vm unbar {vm}` on this host unblocks the images as they are"
+            "start the host that ran the restore, if it is down. Otherwise run `landfall failover unplanned \
+             {vm}` at the other site to start the VM there, or `landfall vm unbar {vm}` on this host to use the \
+             images as they are"
         ),
     }
 }
@@ -216,9 +223,12 @@ fn stray_lock(vm: VmId) -> Note {
     Note {
         vm,
         code: STRAY_LOCK_CODE.to_owned(),
-        message: "it is still barred from starting, but this site knows of no other site that runs it".to_owned(),
+        message:
+            "the VM is still blocked from starting here, but this site has no record of it running at another site"
+                .to_owned(),
         remedy: format!(
-            "if no other site runs it, replicate it again, which lifts the bar: `landfall vm enable {vm} --to SITE`"
+            "make sure that the VM is not running at another site, then run `landfall vm enable {vm} --to SITE` \
+             to unblock and replicate it"
         ),
     }
 }

@@ -95,7 +95,8 @@ impl Failover {
             return Err(Refusal::new(
                 Class::Unreachable,
                 codes::NODE_SILENT,
-                "the host of its failover does not say whether it has the VM",
+                "the host that the VM was failed over to is unreachable, so Landfall cannot tell whether the VM \
+                 is still on it",
             ));
         }
         let seen = round.of(vm);
@@ -156,12 +157,15 @@ impl Failover {
         self.senders.forget_own(vm).await;
         timeout(SERVICE_DEADLINE, service.unregister(vm)).await.unwrap_or_else(|_| Err(silent("unregister a VM")))?;
         let name = state.vm(vm).spec().map_or_else(|| format!("VM {vm}"), |spec| spec.name.to_string());
-        let files = if has_files { "; what it has written here stays as a branch" } else { "" };
+        let files = if has_files { "; the data that the VM wrote on this host is kept as a branch" } else { "" };
         let event = match was_handed_over {
             true => Happening::info("failover_moved", format!("{name} has moved to another host{files}")),
             false => Happening::warning(
                 "failover_given_up",
-                format!("{name} was given up on this host, and is off here{files}"),
+                format!(
+                    "{name} is shut off on this host because its failover was cancelled or moved to another \
+                     host{files}"
+                ),
             ),
         };
         self.node.events.record(event.vm(vm).node(&self.node.name));

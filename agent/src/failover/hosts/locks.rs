@@ -54,7 +54,7 @@ impl Failover {
             let barred = self.set_lock(vm, true).await;
             drop(turn);
             if let Err(refusal) = barred {
-                tracing::debug!(%vm, %refusal, "a replica could not be barred from starting yet");
+                tracing::debug!(%vm, %refusal, "failed to block a replica from starting; retrying");
                 sleep(FAILURE_PAUSE).await;
                 break;
             }

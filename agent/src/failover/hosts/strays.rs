@@ -89,10 +89,10 @@ impl Failover {
         }
         // Not under the VM's own failover: the definition of that name is the one with which it comes home.
         let name = PromotionId(self.node.outside.random.u128());
-        self.in_turn("set a VM aside", service.retire(vm, name)).await?;
+        self.in_turn("archive a VM's definition", service.retire(vm, name)).await?;
         self.strays.lock().insert(vm, Instant::now());
         let message = format!(
-            "VM {vm} has left this site: its old definition on {} is set aside under the number {name}",
+            "VM {vm} now belongs at another site, so its old definition on {} was archived with the ID {name}",
             self.node.name
         );
         self.node.events.record(Happening::warning("old_copy", message).vm(vm).node(&self.node.name));
@@ -100,24 +100,38 @@ impl Failover {
     }
 
     fn old_copy_runs(&self, vm: VmId) -> Note {
-        let message =
-            format!("an old copy of it runs on {}, although this site has no right to run it", self.node.name);
-        old_copy(vm, message, format!("save what you need of it, then stop it at this site: `landfall vm stop {vm}`"))
+        let message = format!(
+            "an old copy of the VM is running on {}, although the VM must not run at this site",
+            self.node.name
+        );
+        old_copy(
+            vm,
+            message,
+            format!("save any data that you need from the old copy, then run `landfall vm stop {vm}` at this site"),
+        )
     }
 
     fn is_left_behind(&self, vm: VmId) -> Note {
         let host = &self.node.name;
-        let remedy =
-            format!("Landfall sets it aside; if this finding lasts, remove it on {host}: `virsh undefine {vm}`");
-        old_copy(vm, format!("{host} still has an old definition of it, which must not start"), remedy)
+        let remedy = format!(
+            "Landfall archives the definition automatically; if this warning persists, run `virsh undefine \
+                 {vm}` on {host}"
+        );
+        old_copy(
+            vm,
+            format!("{host} still has an outdated definition of the VM; do not start the VM on that host"),
+            remedy,
+        )
     }
 
     fn was_set_aside(&self, vm: VmId) -> Note {
         let host = &self.node.name;
-        let message =
-            format!("{host} still had an old definition of it, which is now barred and set aside; its images stay");
+        let message = format!(
+            "an outdated definition of the VM on {host} was blocked from starting and archived; its images \
+                 were kept"
+        );
         let remedy = format!(
-            "no action is needed, unless the VM last ran on {host} from local disks; this finding ends after a day"
+            "no action is needed, unless the VM last ran on {host} from local disks; this warning clears after a day"
         );
         old_copy(vm, message, remedy)
     }
@@ -127,13 +141,17 @@ impl Failover {
         let holder = state.vm(vm).promotion.and_then(|promotion| state.members.get(&promotion.holder));
         let (message, remedy) = match holder.map(|member| &member.node) {
             Some(holder) => (
-                format!("it runs on {host}, but its failover is on {holder}, and its disks are in that host's storage"),
+                format!(
+                    "the VM is running on {host}, but its disks are stored on {holder}, the host that it was \
+                     failed over to"
+                ),
                 format!("leave {holder} running until the VM is protected again"),
             ),
             None => (
-                format!("it runs on {host} after a failover of which this site has no record"),
+                format!("the VM is running on {host} as a failed-over VM, but this site has no record of the failover"),
                 format!(
-                    "if its own site runs it, stop it here, which keeps what it wrote as a branch: `landfall vm stop {vm}`"
+                    "if the VM is also running at its home site, run `landfall vm stop {vm}` here; what it wrote \
+                     here is kept as a branch"
                 ),
             ),
         };

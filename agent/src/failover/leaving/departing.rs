@@ -41,10 +41,10 @@ const FAULT_MINUTES: u64 = 5;
 const CHECK_BACK_INTERVAL: Duration = Duration::from_secs(5);
 
 fn not_acknowledged(primary: &Primary) -> Refusal {
-    let message = format!("the last change set of {} is not acknowledged yet", primary.vm.name);
+    let message = format!("the other site has not confirmed receiving the final changes of {} yet", primary.vm.name);
     Refusal::new(Class::Failed, codes::NOT_SENT, message)
         .field("vm")
-        .remedy("`landfall vm show VM` shows the reason; `landfall failover cancel VM` cancels the failover")
+        .remedy("run `landfall vm show VM` to see the reason, or `landfall failover cancel VM` to cancel the failover")
 }
 
 impl Failover {
@@ -97,7 +97,7 @@ impl Failover {
             return Err(why);
         }
         self.commit(vm, FailoverStep::Recall { id: departure.id }).await?;
-        let message = format!("the planned failover of VM {vm} is cancelled, because {}", why.message);
+        let message = format!("the planned failover of VM {vm} was cancelled because {}", why.message);
         self.node.events.record(Happening::warning("failover_cancelled", message).vm(vm).node(&self.node.name));
         Ok(())
     }
@@ -120,7 +120,9 @@ impl Failover {
         // The plan checked this too, but perhaps at another node, and the VM may have changed since.
         if let Some(obstacle) = self.obstacle_to_stop(&primary.vm).await? {
             let remedy = obstacle.remedy.clone().unwrap_or_default();
-            return Err(obstacle.remedy(format!("cancel this failover: `landfall failover cancel {vm}`; {remedy}")));
+            return Err(
+                obstacle.remedy(format!("run `landfall failover cancel {vm}` to cancel this failover; {remedy}"))
+            );
         }
         if let Some(report) = self.node.vms.vm(vm) {
             self.replicated_disks(&report)?;
@@ -168,7 +170,8 @@ impl Failover {
             return Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, message).field("vm"));
         }
         self.commit(vm, FailoverStep::Release { id: departure.id, point }).await?;
-        let message = format!("{} is handed over to {} at point {}", primary.vm.name, primary.to, point.sequence);
+        let message =
+            format!("{} was handed over to {} at recovery point {}", primary.vm.name, primary.to, point.sequence);
         self.node.events.record(Happening::info("failover_released", message).vm(vm).node(&self.node.name));
         Ok(())
     }
@@ -277,8 +280,8 @@ impl Failover {
         let message =
             format!("disk {} of {} is new or has grown, and is not replicated yet", disk.target, primary.vm.name);
         Err(Refusal::new(Class::Failed, codes::NOT_SENT, message).field("vm").remedy(format!(
-            "the failover continues once that disk is replicated; `landfall vm show {vm}` shows what delays it, and \
-             `landfall failover cancel {vm}` cancels the failover"
+            "the failover continues automatically once the disk is replicated; run `landfall vm show {vm}` to \
+             check progress, or `landfall failover cancel {vm}` to cancel"
         )))
     }
 
@@ -311,7 +314,10 @@ impl Failover {
                 match report {
                     Some(report) if report.state == VmState::Stopped => return Ok(report),
                     Some(_) => sleep(CHECK_INTERVAL).await,
-                    None => return Err(Refusal::not_found("vm", &vm.to_string()).remedy("it has left this host")),
+                    None => {
+                        return Err(Refusal::not_found("vm", &vm.to_string())
+                            .remedy("the VM is no longer on this host; run `landfall vm list` to find it"));
+                    }
                 }
             }
         };
@@ -319,7 +325,7 @@ impl Failover {
             Err(Refusal::new(
                 Class::Failed,
                 codes::STILL_RUNNING,
-                "the VM does not stop, or another program writes to its disks",
+                "the VM did not shut down, or another program is writing to its disks",
             ))
         })?;
         sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await.map(|()| report)
@@ -336,7 +342,7 @@ impl Failover {
         let Some(step) = learned(id, departure.state, answer) else { return Ok(()) };
         let message = match &step {
             FailoverStep::Departed { .. } => format!("{} has taken over {}", primary.to, primary.vm.name),
-            _ => format!("{} has declined to take over {}: it runs here again", primary.to, primary.vm.name),
+            _ => format!("{} did not take over {}, so the VM stays at this site", primary.to, primary.vm.name),
         };
         self.commit(vm, step).await?;
         self.node.events.record(Happening::info("failover_handed", message).vm(vm).node(&self.node.name));

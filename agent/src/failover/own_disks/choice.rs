@@ -27,8 +27,8 @@ use crate::node::blocking::blocking;
 pub(super) fn regained(disks: &[DiskTarget], branch: &str) -> String {
     let disks = disks.iter().map(DiskTarget::as_str).collect::<Vec<_>>().join(", ");
     format!(
-        "its excluded disk {disks} uses its own image again, and the temporary disk from the other site stays as \
-        {branch}"
+        "the VM's excluded disk {disks} uses its original image again, and the temporary disk from the other \
+         site is kept as {branch}"
     )
 }
 
@@ -156,7 +156,7 @@ impl Failover {
             Err(why) => (vec![fall_back_to_replica(&state, vm, why)?], true),
         };
         if leaves_images {
-            notes.push("any libvirt snapshots that it had here stay with the old images".to_owned());
+            notes.push("any libvirt snapshots that the VM had at this site stay with the old images".to_owned());
         }
         notes.extend((!stand_ins.is_empty()).then(|| regained(&stand_ins, "a branch")));
         Ok(notes)

@@ -29,10 +29,12 @@ pub(super) fn refuse_discarding_overlay(image: &Image) -> Result<(), Refusal> {
     let Some(backing) = qcow2::inspect(&image.path).ok().filter(|_| is_sound).and_then(|layer| layer.backing) else {
         return Ok(());
     };
-    let message =
-        format!("{} is not deleted, because only its backing file {backing} may be at fault", image.path.display());
+    let message = format!(
+        "{} was not deleted because it may be intact; the problem may be its backing file {backing}",
+        image.path.display()
+    );
     Err(Refusal::new(Class::Refused, codes::DISK_DAMAGED, message)
-        .remedy("bring the backing file back, or repeat the restore without --discard-damaged"))
+        .remedy("make the backing file available again, or repeat the restore without --discard-damaged"))
 }
 
 impl Failover {
@@ -88,7 +90,11 @@ impl Failover {
     /// Refuses a VM of this host that cannot make a last recovery point, because a disk is damaged or the storage is full.
     pub(crate) async fn check_storage(&self, vm: VmId) -> Result<(), Refusal> {
         if self.senders.lacks_space(vm) {
-            return Err(Refusal::new(Class::Failed, codes::DISK_FULL, "no recovery point fits"));
+            return Err(Refusal::new(
+                Class::Failed,
+                codes::DISK_FULL,
+                "there is not enough disk space for a new recovery point",
+            ));
         }
         let state = self.node.state();
         let Some((primary, report)) = state.primaries.get(&vm).zip(self.node.vms.vm(vm)) else { return Ok(()) };
@@ -97,7 +103,8 @@ impl Failover {
         let since = last.map_or("its last recovery point".to_owned(), |point| Utc(point.taken_at).to_string());
         let host = &self.node.name;
         let message = format!(
-            "its disk {target} on {host} is unreadable, so a failover loses its writes since {since} ({})",
+            "the VM's disk {target} on {host} is unreadable, so a failover loses what the VM wrote since {since} \
+             ({})",
             why.message
         );
         let power_off = if report.state == VmState::Running {
@@ -106,7 +113,7 @@ impl Failover {
             String::new()
         };
         Err(Refusal { message, ..why }.remedy(format!(
-            "to start it from its last point, run {power_off}`landfall failover unplanned {vm}` at {}",
+            "to start the VM from its last recovery point, run {power_off}`landfall failover unplanned {vm}` at {}",
             primary.to
         )))
     }

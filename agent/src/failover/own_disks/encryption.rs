@@ -43,8 +43,9 @@ pub(super) fn refuse_plain_disk(state: &State, vm: VmId, disk: &DiskTarget, reas
     let home = state.cap().map(ToString::to_string).unwrap_or_default();
     let message = format!("disk {disk} would lose its encryption, because {reason}");
     Err(Refusal::new(Class::Refused, codes::CONSENT_NEEDED, message).remedy(format!(
-"give the disk a usable encrypted image at home, and repeat the command; or accept that with `landfall failover \
-         allow {vm} --unencrypted` at {home}")))
+        "give the disk a usable encrypted image at the home site and repeat the command; or, to store the disk \
+ unencrypted, run `landfall failover allow {vm} --unencrypted` at {home}"
+    )))
 }
 
 /// The same for a VM that would run from the files of its replica, which are never encrypted.

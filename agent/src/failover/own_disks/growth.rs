@@ -39,10 +39,10 @@ impl Growth {
         let mut all = Vec::new();
         for (image, growth) in images.into_iter().filter(|(_, growth)| *growth > 0) {
             let file = stored_in(&image.path).to_owned();
-            let mut reservation = room::reserve(&file, "writing it", 0)?;
+            let mut reservation = room::reserve(&file, "writing the image", 0)?;
             reservation.resize(growth, left_free(room::balance(&file)?.total)).map_err(|why| {
                 Refusal::new(Class::Refused, codes::NO_ROOM, why.message)
-                    .remedy("free space there, and repeat the command")
+                    .remedy("free up disk space on that file system, then repeat the command")
             })?;
             all.push(Growing { allocated_bytes: allocated_bytes(&file), file, reservation });
         }

@@ -27,7 +27,7 @@ use crate::send::limits::Pace;
 const STALL: Duration = Duration::from_secs(300);
 
 pub(super) fn broken(site: &Fqdn, error: &FrameError) -> Refusal {
-    Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, format!("the line to {site} broke: {error}"))
+    Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, format!("the connection to {site} was lost: {error}"))
 }
 
 struct Exchange {

@@ -132,7 +132,8 @@ impl Failover {
             progress(length)?;
             // Guests and the site's own state come first.
             let balance = room::balance(&log)?;
-            room::reserve(durable::folder_of(&log), "the log of a round", 0)?.resize(1, left_free(balance.total) / 2)
+            room::reserve(durable::folder_of(&log), "staging the changed blocks", 0)?
+                .resize(1, left_free(balance.total) / 2)
         });
         if fetched.as_ref().is_err_and(|why| why.code == codes::DISK_FULL) {
             disks.drop_round()?;

@@ -30,7 +30,7 @@ impl Failover {
         let state = self.node.state();
         let is_branch = state.vm(replica.vm.id).promotion.is_some_and(|one| one.order.is_none());
         let Some(running) = state.running(replica.vm.id).filter(|_| is_branch) else { return Ok(()) };
-        let point = running.point.ok_or_else(|| unusable("its failover has not started it".to_owned()))?;
+        let point = running.point.ok_or_else(|| unusable("the failover has not started the VM yet".to_owned()))?;
         self.movable(replica, running.id, point).await.map(drop)
     }
 
@@ -43,7 +43,7 @@ impl Failover {
     ) -> Result<(RunFolder, VmReport), Refusal> {
         let listed = self.node.vms.service()?.list().await?;
         let report = listed.into_iter().find(|report| report.vm.id == replica.vm.id);
-        let report = report.ok_or_else(|| unusable("its failover has not started it".to_owned()))?;
+        let report = report.ok_or_else(|| unusable("the failover has not started the VM yet".to_owned()))?;
         // No point has these: they are the VM's own already, and stay so.
         let excluded = self.regained_disks(replica, |_| true).await?;
         let (this, replica) = (self.clone(), replica.clone());
@@ -54,7 +54,7 @@ impl Failover {
             let is_detached = |disk: &&DiskTarget| report.vm.disks.iter().all(|own| own.target != **disk);
             if let Some(disk) = disks.filter(|disk| is_disk_of_guest(disk.as_str())).find(is_detached) {
                 // The point would have that disk, and the VM would start with it again.
-                return Err(unusable(format!("its disk '{disk}' was detached since the failover")));
+                return Err(unusable(format!("the VM's disk '{disk}' was detached after the failover")));
             }
             let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
             let images = images.filter(|image| !excluded.contains(&image.target));

@@ -46,9 +46,15 @@ impl RemoteUses {
         let needs_consent = state.level >= feature::CONSENTS && !has_consent(state, vm, Consent::Overwrite);
         let Some((host, path)) = self.unknown.as_ref().filter(|_| needs_consent) else { return Ok(()) };
         let home = state.cap().map(ToString::to_string).unwrap_or_default();
-        let message = format!("{host} does not answer, and one of its VMs may use the shared image {}", path.display());
+        let message = format!(
+            "{host} is unreachable, so Landfall cannot check whether its VMs use the shared image {}, which \
+             would be overwritten",
+            path.display()
+        );
         Err(Refusal::new(Class::Refused, codes::CONSENT_NEEDED, message).remedy(format!(
-"start {host}. If no VM there uses that image, run `landfall failover allow {vm} --overwrite` at {home} instead")))
+            "start {host}; or, if you are sure that none of its VMs uses the image, run `landfall failover allow {vm} \
+ --overwrite` at {home}"
+        )))
     }
 }
 

@@ -119,7 +119,10 @@ impl Failover {
                     self.asked_to_stop.lock().entry(vm).and_modify(|asked| asked.failure = Some((Instant::now(), why)));
                     return Ok(());
                 }
-                let message = format!("{} is started again, because its move or restore was given up", report.vm.name);
+                let message = format!(
+                    "{} was started again because its planned failover, failback or restore did not complete",
+                    report.vm.name
+                );
                 self.node.events.record(Happening::info("vm_power", message).vm(vm).node(&self.node.name));
             }
         }
@@ -137,11 +140,13 @@ impl Failover {
                 vm,
                 code: codes::START_OVERDUE.to_owned(),
                 message: format!(
-                    "it was shut down for a move or a restore at {}, and has not started since{why}",
+                    "the VM was shut down at {} for a planned failover, a failback or a restore, and has not \
+                     started since{why}",
                     Utc(pending.since)
                 ),
                 remedy: format!(
-                    "`landfall status` shows what it waits for; if it is to stay off: `landfall vm stop {vm}`"
+                    "run `landfall status` to see what is delaying the start; to keep the VM off, run `landfall \
+                     vm stop {vm}`"
                 ),
             })
         };

@@ -175,7 +175,7 @@ impl Request {
             return Err(Refusal::invalid(
                 "image-dir",
                 &folder.to_string_lossy(),
-                "name a folder that exists on the VM's host, on a mounted file system",
+                "specify a directory that exists on the VM's host, on a mounted file system",
             ));
         }
         let freed_bytes = if self.choices.discard_damaged && named.is_none() { self.damaged_bytes(disk) } else { 0 };

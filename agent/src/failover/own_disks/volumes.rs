@@ -73,8 +73,8 @@ impl Failover {
         let Some(Member { node, .. }) = self.other_hosts(&state).find(is_silent) else { return Objections::new() };
         let objection = |image: Image| {
             let why = format!(
-                "{node} does not answer, and could start a VM from {} while that is written (start {node}, or run \
-                 `landfall node remove {node}`)",
+                "{node} is unreachable and could start a VM from {} while the volume is being written (start \
+                 {node}, or run `landfall node remove {node}`)",
                 shown(&image)
             );
             (image.target, Refusal::new(Class::Refused, codes::VOLUME_NOT_WRITABLE, why))
@@ -128,9 +128,9 @@ impl Failover {
             let (class, why) = match answer(&state, member) {
                 Some(None) => continue,
                 Some(Some(why)) => (why.class, why.message),
-                None => (Class::Unreachable, "it does not answer".to_owned()),
+                None => (Class::Unreachable, "the host is unreachable".to_owned()),
             };
-            let message = format!("{} cannot bar its VMs from this VM's volumes: {why}", member.node);
+            let message = format!("{} cannot block its VMs from using this VM's volumes: {why}", member.node);
             return Err(not_writable(first, class, message));
         }
         Ok(())

@@ -80,7 +80,7 @@ impl From<Refusal> for Unwritten {
 }
 
 pub(super) fn run_ended() -> Refusal {
-    Refusal::new(Class::Refused, codes::ENDED, "the run has ended meanwhile")
+    Refusal::new(Class::Refused, codes::ENDED, "the operation has already finished or was cancelled")
 }
 
 /// The record of a VM's images, and the points that writing them needs.

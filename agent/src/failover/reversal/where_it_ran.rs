@@ -73,18 +73,18 @@ impl Failover {
                 return Err(Refusal::new(
                     Class::Failed,
                     codes::DISKS_CHANGED,
-                    "its disks have changed while they were read",
+                    "the VM's disks changed while they were being read",
                 )
-                .remedy("no action is needed: they are read again"));
+                .remedy("no action is needed; Landfall reads the disks again"));
             }
             let set_aside = service.retire(vm, back.id);
-            timeout(SERVICE_DEADLINE, set_aside).await.unwrap_or_else(|_| Err(silent("set a VM aside")))?;
+            timeout(SERVICE_DEADLINE, set_aside).await.unwrap_or_else(|_| Err(silent("archive a VM's definition")))?;
         } else if !guard.has_taken(back.id) {
             let message =
-                format!("the folder of {} with the disks that it had is missing on this host", replica.vm.name);
+                format!("the directory with the original disks of {} is missing on this host", replica.vm.name);
             return Err(Refusal::new(Class::Failed, codes::DISKS_MISSING, message).field("vm").remedy(
-                "restore the folder into this host's VM path; or end the replication here (`landfall vm disable`) and \
-                 start it again at the other site (`landfall vm enable`)",
+                "restore the directory to this host's VM path; or start replication over with `landfall vm \
+                 disable` here and `landfall vm enable` at the other site",
             ));
         }
         self.share_definition(vm).await?;
@@ -108,7 +108,8 @@ impl Failover {
             None => _ = self.commit(vm, FailoverStep::Returned { id: back.id }).await?,
         }
         let message = format!(
-            "the old disks of {} have become a point of its replica here: only the differences are sent",
+            "the old disks of {} were imported into its replica at this site, so reverse replication only needs \
+             to send the changes",
             replica.vm.name
         );
         self.node.events.record(Happening::info("failover_returned", message).vm(vm).node(&self.node.name));

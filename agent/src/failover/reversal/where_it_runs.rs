@@ -29,7 +29,7 @@ pub(crate) async fn ask_to_keep(
     let to = &replica.primary;
     let peer = state.peers.get(to).ok_or_else(|| {
         Refusal::not_found("peer", to.as_str()).remedy(format!(
-            "pair the sites again: `landfall peer invite` at {to}, then `landfall peer accept CODE` here"
+            "to pair the sites again, run `landfall peer invite` at {to}, then `landfall peer accept CODE` here"
         ))
     })?;
     let id = state.rewound_under(vm).unwrap_or(promotion.id);
@@ -58,7 +58,7 @@ impl Failover {
         self.commit(vm, FailoverStep::Reversed { id: promotion.id }).await?;
         if let Some(replica) = state.replicas.get(&vm) {
             let (name, to) = (&replica.vm.name, state.destination(vm).unwrap_or(&replica.primary));
-            let message = format!("{name} is now a primary of this site and replicates to {to}");
+            let message = format!("this site is now the primary site of {name} and replicates the VM to {to}");
             self.node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&self.node.name));
         }
         Ok(())
@@ -73,6 +73,6 @@ impl Failover {
             return Ok(());
         }
         let service = self.node.vms.service()?;
-        timeout(SERVICE_DEADLINE, service.adopt(vm)).await.unwrap_or_else(|_| Err(silent("take a VM over")))
+        timeout(SERVICE_DEADLINE, service.adopt(vm)).await.unwrap_or_else(|_| Err(silent("register a VM as a primary")))
     }
 }

@@ -38,10 +38,10 @@ impl Failover {
         self.commit(vm, FailoverStep::Withdrawn { id: run.failover }).await?;
         let what = match branch.map(|branch| branch.expires_at) {
             None => String::new(),
-            Some(None) => format!(": what it wrote is kept as branch {id}"),
-            Some(Some(until)) => format!(": what it wrote is kept as branch {id} until {}", Utc(until)),
+            Some(None) => format!("; the data that the VM wrote is kept as branch {id}"),
+            Some(Some(until)) => format!("; the data that the VM wrote is kept as branch {id} until {}", Utc(until)),
         };
-        let message = format!("the failover of {} is cancelled{what}", run.replica.vm.name);
+        let message = format!("the failover of {} was cancelled{what}", run.replica.vm.name);
         self.node.events.record(Happening::info("failover_cancelled", message).vm(vm).node(&self.node.name));
         Ok(())
     }

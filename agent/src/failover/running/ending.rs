@@ -33,7 +33,7 @@ pub(in crate::failover) fn expiry(node: &Node) -> UnixMillis {
 /// Who uses files on this node. The description with which `vm` itself was set aside does not count.
 pub(in crate::failover) async fn uses(node: &Node, vm: VmId) -> Uses {
     let asked = timeout(SERVICE_DEADLINE, node.vms.service()?.file_uses()).await;
-    let mut uses = asked.unwrap_or_else(|_| Err(silent("say which files its VMs use")))?;
+    let mut uses = asked.unwrap_or_else(|_| Err(silent("list the files that its VMs use")))?;
     uses.retain(|one| one.is_base || !matches!(one.by, User::SetAside(id, _) if id == vm));
     Ok(uses)
 }
@@ -92,7 +92,8 @@ impl Failover {
     pub(in crate::failover) fn announce_branch(&self, replica: &Replica, id: PromotionId, why: &Refusal) {
         let (vm, name) = (replica.vm.id, &replica.vm.name);
         let message = format!(
-            "images of {name} stay as branch {id}, because {}; `landfall failover status {vm}` lists them",
+            "disk images of {name} were kept as branch {id} because {}; run `landfall failover status {vm}` to \
+             list them",
             why.message
         );
         self.node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&self.node.name));
@@ -137,7 +138,7 @@ impl Failover {
             decided => decided,
         });
         if self.replicas.remove_branch(vm, id, evidence.await?).await? {
-            let message = format!("branch {id} of VM {vm} has expired, and was removed");
+            let message = format!("branch {id} (a saved version of the disks) of VM {vm} expired and was removed");
             self.node.events.record(Happening::info("branch_expired", message).vm(vm).node(&self.node.name));
         }
         Ok(())

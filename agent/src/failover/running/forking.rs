@@ -72,7 +72,7 @@ impl Failover {
             tasks.spawn(async move {
                 let done = this.node.supervisor.contain("forks", Box::pin(this.fork(&replica, needs))).await.flatten();
                 if let Err(refusal) = &done {
-                    tracing::info!(%vm, %refusal, "the recovery points of a failed-over VM cannot begin yet");
+                    tracing::info!(%vm, %refusal, "cannot create recovery points for a failed-over VM yet; retrying");
                     sleep(RETRY_PAUSE).await;
                 }
                 (vm, done.ok().map(|()| needs))
@@ -116,7 +116,8 @@ impl Failover {
             && !is_reversed_by_run(&state, vm)
             && let Err(refusal) = own::track_from_start(&self.node, vm, run).await
         {
-            tracing::info!(%vm, %refusal, "the writes of a failed-over VM are not recorded from its start");
+            tracing::info!(%vm, %refusal, "could not start change tracking for a failed-over VM; its first recovery point will read the \
+                 disks in full");
         }
     }
 }

@@ -37,7 +37,8 @@ pub(in crate::failover) struct FirstStart {
 
 /// What is said of a VM that `host` gives back.
 pub(in crate::failover) fn verdict(host: &NodeName, why: Refusal) -> Refusal {
-    let message = format!("it does not start on {host}, and returns to where it was: {}", why.message);
+    let message =
+        format!("the VM failed to start on {host}, so it is being rolled back to where it ran before: {}", why.message);
     Refusal { remedy: why.remedy, ..Refusal::new(Class::Failed, codes::GIVEN_BACK, message) }
 }
 

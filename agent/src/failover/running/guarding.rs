@@ -173,13 +173,12 @@ fn overwritten(vm: VmId, points: &[u64]) -> Note {
         vm,
         code: codes::POINTS_OVERWRITTEN.to_owned(),
         message: format!(
-            "a block commit has written the VM's disk into its replica, so the points {} and the rewind points \
-             after them are lost on this host",
+            "a block commit merged the VM's disk into the replica's files, so recovery points {} and the rewind \
+             points after them are lost on this host",
             points.join(", ")
         ),
-        remedy:
-            "the VM's own data is safe. Give `virsh blockcommit` the option --shallow, so that it commits only its own \
-                 snapshot. Another host's copy still has the points"
-                .to_owned(),
+        remedy: "the VM's current data is safe, and any copy of the replica on another host still has the points. \
+             From now on, run `virsh blockcommit` with --shallow so that it commits only its own snapshot"
+            .to_owned(),
     }
 }

@@ -70,7 +70,7 @@ impl Failover {
         blocking(move || {
             if let Err(refusal) = guard.shorten_below(&folder, &mut |_| this.refuse_ended(&run)) {
                 let vm = run.replica.vm.id;
-                tracing::warn!(%vm, %refusal, "the files of the VM's newest recovery points could not be joined");
+                tracing::warn!(%vm, %refusal, "failed to merge the files of the VM's newest recovery points; starting the VM anyway");
             }
             Ok(folder)
         })
@@ -87,7 +87,7 @@ impl Failover {
     fn refuse_ended(&self, run: &Wanted) -> Result<(), Refusal> {
         match run.stands(&self.node.state()) {
             true => Ok(()),
-            false => Err(Refusal::new(Class::Failed, codes::ENDED, "the failover was ended meanwhile")),
+            false => Err(Refusal::new(Class::Failed, codes::ENDED, "the failover is no longer in progress")),
         }
     }
 
@@ -122,9 +122,11 @@ impl Failover {
             left.first().map(ToString::to_string)
         };
         let Some(damage) = left else { return Ok(()) };
-        let message = format!("point {sequence} is damaged, and no other copy of it is intact: {damage}");
+        let message =
+            format!("recovery point {sequence} is damaged, and no intact copy is available on another host: {damage}");
         Err(Refusal::new(Class::Failed, Code::Damaged.word(), message).field("point").remedy(
-            "start the other hosts that have a copy; or run `landfall failover cancel VM`, then choose another point",
+            "start any other host that has a copy of the replica; or run `landfall failover cancel VM`, then \
+             fail over to another recovery point",
         ))
     }
 

@@ -28,7 +28,10 @@ impl Failover {
             drop(guard);
             let command = Command::Leave { vm, epoch: replica.epoch, member: self.node.me };
             self.node.proposer.commit(command).await?;
-            let message = format!("the copy of {} here does not list point {}", replica.vm.name, point.sequence);
+            let message = format!(
+                "this host's copy of the replica of {} is out of sync because it is missing recovery point {}",
+                replica.vm.name, point.sequence
+            );
             self.node.events.record(Happening::warning("copy_lost", message).vm(vm).node(&self.node.name));
             return Ok(());
         };

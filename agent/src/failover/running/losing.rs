@@ -57,7 +57,7 @@ impl Failover {
         if !self.lacks_images(vm).await? || planted::is(Bug::LostImagesMadeAnew) {
             return Ok(());
         }
-        let message = format!("{} no longer has the images of the VM", self.node.name);
+        let message = format!("the VM's disk images are missing on {}", self.node.name);
         Err(Refusal::new(Class::Failed, codes::RUN_LOST, message).remedy(without_images(&self.node.state(), vm)))
     }
 
@@ -68,14 +68,21 @@ impl Failover {
             state.replicas.get(&vm).filter(|one| one.holder == self.node.me).ok_or_else(|| no_failover(vm))?;
         if !self.lacks_images(vm).await? {
             let host = &self.node.name;
-            let message = format!("{host} answers, and has the images of {}", replica.vm.name);
+            let message = format!("{host} is still reachable and still has the disk images of {}", replica.vm.name);
             return Err(Refusal::new(Class::Refused, codes::NODE_ANSWERS, message).field("host").remedy(format!(
-                "`landfall node drain {host} --restart` moves its VMs without loss; if that fails, switch {host} off, and repeat this command"
+                "run `landfall node drain {host} --restart` to move its VMs without data loss; if that fails, \
+                 power off {host} and repeat this command"
             )));
         }
         let runs = self.runs_now(vm).await?;
         let Some(to) = to else { return Ok(()) };
-        let busy = |_| Refusal::new(Class::Failed, codes::VM_BUSY, "earlier work on the VM hangs");
+        let busy = |_| {
+            Refusal::new(
+                Class::Failed,
+                codes::VM_BUSY,
+                "an earlier operation on the VM is stuck; check the host's storage and try again",
+            )
+        };
         let _turn = timeout(TURN_DEADLINE, self.next_turn_of(vm)).await.map_err(busy)?;
         self.set_lock(vm, true).await?;
         if runs {
@@ -83,7 +90,11 @@ impl Failover {
             drop(self.stop(self.node.vms.service()?.as_ref(), vm).await);
         }
         if self.runs_now(vm).await? {
-            return Err(Refusal::new(Class::Failed, codes::STILL_RUNNING, "the VM does not stop"));
+            return Err(Refusal::new(
+                Class::Failed,
+                codes::STILL_RUNNING,
+                "the VM did not stop; power it off with `virsh destroy` and try again",
+            ));
         }
         let step = StayStep::Restart { epoch: replica.epoch, id: PromotionId(self.node.outside.random.u128()), to };
         self.node.proposer.commit(stay_command(vm, step)).await.map(drop)

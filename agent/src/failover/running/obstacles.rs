@@ -99,7 +99,7 @@ impl Failover {
     fn note(&self, replica: &Replica, obstacle: Option<Refusal>, kind: &'static str) {
         let (vm, message) = (replica.vm.id, obstacle.as_ref().map(ToString::to_string));
         if self.replicas.obstacles.note(vm, obstacle) {
-            let message = format!("{} cannot run here: {}", replica.vm.name, message.unwrap_or_default());
+            let message = format!("{} cannot run on this host: {}", replica.vm.name, message.unwrap_or_default());
             self.node.events.record(Happening::critical(kind, message).vm(vm).node(&self.node.name));
         }
     }

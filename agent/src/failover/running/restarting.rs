@@ -64,7 +64,8 @@ impl Failover {
             Err(why) => why,
         };
         self.node.proposer.commit(stay_command(vm, StayStep::RecallRestart(planned.id))).await?;
-        let message = format!("{} stays on {}, because {}", run.replica.vm.name, self.node.name, why.message);
+        let message =
+            format!("{} was not moved and stays on {}, because {}", run.replica.vm.name, self.node.name, why.message);
         self.node.events.record(Happening::warning("restart_given_up", message).vm(vm).node(&self.node.name));
         Ok(())
     }
@@ -76,7 +77,8 @@ impl Failover {
             return Ok(Err(why));
         }
         if !self.node.state().has_forked(vm) {
-            let has_started = Refusal::new(Class::Refused, codes::STILL_RUNNING, "it has started here meanwhile");
+            let has_started =
+                Refusal::new(Class::Refused, codes::STILL_RUNNING, "the VM has already started on this host");
             return Ok(if self.bar_unstarted(run).await? { Ok(()) } else { Err(has_started) });
         }
         if let Some(obstacle) = self.stop_for_restart(run).await? {
@@ -143,7 +145,7 @@ impl Failover {
         let before = self.stopped_run(run).await?.run;
         let point = self.senders.read_live(vm).await?;
         let changed =
-            || Refusal::new(Class::Failed, codes::DISKS_CHANGED, "its disks have changed since it was stopped");
+            || Refusal::new(Class::Failed, codes::DISKS_CHANGED, "the VM's disks have changed since it was stopped");
         (self.stopped_run(run).await?.run == before).then_some(point).ok_or_else(changed)
     }
 
@@ -187,6 +189,6 @@ impl Failover {
                 return Ok(last);
             }
         }
-        Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "its disks have changed since it was stopped"))
+        Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "the VM's disks have changed since it was stopped"))
     }
 }

@@ -83,8 +83,12 @@ pub fn test_vm(id: PromotionId) -> VmId {
 }
 
 pub(in crate::failover) fn silent(what: &str) -> Refusal {
-    Refusal::new(Class::Unreachable, codes::VM_SERVICE_SILENT, format!("the VM service takes too long to {what}"))
-        .remedy("`landfall node list` shows the state of its VM service")
+    Refusal::new(
+        Class::Unreachable,
+        codes::VM_SERVICE_SILENT,
+        format!("timed out waiting for the VM service to {what}"),
+    )
+    .remedy("run `landfall node list` to check the host's VM service, and check that libvirt responds")
 }
 
 impl Failover {
@@ -238,7 +242,7 @@ impl Failover {
         let all_raw = own.disks.is_empty() && run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));
         let is_unread = run.verifies && !all_raw && store.lock().await.is_unread(point.sequence);
         if is_unread && let Err(refusal) = self.replicas.prove(vm, Some(point.sequence), true).await {
-            tracing::warn!(%vm, %refusal, "the VM starts, but the verification of its point could not begin");
+            tracing::warn!(%vm, %refusal, "could not start verifying the recovery point; starting the VM anyway");
         }
         let is_compared = !folder.is_of_branch();
         let completed = run.completed && !self.replicas.is_verifying(vm, point.sequence);
@@ -352,8 +356,11 @@ impl Failover {
                 return Ok(());
             }
             folder.record_start(&boot)?;
-            let what = if run.test { "a test of" } else { "the failed-over" };
-            let message = format!("{what} {} runs here from point {}", run.replica.vm.name, run.point.sequence);
+            let what = if run.test { "a test copy of" } else { "the failed-over VM" };
+            let message = format!(
+                "{what} {} started on this host from recovery point {}",
+                run.replica.vm.name, run.point.sequence
+            );
             let event = Happening::info("failover_started", message).vm(run.replica.vm.id).node(&self.node.name);
             self.node.events.record(event);
             // A report of before the start would raise the alarm that the VM has stopped.

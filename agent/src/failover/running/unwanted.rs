@@ -134,7 +134,7 @@ impl Failover {
                     self.announce_branch(replica, id, &why);
                     continue;
                 }
-                let message = format!("the test of {} has ended and left nothing behind", replica.vm.name);
+                let message = format!("the test failover of {} has ended and was cleaned up", replica.vm.name);
                 let event = Happening::info("failover_test_ended", message).vm(replica.vm.id).node(&self.node.name);
                 self.node.events.record(event);
             }

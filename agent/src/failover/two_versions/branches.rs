@@ -69,12 +69,13 @@ impl Replicas {
         }
         let uses = uses(&self.node, vm).await;
         let evidence = blocking(move || branch.discarded(&uses)).await.map_err(|why| match why.code.as_str() {
-            IN_USE => why.remedy("detach that disk, or move it elsewhere: `virsh blockcopy VM DISK FILE --pivot`"),
+            IN_USE => why.remedy("detach the disk, or run `virsh blockcopy VM DISK FILE --pivot` to move it elsewhere"),
             _ => why,
         })?;
         let done = self.remove_branch(vm, id, evidence).await?;
         if done {
-            let message = format!("branch {id} of VM {vm} was removed, with everything that was written in it");
+            let message =
+                format!("branch {id} (a saved version of the disks) of VM {vm} was removed with all its data");
             self.node.events.record(Happening::warning("branch_removed", message).vm(vm).node(&self.node.name));
         }
         Ok(done)

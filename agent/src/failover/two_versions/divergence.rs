@@ -52,7 +52,7 @@ impl Failover {
                 self.node.tasks.spawn(async move {
                     let free = NoticeGuard { this, vm };
                     if let Err(refusal) = free.this.ask_for_branch(vm, &to).await {
-                        tracing::debug!(%vm, %refusal, "the other site was asked about a branch");
+                        tracing::debug!(%vm, %refusal, "failed to ask the other site about a branch");
                     }
                     sleep(TELL_INTERVAL).await;
                 });
@@ -93,7 +93,7 @@ impl Failover {
             && is_up
             && let Err(refusal) = super::takeover::ask_home(&self.node, vm).await
         {
-            tracing::debug!(%vm, %refusal, "home's takeover is not recorded yet");
+            tracing::debug!(%vm, %refusal, "could not record yet whether the home site has taken over the VM");
         }
         sleep(TELL_INTERVAL).await;
     }
@@ -121,7 +121,10 @@ impl Failover {
                 self.stopped(vm).await?;
             }
             self.commit(vm, FailoverStep::Yielded { id: rival.id }).await?;
-            let message = format!("this site gives up its version of VM {vm}: the version at {} is kept", rival.from);
+            let message = format!(
+                "split brain of VM {vm} resolved: the copy at this site was stopped, and the copy at {} is kept",
+                rival.from
+            );
             self.node.events.record(Happening::warning("failover_yielded", message).vm(vm).node(&self.node.name));
             return Ok(());
         }
@@ -136,7 +139,10 @@ impl Failover {
         match answer? {
             HandOff::Declined => {
                 self.commit(vm, FailoverStep::Merged { id: rival.id }).await?;
-                let message = format!("the version of VM {vm} at {} was stopped: the VM continues here", rival.from);
+                let message = format!(
+                    "split brain of VM {vm} resolved: the copy at {} was stopped, and the copy at this site is kept",
+                    rival.from
+                );
                 self.node.events.record(Happening::info("failover_merged", message).vm(vm).node(&self.node.name));
             }
             _ => sleep(TELL_INTERVAL).await,

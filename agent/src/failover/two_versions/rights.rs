@@ -49,7 +49,7 @@ async fn reconcile(node: &Node) {
         let Some(to) = to else { continue };
         match reconcile_one(node, &state, vm, record.unknown_right).await {
             Err(refusal) if refusal.class == Class::Unreachable => silent.push(to),
-            Err(refusal) => tracing::debug!(%vm, %refusal, "the right to run it is still unknown"),
+            Err(refusal) => tracing::debug!(%vm, %refusal, "cannot determine yet which site may run the VM"),
             Ok(()) => {}
         }
         if begun.elapsed() > ROUND_DEADLINE {
@@ -69,7 +69,7 @@ async fn reconcile_one(node: &Node, state: &State, vm: VmId, mark: Option<&Unkno
     }
     obey(node, vm, FailoverStep::Learn { right }).await?;
     let here = if node.state().may_run(vm) { "here" } else { "not here" };
-    let message = format!("the other site has answered: the right to run VM {vm} is {here}");
+    let message = format!("the other site confirmed that the active copy of VM {vm} is {here}");
     node.events.record(Happening::info("right_known", message).vm(vm).node(&node.name));
     Ok(())
 }
@@ -90,7 +90,7 @@ pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contes
         Ok(_) => ControlAnswer::Refused(Refusal::new(
             Class::Failed,
             codes::PROTOCOL,
-            "the outcome does not match the question about the right",
+            "internal error: unexpected result while checking which site may run the VM",
         )),
         Err(refusal) => ControlAnswer::Refused(refusal),
     }

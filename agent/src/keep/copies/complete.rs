@@ -131,8 +131,12 @@ impl Receiver {
         self.node.proposer.commit(Command::Leave { vm, epoch, member }).await?;
         let state = self.node.state();
         let (Some(replica), Some(lost)) = (state.replicas.get(&vm), state.members.get(&member)) else { return Ok(()) };
-        let why = why.map_or_else(|| "it was not asked".to_owned(), |refusal| refusal.message.clone());
-        let message = format!("{} falls behind with its copy of {}: {why}", lost.node, replica.vm.name);
+        let why = why.map_or_else(
+            || "the latest changes were not sent to that host".to_owned(),
+            |refusal| refusal.message.clone(),
+        );
+        let message =
+            format!("the second copy on {} of the replica of {} is out of sync: {why}", lost.node, replica.vm.name);
         self.node.events.record(Happening::warning("copy_lost", message).vm(vm).node(&lost.node));
         Ok(())
     }
@@ -208,7 +212,11 @@ impl Receiver {
                 // A change set that is under way notifies them.
                 Ok(())
             } else {
-                Err(Refusal::new(Class::Unreachable, codes::COPY_UNREACHABLE, "a copy does not answer"))
+                Err(Refusal::new(
+                    Class::Unreachable,
+                    codes::COPY_UNREACHABLE,
+                    "a host with a copy of the replica is unreachable",
+                ))
             }
         })
         .await
@@ -221,7 +229,7 @@ impl Receiver {
         if replica.is_some_and(|replica| replica.epoch == epoch) {
             return Ok(());
         }
-        let message = format!("this host is not the holder of the replica at epoch {epoch}");
+        let message = format!("the replica's host assignment has changed (epoch {epoch} is not current on this host)");
         Err(Refusal::new(Class::Refused, Code::StaleEpoch.word(), message).field("epoch"))
     }
 }

@@ -69,7 +69,7 @@ pub async fn receive_copy(
             Ok(None) => {}
             Ok(Some(answer)) => frame::send(&mut send, &answer, most).await?,
             Err(refusal) => {
-                tracing::info!(vm = %kept.hello.vm, %refusal, "the data that the holder passed on was refused");
+                tracing::info!(vm = %kept.hello.vm, %refusal, "data forwarded by the replica host was refused");
                 frame::send(&mut send, &PassAnswer::Refused(refusal), most).await?;
                 drop(send.finish());
                 return Ok(());
@@ -96,13 +96,16 @@ impl Kept<'_> {
         let vm = self.hello.vm;
         let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         if replica.receiver() != self.from || replica.epoch != self.hello.epoch {
-            let message = format!("{} is held by member {} at epoch {}", replica.vm.name, self.from, self.hello.epoch);
-            return Err(Refusal::new(Class::Refused, Code::StaleEpoch.word(), format!("no longer true: {message}"))
+            let message = format!(
+                "the replica of {} is no longer assigned to member {} at epoch {}",
+                replica.vm.name, self.from, self.hello.epoch
+            );
+            return Err(Refusal::new(Class::Refused, Code::StaleEpoch.word(), format!("outdated request: {message}"))
                 .field("epoch"));
         }
         let me = self.node.me;
         if !replica.in_sync.contains(&me) && replica.copying_since(me).is_none() {
-            let message = format!("this host is not assigned to have a copy of {}", replica.vm.name);
+            let message = format!("this host is not assigned to store a copy of the replica of {}", replica.vm.name);
             return Err(Refusal::new(Class::Refused, codes::NO_COPY, message).field("vm"));
         }
         Ok(replica)
@@ -148,7 +151,11 @@ impl Kept<'_> {
         while self.replicas.beats(self.hello.vm) == before {
             sleep(BUSY_CHECK).await;
         }
-        Refusal::new(Class::Unreachable, codes::COPY_BUSY, "the host with the copy is still writing earlier changes")
+        Refusal::new(
+            Class::Unreachable,
+            codes::COPY_BUSY,
+            "the host with the second copy is still writing earlier changes",
+        )
     }
 
     /// Waits until the committed state makes the stream void, and says why.
@@ -208,7 +215,7 @@ impl Kept<'_> {
                     meter.lock().restart(0, None);
                     applied.and_then(|()| guard.set_recovery_points(points)).map(|()| Some(PassAnswer::Applied(tip)))
                 }
-                _ => Err(Refusal::invalid("request", "unknown", "upgrade this host")),
+                _ => Err(Refusal::invalid("request", "unknown", "upgrade Landfall on this host")),
             };
             Ok((guard, answer))
         })
@@ -222,5 +229,5 @@ impl Kept<'_> {
 }
 
 fn parts_missed() -> Refusal {
-    Refusal::new(Class::Refused, Code::BaseMismatch.word(), "it has missed a part of a large transfer")
+    Refusal::new(Class::Refused, Code::BaseMismatch.word(), "the second copy missed one batch of a large transfer")
 }

@@ -73,17 +73,20 @@ async fn carry_out(node: &Node, state: &State, replica: &Replica, step: Step, pa
     match node.proposer.commit_here(None, term, command).await {
         Ok((Ok(_), _)) => {}
         Ok((Err(refusal), _)) | Err(refusal) => {
-            tracing::info!(%vm, %refusal, ?step, "a change of copies is not committed");
+            tracing::info!(%vm, %refusal, ?step, "failed to commit a change to a replica's copies");
             return;
         }
     }
     let event = match step {
         Step::Copy(_) => {
-            let message = format!("{node_name} receives another copy of the replica of {name}");
+            let message = format!("{node_name} is receiving an additional copy of the replica of {name}");
             Happening::info("copy_begun", message).with("passed_over", &placement::told(passed_over))
         }
-        Step::GiveUp => Happening::info("copy_given_up", format!("{node_name} no longer copies the replica of {name}")),
-        Step::Leave(_) => Happening::warning("copy_left", format!("{node_name} no longer has a copy of {name}")),
+        Step::GiveUp => Happening::info("copy_given_up", format!("{node_name} stopped copying the replica of {name}")),
+        Step::Leave(_) => Happening::warning(
+            "copy_left",
+            format!("{node_name} no longer has an up-to-date copy of the replica of {name}"),
+        ),
     };
     node.events.record(event.vm(vm).node(&node_name));
 }

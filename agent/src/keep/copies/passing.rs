@@ -247,8 +247,11 @@ impl Passing {
             return Ok(link);
         }
         let show = |tip: Option<Tip>| tip.map_or("nothing".to_owned(), |tip| format!("point {}", tip.sequence));
-        let message =
-            format!("its newest point is {}, but the newest here is {}", show(link.newest), show(Some(newest)));
+        let message = format!(
+            "the second copy is out of sync: it has {}, but the replica is at {}",
+            show(link.newest),
+            show(Some(newest))
+        );
         Err(Refusal::new(Class::Failed, codes::COPY_BEHIND, message))
     }
 
@@ -276,7 +279,7 @@ impl Passing {
         others.into_iter().all(|member| match wait(self.open(member, store, by)) {
             Ok(_) => true,
             Err(refusal) => {
-                tracing::debug!(vm = %self.vm, %member, %refusal, "a copy could not be notified which points to list");
+                tracing::debug!(vm = %self.vm, %member, %refusal, "failed to send the list of recovery points to a second copy");
                 false
             }
         })
@@ -330,7 +333,11 @@ async fn left(node: Node, pending: Pending, vm: VmId, member: MemberId) -> Refus
     loop {
         let others = pending.others(states.borrow_and_update().replicas.get(&vm), node.me);
         if !others.contains(&member) || states.changed().await.is_err() {
-            return Refusal::new(Class::Refused, codes::NO_COPY, format!("member {member} has left the in-sync set"));
+            return Refusal::new(
+                Class::Refused,
+                codes::NO_COPY,
+                format!("the copy of the replica on member {member} is no longer in sync"),
+            );
         }
     }
 }
@@ -344,15 +351,15 @@ fn broken(error: &FrameError) -> Refusal {
     Refusal::new(
         Class::Unreachable,
         codes::COPY_UNREACHABLE,
-        format!("the host with the copy cannot be reached: {error}"),
+        format!("the host with the second copy cannot be reached: {error}"),
     )
 }
 
 fn late() -> Refusal {
-    let message = format!("the host with the copy has not answered for {} s", COPY_PATIENCE.as_secs());
+    let message = format!("the host with the second copy has not answered for {} s", COPY_PATIENCE.as_secs());
     Refusal::new(Class::Unreachable, codes::COPY_LATE, message)
 }
 
 fn unexpected() -> Refusal {
-    mismatched("the host with the copy")
+    mismatched("the host with the second copy")
 }

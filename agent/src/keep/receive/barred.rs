@@ -16,13 +16,17 @@ pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Opti
         if let Some(fault) = failed_return(node.runs.lock().get(&replica.vm.id)) {
             return Some(fault);
         }
-        let message = format!("the old disks of {} at this site are being turned into a replica", replica.vm.name);
+        let message =
+            format!("the old disks of {} at the replica site are still being turned into a replica", replica.vm.name);
         return Some(
             Refusal::new(Class::Unreachable, codes::RETURNING, message).remedy("this is retried automatically"),
         );
     }
     if state.must_fork_back(replica.vm.id) {
-        let message = format!("the points of the cancelled failover of {} are being set aside", replica.vm.name);
+        let message = format!(
+            "the replica site is still archiving the recovery points from the cancelled failover of {}",
+            replica.vm.name
+        );
         let refusal = Refusal::new(Class::Unreachable, codes::RETURNING, message);
         return Some(refusal.remedy("this is retried automatically"));
     }
@@ -30,7 +34,7 @@ pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Opti
         Refusal::new(
             Class::Refused,
             Code::FailedOver.word(),
-            format!("{} is failed over to this site", replica.vm.name),
+            format!("{} is failed over to the replica site", replica.vm.name),
         )
         .field("vm")
         .remedy(KEEP_OR_CANCEL)
@@ -56,7 +60,11 @@ pub(super) fn stopped(replica: &Replica) -> Option<Refusal> {
 
 /// Why the replica accepts nothing, if it is paused.
 pub(crate) fn paused(replica: &Replica) -> Option<Refusal> {
-    let message = format!("{} is paused at the replica since {}", replica.vm.name, Utc::from(replica.paused?));
+    let message = format!(
+        "replication of {} has been paused at the replica site since {}",
+        replica.vm.name,
+        Utc::from(replica.paused?)
+    );
     let remedy = format!("to continue, run `landfall vm resume {}` at the replica's site", replica.vm.id);
     Some(Refusal::new(Class::Refused, Code::PausedAtReplica.word(), message).remedy(remedy))
 }

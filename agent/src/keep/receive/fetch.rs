@@ -45,9 +45,9 @@ fn paired(asked: &[DiskTarget], same: &[SameDisk]) -> Result<Vec<SameDisk>, Refu
             Refusal::new(
                 Class::Refused,
                 codes::DISKS_CHANGED,
-                format!("its disk {target} is not the {target} of that point"),
+                format!("the VM's current disk {target} is a different disk from {target} in the recovery point"),
             )
-            .remedy("repeat the restore once all hosts of both sites have the same version")
+            .remedy("upgrade all hosts of both sites to the same version of Landfall, then repeat the restore")
         })
     };
     asked.iter().map(pair).collect()
@@ -114,7 +114,8 @@ impl Receiver {
             self.label_target(vm, to).await?;
         }
         if used_for != FetchUse::LaterPart {
-            let message = format!("{primary} fetches point {} of {}, to restore it", to.sequence, replica.vm.name);
+            let message =
+                format!("{primary} is downloading recovery point {} of {} for a restore", to.sequence, replica.vm.name);
             self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
         }
         let mut packer = Packer::new(state.resolved_settings().compression);
@@ -128,7 +129,13 @@ impl Receiver {
                 [from, to].iter().for_each(|point| chosen.renew(vm, point.sequence, Instant::now()));
                 let is_newest = replaced.try_recv() == Err(TryRecvError::Empty);
                 let sent = (is_newest && wait(found.send(answer)).is_ok()).then_some(());
-                sent.ok_or_else(|| Refusal::new(Class::Unreachable, codes::COPY_BROKEN, "another session has begun"))
+                sent.ok_or_else(|| {
+                    Refusal::new(
+                        Class::Unreachable,
+                        codes::COPY_BROKEN,
+                        "the transfer was replaced by a newer connection",
+                    )
+                })
             };
             let disks = paired(&disks, &points.same_disks(&state, vm))?;
             changes_from(&points.now, &points.then, &disks, place.unwrap_or_default(), &mut |extent| {

@@ -63,7 +63,7 @@ impl Receiver {
     /// Reports a session's first content, once: from now on the replica catches up with its primary.
     fn tell_receiving(&self, admitted: &Admitted) {
         let Admitted { vm, epochs, primary, .. } = admitted;
-        let message = format!("{} receives the replica of {vm} from {primary}", self.node.name);
+        let message = format!("{} is receiving replication data for {vm} from {primary}", self.node.name);
         let event = Happening::info("replica_receiving", message).vm(*vm).node(&self.node.name);
         self.node.events.record(event.with("epoch", &epochs.assignment));
     }

@@ -407,14 +407,17 @@ impl Receiver {
             return Err(refusal);
         }
         if assignment::cluster_of(&state, &admitted.primary, &admitted.key) != Some(admitted.epochs.cluster) {
-            let message = format!("the sender does not belong to the site that is paired as {}", admitted.primary);
+            let message = format!("the source host does not belong to the paired site {}", admitted.primary);
             return Err(Refusal::new(Class::Refused, codes::OTHER_CLUSTER, message).field("primary"));
         }
         if replica.receiver() != self.node.me || replica.epoch != admitted.epochs.assignment {
             return Err(Refusal::new(
                 Class::Refused,
                 Code::StaleEpoch.word(),
-                format!("the replica is at epoch {}, not at {}", replica.epoch, admitted.epochs.assignment),
+                format!(
+                    "the replica's host assignment changed during the transfer (now epoch {}, was {})",
+                    replica.epoch, admitted.epochs.assignment
+                ),
             )
             .field("epoch"));
         }

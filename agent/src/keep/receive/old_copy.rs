@@ -86,7 +86,13 @@ impl SecondCopy {
                     frame::send(&mut session.send, &Hello::Branch(Form, replica.vm.id), most).await.map_err(broken)?;
                 }
                 None if has_all_copies(&state, replica) => {}
-                None => return Err(Refusal::new(Class::Failed, codes::SINGLE_COPY, "no other host is in sync")),
+                None => {
+                    return Err(Refusal::new(
+                        Class::Failed,
+                        codes::SINGLE_COPY,
+                        "no other host has an up-to-date copy of the replica",
+                    ));
+                }
             }
         }
         let Some(session) = &mut self.0 else { return Ok(()) };
@@ -103,7 +109,10 @@ impl SecondCopy {
 }
 
 fn warn_of_single_copy(node: &Node, replica: &Replica, why: &Refusal) {
-    let message = format!("the branch with the old copy of {} gets no second copy: {}", replica.vm.name, why.message);
+    let message = format!(
+        "the saved disks of the old copy of {} are stored on one host only, with no second copy: {}",
+        replica.vm.name, why.message
+    );
     node.events.record(Happening::warning("branch_single_copy", message).vm(replica.vm.id).node(&node.name));
 }
 
@@ -251,7 +260,7 @@ impl Receiver {
         let reading = Reading { branch: branch.id, outcome };
         self.rounds.readings.lock().insert(vm, reading.clone());
         let message = format!(
-            "what the old copy of {} had written at {} stays here as branch {}",
+            "the data that the old copy of {} wrote at {} is kept at this site as branch {}",
             replica.vm.name, replica.primary, branch.id
         );
         let (node, replica) = (self.node.clone(), replica.clone());

@@ -57,7 +57,11 @@ impl Receiver {
         let state = self.node.state();
         let replica = self.own_replica(&state, admitted.vm, admitted.epochs.assignment)?;
         if state.fork_of(admitted.vm).map(|fork| fork.number) != admitted.own_since {
-            return Err(Refusal::new(Class::Refused, Code::StaleEpoch.word(), "the VM has started from another point"));
+            return Err(Refusal::new(
+                Class::Refused,
+                Code::StaleEpoch.word(),
+                "the VM has since been restarted from another recovery point",
+            ));
         }
         Ok(replica.clone())
     }

@@ -36,7 +36,7 @@ impl Receiver {
         if refusal.code == codes::ZEROES_PENDING {
             return;
         }
-        let logged = Refusal { message: format!("data of {vm}: {}", refusal.message), ..refusal.clone() };
+        let logged = Refusal { message: format!("replication data for {vm}: {}", refusal.message), ..refusal.clone() };
         self.node.events.turn_away("session_refused", primary.as_str(), &logged);
     }
 

@@ -88,7 +88,7 @@ pub(super) async fn close(session: Session) {
 }
 
 pub(super) fn out_of_order() -> Refusal {
-    Refusal::new(Class::Refused, codes::PROTOCOL, "the request does not follow from the earlier ones")
+    Refusal::new(Class::Refused, codes::PROTOCOL, "protocol error: a request arrived out of order")
 }
 
 impl Receiver {
@@ -169,9 +169,9 @@ impl Receiver {
             Refusal::new(
                 Class::Refused,
                 codes::NO_RUN,
-                format!("no failback of {} is under way on this host", replica.vm.name),
+                format!("no failback of {} is in progress on this host", replica.vm.name),
             )
-            .remedy("`landfall site failback` where the VM runs begins one")
+            .remedy("to start one, run `landfall site failback` at the site where the VM runs")
         })?;
         Ok((replica.clone(), outbound))
     }

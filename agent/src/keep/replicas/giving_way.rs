@@ -85,7 +85,7 @@ impl Replicas {
         let this = self.clone();
         let replica = replica.clone();
         let done = blocking(move || work(&this, &replica, &mut store, own)).await;
-        done.inspect_err(|refusal| tracing::warn!(%vm, %refusal, "points could not give way to their VM")).ok()
+        done.inspect_err(|refusal| tracing::warn!(%vm, %refusal, "failed to prune recovery points to free disk space for a failed-over VM")).ok()
     }
 
     /// Returns whether points have gone. Blocks.
@@ -107,8 +107,8 @@ impl Replicas {
             return outcome.map(|_| false);
         }
         let message = format!(
-            "the storage of {} is nearly full, so {} has lost {} of recovery points there, which it had made since its \
-             failover",
+            "storage on {} is nearly full; to keep {} running, Landfall deleted {} of recovery points created \
+             since the VM's failover",
             self.node.name,
             replica.vm.name,
             size(surplus.bytes)
@@ -117,8 +117,8 @@ impl Replicas {
         // Once for the change set, and once for the point.
         let needed = surplus.bytes.saturating_mul(2);
         let remedy = format!(
-            "enlarge the storage; `landfall storage list` shows what uses it. Points resume once {} are free beside the \
-             reserve",
+            "add disk space, or run `landfall storage list` to see what uses it. Recovery points resume once {} \
+             is free in addition to the failover reserve",
             size(needed)
         );
         let refusal = Refusal::new(Class::Failed, Code::DiskFull.word(), message).field("failover_reserve");

@@ -63,7 +63,7 @@ impl Replicas {
         let _reading = self.read(vm);
         let store = self.store(&self.history(vm).await?).await?.lock_owned().await;
         let then = store.manifest().points.iter().rfind(|point| point.root == root);
-        let then = then.ok_or_else(|| Refusal::not_found("point", "of that content"))?.sequence;
+        let then = then.ok_or_else(|| Refusal::not_found("point", "with the requested content"))?.sequence;
         let points = TwoPoints::of(&store, store.pin(Some(then))?, store.pin(None)?);
         drop(store);
         let state = self.node.state();

@@ -68,7 +68,7 @@ async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId,
         match discard(node, replicas, vm, (manifest, branches)).await {
             Ok(true) => drop(superseded.remove(&vm)),
             Ok(false) => {}
-            Err(refusal) => tracing::warn!(%vm, %refusal, "superseded files not removed"),
+            Err(refusal) => tracing::warn!(%vm, %refusal, "failed to remove outdated replica files"),
         }
     }
 }
@@ -115,9 +115,8 @@ async fn discard(
     let holder = state.members.get(&replica.holder).map_or_else(String::new, |member| member.node.to_string());
     let hours = leftover::GRACE.as_secs() / 3600;
     let message = format!(
-        "the files of {} that were left on this host were removed ({points} points, {bytes} bytes): {holder} has \
-         held the replica since epoch {}, these files were from epoch {epoch}, and they had not changed for {hours} \
-         hours",
+        "outdated replica files of {} were removed from this host ({points} points, {bytes} bytes, epoch \
+         {epoch}) after {hours} hours without changes; the current replica is on {holder} (epoch {})",
         replica.vm.name, replica.epoch
     );
     let event = Happening::info("replica_files_removed", message).vm(vm).node(&node.name).with("bytes", &bytes);

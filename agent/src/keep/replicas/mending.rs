@@ -118,7 +118,11 @@ impl CopyLink {
 }
 
 fn broken(name: &NodeName, error: &FrameError) -> Refusal {
-    Refusal::new(Class::Unreachable, codes::COPY_UNREACHABLE, format!("the copy on {name} cannot be reached: {error}"))
+    Refusal::new(
+        Class::Unreachable,
+        codes::COPY_UNREACHABLE,
+        format!("the copy of the replica on {name} cannot be reached: {error}"),
+    )
 }
 
 impl Replicas {
@@ -165,12 +169,12 @@ impl Replicas {
             for leaf in &missing {
                 match asked.leaf(leaf).await {
                     Ok(LeafAnswer::Leaf(data)) if !fetched.take(leaf, &data) => {
-                        tracing::warn!(%vm, %member, offset = leaf.offset, "that copy is damaged too");
+                        tracing::warn!(%vm, %member, offset = leaf.offset, "cannot repair a block from another copy of the replica because that copy is damaged too");
                     }
                     Ok(LeafAnswer::Leaf(_)) if from.contains(&asked.name) => {}
                     Ok(LeafAnswer::Leaf(_)) => from.push(asked.name.clone()),
                     Ok(LeafAnswer::Refused(refusal)) => {
-                        tracing::info!(%vm, %member, %refusal, "another copy lacks a block");
+                        tracing::info!(%vm, %member, %refusal, "another copy of the replica is missing a block needed for a repair");
                     }
                     Err(refusal) => {
                         tracing::info!(%vm, %member, %refusal, "another copy cannot be asked for the damaged blocks");
@@ -196,7 +200,7 @@ impl Replicas {
         let mended = match self.mend(replica, &damage).await {
             Ok(mended) => mended,
             Err(refusal) => {
-                tracing::warn!(vm = %replica.vm.id, %refusal, "the damage cannot be repaired now");
+                tracing::warn!(vm = %replica.vm.id, %refusal, "the damaged replica cannot be repaired now");
                 return Ok((None, damage));
             }
         };
@@ -213,7 +217,7 @@ impl Replicas {
         let ranges: Vec<String> = damage.iter().take(3).map(ToString::to_string).collect();
         let from: Vec<&str> = mended.from.iter().map(NodeName::as_str).collect();
         let message = format!("{}, from the copy on {}", ranges.join("; "), from.join(", "));
-        let event = format!("the replica of {} was repaired here: {message}", replica.vm.name);
+        let event = format!("damage in the replica of {} was repaired on this host: {message}", replica.vm.name);
         let event = Happening::warning("point_repaired", event).vm(replica.vm.id).node(&self.node().name);
         self.node().events.record(event.with("leaves", &mended.leaves).with("from", &from.join(",")));
         message
@@ -237,7 +241,7 @@ impl Replicas {
             }
             tried.insert(replica.vm.id, Instant::now());
             if let Err(refusal) = self.mend_known(replica).await {
-                tracing::info!(vm = %replica.vm.id, %refusal, "the damage cannot be repaired now");
+                tracing::info!(vm = %replica.vm.id, %refusal, "the damaged replica cannot be repaired now");
             }
         }
     }

@@ -76,7 +76,10 @@ impl Replicas {
             if let Ok(Merges::NoRoom(refusal)) | Err(refusal) = &left
                 && reported.insert(vm)
             {
-                let message = format!("old recovery points of {vm} cannot be merged: {}", refusal.message);
+                let message = format!(
+                    "old recovery points of {vm} cannot be merged yet (Landfall will retry): {}",
+                    refusal.message
+                );
                 self.node.events.record(Happening::warning("merge_delayed", message).vm(vm).node(&self.node.name));
             }
             match left {

@@ -140,7 +140,10 @@ impl Replicas {
         let location = location.ok_or_else(|| {
             Refusal::new(Class::Failed, codes::NO_STORAGE, format!("this host has no storage location '{storage}'"))
                 .field("storage")
-                .remedy("add a [[storage]] with this name to the host's file, then restart the agent")
+                .remedy(
+                    "add a [[storage]] section with this name to the host's configuration file, then restart the \
+                     agent",
+                )
         })?;
         Ok(location.path.join(vm.to_string()))
     }
@@ -198,8 +201,8 @@ impl Replicas {
         let now = self.node.outside.clock.now();
         let before = self.shut.lock().insert(vm, (now, refusal.clone()));
         if before.is_none_or(|(_, before)| before != *refusal) {
-            tracing::warn!(%vm, %refusal, "replica not opened");
-            let message = format!("the replica of {vm} cannot be opened here: {}", refusal.message);
+            tracing::warn!(%vm, %refusal, "could not open a replica");
+            let message = format!("the replica of {vm} cannot be opened on this host: {}", refusal.message);
             self.node.events.record(Happening::warning("replica_not_opened", message).vm(vm).node(&self.node.name));
         }
     }

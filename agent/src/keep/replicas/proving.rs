@@ -136,15 +136,16 @@ impl Replicas {
         let runs = self.node().state().runs_from(vm).is_some_and(|point| point.root == reading.point.root);
         if found.is_empty() {
             if runs {
-                let message = format!("the point that {} runs from was read back, and is intact", replica.vm.name);
+                let message =
+                    format!("the recovery point that {} is running from was verified and is intact", replica.vm.name);
                 self.node().events.record(Happening::info("point_verified", message).vm(vm).node(&self.node().name));
             }
             return Ok(Proven { at, damage: None, repaired });
         }
         let points: Vec<String> = damaged.iter().map(u64::to_string).collect();
         let message = format!("{}; damaged points: {}", found.join("; "), points.join(", "));
-        let read = if runs { "; the VM runs from it, and may have read the damaged data" } else { "" };
-        let event = format!("the replica of {} is damaged here: {message}{read}", replica.vm.name);
+        let read = if runs { "; the VM runs from this replica and may have read the damaged data" } else { "" };
+        let event = format!("the replica of {} is damaged on this host: {message}{read}", replica.vm.name);
         let event = Happening::critical("point_damaged", event).vm(vm).node(&self.node().name);
         self.node().events.record(event.with("points", &points.join(",")));
         Ok(Proven { at, damage: Some(message), repaired })
@@ -209,8 +210,8 @@ impl<T: Elapsing> Paced<T> {
         loop {
             match wanted() {
                 Wanted::Never => {
-                    return Err(Refusal::new(Class::Failed, codes::MOVED, "another host receives the replica now")
-                        .remedy("`landfall vm locate VM` shows the host that receives it"));
+                    return Err(Refusal::new(Class::Failed, codes::MOVED, "the replica has moved to another host")
+                        .remedy("run `landfall vm locate VM` to find the new host"));
                 }
                 Wanted::Later => {
                     self.time.sleep(CHECK_INTERVAL);

@@ -90,8 +90,8 @@ impl Replicas {
                         Arc::make_mut(registered).insert(vm, epoch);
                     });
                 }
-                Ok(Err(refusal)) => tracing::warn!(%vm, %refusal, "replica not registered"),
-                Err(_) => tracing::warn!(%vm, "the VM service is slow to register a replica"),
+                Ok(Err(refusal)) => tracing::warn!(%vm, %refusal, "failed to register a replica with the VM service"),
+                Err(_) => tracing::warn!(%vm, "timed out registering a replica with the VM service"),
             }
         }
         names.retain(|vm, _| state.replicas.contains(vm));
@@ -152,7 +152,8 @@ impl Replicas {
         // later, or placed elsewhere and unregistered here.
         let there = async { there.await.inspect_err(|refusal| self.record_shut(replica.vm.id, refusal)) };
         tokio::try_join!(there, service.register(&registration))?;
-        let message = format!("the replica of {} is registered here, but cannot be started", replica.vm.name);
+        let message =
+            format!("the replica of {} was registered on this host; it stays off until a failover", replica.vm.name);
         self.node.events.record(Happening::info("replica_registered", message).vm(replica.vm.id).node(&self.node.name));
         Ok(())
     }
@@ -161,7 +162,9 @@ impl Replicas {
     /// than a failover and its reversal.
     async fn unregister_all(&self, service: &dyn VmService, going: &BTreeSet<VmId>) {
         let Ok(Ok(listed)) = timeout(REGISTER_DEADLINE, service.list()).await else {
-            return tracing::warn!("the VM service does not list its VMs, so old replicas stay registered for now");
+            return tracing::warn!(
+                "cannot get the list of VMs from the VM service, so old replicas stay registered for now"
+            );
         };
         for report in listed.iter().filter(|report| report.role == VmRole::Replica && going.contains(&report.vm.id)) {
             if self.unregister(service, report.vm.id).await {
@@ -175,13 +178,14 @@ impl Replicas {
         match timeout(REGISTER_DEADLINE, service.unregister(vm)).await {
             Ok(Ok(())) => {
                 let message =
-                    "a replica that no longer belongs to this host is unregistered; its files stay for at least a day"
+                    "a replica that no longer belongs to this host was unregistered; its files are kept for at \
+                     least a day"
                         .to_owned();
                 self.node.events.record(Happening::info("replica_unregistered", message).vm(vm).node(&self.node.name));
                 return true;
             }
-            Ok(Err(refusal)) => tracing::warn!(%vm, %refusal, "replica not unregistered"),
-            Err(_) => tracing::warn!(%vm, "the VM service is slow to unregister a replica"),
+            Ok(Err(refusal)) => tracing::warn!(%vm, %refusal, "failed to unregister a replica from the VM service"),
+            Err(_) => tracing::warn!(%vm, "timed out unregistering a replica from the VM service"),
         }
         false
     }

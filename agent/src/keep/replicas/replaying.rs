@@ -96,11 +96,12 @@ impl Replicas {
             dating::refuse_set_aside(&state, vm, &points, time, point)?;
         }
         point.map(|point| point.sequence).max(tick.map(|tick| tick.tip.sequence)).ok_or_else(|| {
-            let oldest = points.first().map(|point| format!("; the oldest is of {}", Utc(point.taken_at)));
-            let message = format!("the VM has no point from before {}{}", Utc(time), oldest.unwrap_or_default());
+            let oldest = points.first().map(|point| format!("; the oldest is from {}", Utc(point.taken_at)));
+            let message =
+                format!("the VM has no recovery point from before {}{}", Utc(time), oldest.unwrap_or_default());
             Refusal::new(Class::NotFound, codes::NO_POINT, message)
                 .field("before")
-                .remedy(format!("`landfall point list {vm}` shows its points"))
+                .remedy(format!("run `landfall point list {vm}` to see the available recovery points"))
         })
     }
 }

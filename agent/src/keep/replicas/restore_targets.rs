@@ -35,8 +35,10 @@ impl Replicas {
         if let Some(replica) =
             state.replicas.get(&vm).filter(|_| pinned_points(&state, vm).all(|pinned| pinned != point))
         {
-            let message =
-                format!("{} fetches point {} of {}, to restore it", replica.primary, point.sequence, replica.vm.name);
+            let message = format!(
+                "{} is downloading recovery point {} of {} for a restore",
+                replica.primary, point.sequence, replica.vm.name
+            );
             self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
         }
         if planted::is(Bug::TargetNotPinned) {
@@ -57,7 +59,7 @@ impl Replicas {
     /// Lists the pinned point `from` again as the newest.
     pub(crate) async fn relist_target(&self, vm: VmId, from: PointName) -> Result<(), Refusal> {
         let replica = self.history(vm).await?;
-        let busy = |_| Refusal::new(Class::Failed, codes::POINT_IN_USE, "the replica is being written");
+        let busy = |_| Refusal::new(Class::Failed, codes::POINT_IN_USE, "the replica is busy receiving changes");
         // Held over the commit: a change set in between would take the number.
         let numbered = async {
             let mut store = self.forked(&replica).await?;
@@ -80,7 +82,7 @@ impl Replicas {
         self.node.proposer.commit(step.command(vm)).await?;
         drop(store);
         let message = format!(
-            "{} has restored {} to point {}, which is now also point {number}",
+            "{} restored {} to recovery point {}, which is now also point {number}",
             replica.primary, replica.vm.name, from.sequence
         );
         self.node.events.record(Happening::info("point_restored", message).vm(vm).node(&self.node.name));

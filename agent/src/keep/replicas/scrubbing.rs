@@ -72,7 +72,9 @@ impl Replicas {
         if let Some((replica, point)) = idle.iter().find_map(|(replica, unread)| Some((replica, unread.suspect?))) {
             match self.read_whole(replica, point, Pace::Slow(rate)).await {
                 Ok(()) => return false,
-                Err(refusal) => tracing::info!(vm = %replica.vm.id, point, %refusal, "a point cannot be read back now"),
+                Err(refusal) => {
+                    tracing::info!(vm = %replica.vm.id, point, %refusal, "a recovery point cannot be verified now")
+                }
             }
         }
         let ages = idle.iter().map(|(replica, unread)| (replica.vm.id, unread.since));
@@ -80,7 +82,7 @@ impl Replicas {
             match self.read_slice(replica, rate).await {
                 Ok(true) => return true,
                 Ok(false) => {}
-                Err(refusal) => tracing::info!(vm = %replica.vm.id, %refusal, "a replica cannot be read back now"),
+                Err(refusal) => tracing::info!(vm = %replica.vm.id, %refusal, "a replica cannot be verified now"),
             }
         }
         false

@@ -188,7 +188,8 @@ impl Replicas {
         let mut limits = self.within_quota(&state, replica).into_iter().chain(self.before_reserve(&state, replica));
         let Some(room) = limits.find(|room| room.bytes < bytes) else { return Ok(()) };
         let why = self.no_room(replica.vm.id, bytes, &room);
-        let message = format!("what its old copy had never sent cannot be kept: {}", why.message);
+        let message =
+            format!("the unreplicated changes in the VM's old copy at the home site cannot be saved: {}", why.message);
         let discard = "to overwrite the old copy without saving it, run `landfall site failback --discard-old-copy`";
         let discard = (state.level_with(&replica.primary) >= feature::RECOVERY).then_some(discard);
         let remedy = discard.into_iter().chain(why.remedy.as_deref()).collect::<Vec<_>>().join("; or ");

@@ -64,7 +64,7 @@ impl Replicas {
         let is_abandoned = holds::abandoned(&self.node.state(), vm, Some(time));
         let newest =
             self.sightings.of(vm).into_iter().rfind(|seen| seen.at <= time && !is_abandoned(seen.point.sequence));
-        newest.map(|seen| seen.point.sequence).ok_or_else(|| Refusal::not_found("point", "of that time"))
+        newest.map(|seen| seen.point.sequence).ok_or_else(|| Refusal::not_found("point", "for the requested time"))
     }
 }
 

@@ -81,9 +81,14 @@ impl Replicas {
     ) -> Result<Option<Tick>, Refusal> {
         let vm = replica.vm.id;
         if trail.has_shown_twice(time, self.pause_ms(replica)) {
-            let message = format!("the clock of {} was set back, and has shown {} twice", self.node.name, Utc(time));
+            let message = format!(
+                "the time is ambiguous because the clock of {} was set back and passed {} twice",
+                self.node.name,
+                Utc(time)
+            );
             let remedy = format!(
-                "choose by number with --point; `landfall point list {vm} --from {}` has them in order",
+                "run `landfall point list {vm} --from {}` to see the points in order, then choose one by number \
+                 with --point",
                 Utc(time)
             );
             return Err(Refusal::new(Class::Refused, codes::TIME_SHOWN_TWICE, message).field("before").remedy(remedy));
@@ -97,7 +102,7 @@ impl Replicas {
         let (replica, folder, points) = self.past(vm).await?;
         let this = self.clone();
         let tick = blocking(move || this.own_tick(&replica, &Trail::of(&folder), &sound(&points), time)).await?;
-        tick.map(|tick| tick.point()).ok_or_else(|| Refusal::not_found("point", "of that time"))
+        tick.map(|tick| tick.point()).ok_or_else(|| Refusal::not_found("point", "for the requested time"))
     }
 
     /// The trails at the storage locations that `count`, also those that former replicas have left. Blocks.
@@ -141,12 +146,16 @@ impl Replicas {
                 return;
             }
             if let Err(refusal) = leg.give_way(now) {
-                tracing::warn!(%vm, %refusal, "a trail could not be removed to make room");
+                tracing::warn!(%vm, %refusal, "failed to prune a rewind journal to free disk space");
                 continue;
             }
             bytes = bytes.saturating_sub(leg.stored_bytes());
             self.merge_queue.add_shortened(vm);
-            let message = format!("room is short, so {vm} has lost its rewind points up to {}", Utc(leg.last.at));
+            let message = format!(
+                "disk space is low, so the rewind points of {vm} up to {} were pruned early; add disk space or \
+                 lower the `rewind` setting",
+                Utc(leg.last.at)
+            );
             self.node.events.record(Happening::warning("trail_short", message).vm(vm).node(&self.node.name));
         }
     }
@@ -164,7 +173,7 @@ impl Replicas {
                 let is_off = state.rewind_span().is_none();
                 match blocking(move || this.check_trails(&state)).await {
                     Ok(notes) => *self.node.vms.trails.lock() = notes,
-                    Err(refusal) => tracing::warn!(%refusal, "a trail could not be removed yet"),
+                    Err(refusal) => tracing::warn!(%refusal, "failed to prune a rewind journal; retrying"),
                 }
                 if is_off {
                     break;
@@ -203,13 +212,14 @@ fn short(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixMillis) ->
         vm,
         code: codes::TRAIL_SHORT.to_owned(),
         message: format!(
-            "its rewind points were removed early for lack of room, last at {}; they reach back {reach} of {}",
+            "the VM's rewind points were removed early for lack of disk space, most recently at {}; they cover \
+             {reach} instead of {}",
             Utc(cut_at),
             span(rewind.as_secs())
         ),
         remedy: format!(
-            "`landfall point list {vm} --from 1h` shows whether it sends unusually much, as under ransomware; otherwise \
-             enlarge the storage or the quota of {}, or lower `rewind`",
+            "run `landfall point list {vm} --from 1h` to check for unusually heavy writes, which can indicate \
+             ransomware; otherwise add disk space, raise the quota of {}, or lower `rewind`",
             replica.primary
         ),
     })
@@ -221,9 +231,11 @@ fn damaged(vm: VmId, trail: &Trail) -> Option<Note> {
         vm,
         code: codes::TRAIL_DAMAGED.to_owned(),
         message: format!(
-            "the log of its rewind point {tick} is damaged, so the rewind points from there to the next recovery \
-            point are lost"
+            "the VM's rewind journal is damaged at point {tick}, so the rewind points from that one to the next \
+             recovery point are lost"
         ),
-        remedy: format!("check that host's disk; `landfall point list {vm}` shows the gaps at the holder"),
+        remedy: format!(
+            "check the host's disk for errors, and run `landfall point list {vm}` to see which points remain"
+        ),
     })
 }

@@ -57,12 +57,14 @@ pub(crate) async fn fetch_kept_points(replicas: &Replicas, replica: &Replica) ->
         super::discard(replicas, replica).await;
     }
     let Some((host, why)) = failure else { return Ok(()) };
-    let message = format!("the kept points of {} cannot be fetched from {host}: {}", replica.vm.name, why.message);
+    let message =
+        format!("the retained recovery points of {} cannot be copied from {host}: {}", replica.vm.name, why.message);
     if node.outside.clock.wall().0.abs_diff(replica.created_at.0) < RETRY_MINUTES * node.config.testing.minute_ms() {
         return Err(Refusal::new(Class::Unreachable, codes::RETURNING, message));
     }
     node.events.record(
-        Happening::warning("kept_points_missing", format!("{message}. Its new replica starts without them")).vm(vm),
+        Happening::warning("kept_points_missing", format!("{message}. The VM's new replica starts without them"))
+            .vm(vm),
     );
     Ok(())
 }

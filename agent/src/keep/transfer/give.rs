@@ -119,7 +119,10 @@ impl Given<'_> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         if replica.receiver() != self.node.me || replica.epoch != epoch || replica.copying_since(to).is_none() {
-            let message = format!("this host is not assigned to pass on {} at epoch {epoch}", replica.vm.name);
+            let message = format!(
+                "this host is no longer assigned to copy the replica of {} to the requesting host (epoch {epoch})",
+                replica.vm.name
+            );
             return Err(Refusal::new(Class::Refused, Code::StaleEpoch.word(), message).field("epoch"));
         }
         Ok(replica.clone())
@@ -137,7 +140,7 @@ impl Given<'_> {
         let manifest = blocking(move || Ok(folder.and_then(|folder| manifest_of(&folder, vm)))).await?;
         manifest
             .map(|_| Some(replica.clone()))
-            .ok_or_else(|| Refusal::new(Class::NotFound, codes::NO_POINT, "this host has no points of the VM"))
+            .ok_or_else(|| Refusal::new(Class::NotFound, codes::NO_POINT, "this host has no recovery points of the VM"))
     }
 
     fn admission(&self, replica: &Replica) -> Command {
@@ -155,7 +158,7 @@ impl Given<'_> {
                 self.node.tasks.spawn(peers::announce_holder(self.node.clone(), vm, epoch));
                 Ok(epoch)
             }
-            _ => Err(mismatched("the owner")),
+            _ => Err(mismatched("the leader")),
         }
     }
 
@@ -181,9 +184,9 @@ impl Given<'_> {
             pending.resolve(vm, to);
             drop(tell.send(answer.map(drop)));
         });
-        outcome
-            .await
-            .unwrap_or_else(|_| Err(Refusal::new(Class::Failed, codes::ENDED, "this host is no longer a member")))
+        outcome.await.unwrap_or_else(|_| {
+            Err(Refusal::new(Class::Failed, codes::ENDED, "this host is no longer a member of the site"))
+        })
     }
 
     async fn commit_until_answered(&self, command: Command) -> Result<Outcome, Refusal> {
@@ -197,7 +200,7 @@ async fn commit_until_answered(node: &Node, vm: VmId, command: Command) -> Resul
         match node.proposer.commit(command.clone()).await {
             Ok((outcome, _)) => return Ok(outcome),
             Err(refusal) if refusal.class == Class::Unreachable => {
-                tracing::warn!(%vm, %refusal, "a copy waits for its commit");
+                tracing::warn!(%vm, %refusal, "a replica was copied, but the site has not recorded the copy yet; retrying");
                 sleep(RETRY_PAUSE).await;
             }
             Err(refusal) => return Err(refusal),
@@ -209,6 +212,6 @@ fn not_listed() -> Refusal {
     Refusal::new(
         Class::Usage,
         Code::NotListed.word(),
-        "list the files again: they may have changed since they were listed",
+        "the list of the replica's files is out of date and must be requested again",
     )
 }

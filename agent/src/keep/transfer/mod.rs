@@ -78,7 +78,7 @@ async fn clear(node: &Node) {
     for location in &node.config.storage {
         let path = location.path.clone();
         if let Err(refusal) = blocking(move || leftover::clear(&path, leftover::IMPORT)).await {
-            tracing::warn!(location = %location.name, %refusal, "an interrupted copy could not be removed");
+            tracing::warn!(location = %location.name, %refusal, "failed to clean up an incomplete copy of a replica");
         }
     }
 }
@@ -133,7 +133,7 @@ fn blames_files(refusal: &Refusal) -> bool {
 async fn discard(replicas: &Replicas, replica: &Replica) {
     let (Ok(folder), vm) = (replicas.folder(&replica.storage, replica.vm.id), replica.vm.id) else { return };
     if let Err(refusal) = blocking(move || Import::discard(&folder, vm)).await {
-        tracing::warn!(%vm, %refusal, "an interrupted copy could not be removed");
+        tracing::warn!(%vm, %refusal, "failed to clean up an incomplete copy of a replica");
     }
 }
 
@@ -144,7 +144,8 @@ async fn give_up(node: &Node, replica: &Replica, purpose: Purpose, refusal: &Ref
         Purpose::Join => (Command::Leave { vm, epoch, member: node.me }, "copy_given_up", "copy"),
     };
     if node.proposer.commit(command).await.is_ok() {
-        let message = format!("the {what} of {name} to this host was given up: {refusal}");
+        let message =
+            format!("the {what} of the replica of {name} to this host was aborted after repeated failures: {refusal}");
         node.events.record(Happening::warning(kind, message).vm(vm).node(&node.name));
     }
 }

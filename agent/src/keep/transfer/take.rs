@@ -88,10 +88,8 @@ impl Copying<'_> {
                 // Until this node has applied it, it would take the replica for one that is still to be taken over.
                 let applied = node.proposer.applied(epoch.0, Instant::now() + STALL).await;
                 open_early(node, replicas, vm, applied.ok());
-                let message = format!(
-                    "this host receives {} now: {bytes} bytes were copied from its former holder",
-                    replica.vm.name
-                );
+                let message =
+                    format!("the replica of {} has moved to this host ({bytes} bytes copied)", replica.vm.name);
                 Happening::info("replica_moved", message).with("epoch", &epoch)
             }
             (CopyAnswer::Admitted, Purpose::Join) => {
@@ -100,10 +98,8 @@ impl Copying<'_> {
                     state.replicas.get(&vm).is_none_or(|replica| !Purpose::Join.wants(replica, node.me))
                 });
                 drop(timeout(STALL, joined).await);
-                let message = format!(
-                    "this host has a copy of {} now: {bytes} bytes were copied from its holder",
-                    replica.vm.name
-                );
+                let message =
+                    format!("this host now has a copy of the replica of {} ({bytes} bytes copied)", replica.vm.name);
                 Happening::info("copy_joined", message)
             }
             (other, _) => return Err(unexpected(other)),
@@ -119,7 +115,7 @@ impl Copying<'_> {
     /// the holder was notified and may already wait for this node. Starting again would obstruct what it sends.
     async fn became(&self, broken: Refusal) -> Result<CopyAnswer, Refusal> {
         let (vm, me, purpose) = (self.replica.vm.id, self.node.me, self.purpose);
-        tracing::info!(vm = %self.replica.vm.name, %broken, "the copy is complete, and waits for its holder's commit");
+        tracing::info!(vm = %self.replica.vm.name, %broken, "the copy is complete; waiting for the replica host to commit it");
         let mut states = self.node.consensus.watch_state();
         let settled =
             states.wait_for(|state| state.replicas.get(&vm).is_none_or(|replica| !purpose.wants(replica, me)));
@@ -142,7 +138,7 @@ impl Copying<'_> {
             let mut import = Import::begin(&folder, vm, listing)?;
             if !anew {
                 let reused = import.reuse(&listed)?;
-                tracing::info!(%vm, reused, "files that are here already are not copied");
+                tracing::info!(%vm, reused, "reusing replica files that are already on this host");
             }
             Ok(import)
         };
@@ -159,7 +155,7 @@ impl Copying<'_> {
             let found;
             (import, found) = copy.beside(move || import.check().map(|found| (import, found))).await?;
             let carried = import.received() - before;
-            tracing::info!(vm = %replica.vm.name, pass, carried, "copied while the holder keeps receiving");
+            tracing::info!(vm = %replica.vm.name, pass, carried, "finished one pass of copying a replica; replication continues meanwhile");
             for point in &found {
                 self.holder_finds(copy, *point).await?;
             }
@@ -174,7 +170,7 @@ impl Copying<'_> {
     /// Asks the holder to read back a point that arrived damaged, so that its next listing names the damage. If the
     /// holder finds the point whole, this copy is useless.
     async fn holder_finds(&self, copy: &mut Copy, point: u64) -> Result<(), Refusal> {
-        tracing::warn!(vm = %self.replica.vm.name, point, "a copied point is damaged: its holder reads it back");
+        tracing::warn!(vm = %self.replica.vm.name, point, "a copied recovery point is damaged; asking the replica host to verify the original");
         let (mut begin, mut last, mut moved) = (true, 0, Instant::now());
         loop {
             let figures = self.proof(point, begin).await?;
@@ -183,14 +179,16 @@ impl Copying<'_> {
                 return Ok(());
             }
             if figures.verified_at.is_some() {
-                let message = format!("the copy of point {point} is damaged, but the point is intact on its holder");
+                let message = format!(
+                    "the copy of recovery point {point} is damaged, but the original on the replica host is intact"
+                );
                 return Err(Refusal::new(Class::Failed, codes::DAMAGED, message)
                     .remedy("no action is needed: the point is copied again automatically"));
             }
             if figures.read_bytes > last {
                 (last, moved) = (figures.read_bytes, Instant::now());
             } else if moved.elapsed() > STALL {
-                let message = format!("the holder makes no progress in verifying point {point}");
+                let message = format!("verification of recovery point {point} has stalled on the replica host");
                 return Err(Refusal::new(Class::Unreachable, codes::COPY_BROKEN, message));
             }
             copy.sign_of_life().await?;
@@ -391,12 +389,16 @@ impl Copy {
 }
 
 fn broken(error: &FrameError) -> Refusal {
-    Refusal::new(Class::Unreachable, codes::COPY_BROKEN, format!("copying was interrupted: {error}"))
+    Refusal::new(
+        Class::Unreachable,
+        codes::COPY_BROKEN,
+        format!("copying the replica between hosts was interrupted: {error}"),
+    )
 }
 
 fn unexpected(answer: CopyAnswer) -> Refusal {
     match answer {
         CopyAnswer::Refused(refusal) => refusal,
-        _ => mismatched("the holder"),
+        _ => mismatched("the replica host"),
     }
 }

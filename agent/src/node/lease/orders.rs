@@ -53,8 +53,12 @@ impl Orders {
     pub(crate) fn place(&self, order: Order) -> Result<(), Refusal> {
         let mut waiting = self.waiting.lock();
         if waiting.is_some() {
-            return Err(Refusal::new(Class::Failed, codes::BUSY, "the CAP is already being handed over")
-                .remedy("check `landfall broker status` in a few seconds"));
+            return Err(Refusal::new(
+                Class::Failed,
+                codes::BUSY,
+                "a change of the site's leader is already in progress",
+            )
+            .remedy("check `landfall broker status` in a few seconds"));
         }
         *waiting = Some(order);
         self.given.notify_one();
@@ -86,11 +90,11 @@ impl Owner {
                 false => Refusal::new(
                     Class::Failed,
                     codes::TOO_YOUNG,
-                    "this host became the owner of the CAP only a moment ago",
+                    "this host became the site's leader only a moment ago",
                 ),
             };
             if self.clock.now().since(order.at) >= BEGIN_DEADLINE {
-                order.end(Err(why_not.remedy("nothing was changed; try again, or name another host")));
+                order.end(Err(why_not.remedy("nothing was changed; try again, or choose another host")));
                 continue;
             }
             *self.orders.waiting.lock() = Some(order);
@@ -110,7 +114,9 @@ impl Owner {
         given_back: Result<(), Refusal>,
     ) {
         if let Err(refusal) = given_back {
-            return order.end(Err(refusal.remedy("the CAP stays where it is; see the log of its owner")));
+            return order.end(Err(
+                refusal.remedy("the site's leader has not changed; check `journalctl -u landfall` on the leader")
+            ));
         }
         // An action that checked the lease a moment ago may still be in flight.
         sleep(lease::MARGIN).await;
@@ -128,10 +134,10 @@ impl Owner {
             // It leads as before, and claims the CAP again.
             Err(error @ ProposeError::Busy(_)) => return order.end(Err(error.refusal())),
             Err(error) => {
-                tracing::warn!(%term, to = %order.to, %error, "the other hosts elect the next owner")
+                tracing::warn!(%term, to = %order.to, %error, "the handover failed; the other hosts will elect a new leader")
             }
         }
-        tracing::info!(%term, to = %order.to, "gave the CAP up");
+        tracing::info!(%term, to = %order.to, "stepped down as leader");
         tokio::spawn(self.clone().follow(term, order, stopped, bar));
     }
 

@@ -157,11 +157,11 @@ impl Owner {
         let mut result = Ok(());
         for held in held {
             let given = timeout(GIVE_BACK_DEADLINE, held.give_back(term)).await.unwrap_or_else(|_| {
-                let message = format!("the owner did not release its resources within {GIVE_BACK_DEADLINE:?}");
+                let message = format!("the leader did not release its resources within {GIVE_BACK_DEADLINE:?}");
                 Err(Refusal::new(Class::Failed, codes::NOT_GIVEN_BACK, message))
             });
             if let Err(refusal) = given {
-                tracing::error!(%term, %refusal, "the owner could not release one of its resources");
+                tracing::error!(%term, %refusal, "the leader could not release one of its resources");
                 result = Err(refusal);
             }
         }
@@ -189,7 +189,7 @@ impl Owner {
                     Some(Tenure { term, ends_at: Time::default(), since: at, vacant })
                 }
                 Ok(other) => {
-                    tracing::error!(?other, "the owner sent an answer that does not match the request");
+                    tracing::error!(?other, "the leader sent an answer that does not match the request");
                     None
                 }
                 // A cluster that is just being founded, or a member just removed: not ours to claim.
@@ -219,12 +219,12 @@ impl Owner {
         match timeout(self.lease, self.consensus.linearizable()).await {
             Ok(Ok(_)) => *heard = Some(now),
             Ok(Err(ProposeError::NoQuorum)) | Err(_) => {
-                tracing::warn!("no majority has answered for two leases: giving up the lead");
+                tracing::warn!("no quorum for two lease periods; stepping down as leader");
                 if let Err(error) = self.consensus.step_aside().await {
-                    tracing::warn!(%error, "this host remains a leader without followers");
+                    tracing::warn!(%error, "this host has no quorum but failed to step down as leader");
                 }
             }
-            Ok(Err(error)) => tracing::debug!(%error, "no longer leads"),
+            Ok(Err(error)) => tracing::debug!(%error, "this host is no longer the leader"),
         }
     }
 
@@ -243,17 +243,17 @@ impl Owner {
                     continue;
                 }
                 Ok(Err(error)) => {
-                    tracing::info!(%term, %error, "the lease cannot be renewed");
+                    tracing::info!(%term, %error, "the leader lease cannot be renewed");
                     return Ended::Lost;
                 }
                 Err(_) => {
-                    tracing::warn!(%term, "no quorum answered for a whole lease");
+                    tracing::warn!(%term, "no quorum for a whole lease period; this host is no longer acting as leader");
                     return Ended::Lost;
                 }
             }
             *heard = Some(t0);
             if self.consensus.state().claim.map(|claim| claim.term) != Some(term) {
-                tracing::info!(%term, "a newer claim was applied");
+                tracing::info!(%term, "a newer leader term has started");
                 return Ended::Lost;
             }
             tenure.ends_at = lease::ends_at(t0, self.lease);
@@ -299,7 +299,8 @@ impl Owner {
                 }
             }
         }
-        tracing::error!(%term, "a small commit took over two leases: the disk hangs or no host answers; stepping down");
+        tracing::error!(%term, "stepping down as leader because a small commit took over two lease periods; check this host's disk \
+             and network");
         drop(self.step_down(term).await);
         let _barred = self.standing.bar();
         self.consensus.set_heartbeats(false);
@@ -330,11 +331,11 @@ impl Owner {
                 return;
             }
             if let Some((next, upto)) = next {
-                tracing::info!(%next, "a witness does not own the CAP: giving the lead to a host that has caught up");
+                tracing::info!(%next, "a witness cannot be the leader; handing over to an up-to-date host");
                 let _barred = self.standing.bar();
                 let yielded = async { self.consensus.begin_to_yield(next).await?.finish(upto).await };
                 if let Err(error) = yielded.await {
-                    tracing::info!(%next, %error, "the lead could not be handed over");
+                    tracing::info!(%next, %error, "failed to hand over the leader role");
                 }
                 // Gives the data node its chance before this node may stand again.
                 drop(timeout(self.lease, status.wait_for(|status| !status.is_leader)).await);

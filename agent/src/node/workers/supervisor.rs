@@ -45,7 +45,7 @@ async fn contained<T>(work: BoxFuture<'_, T>) -> Result<T, Refusal> {
     AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
         Refusal::new(Class::Failed, codes::INTERNAL, format!("internal error {}", quoted(text.unwrap_or_default())))
-            .remedy("report this with the agent's log: `journalctl -u landfall`")
+            .remedy("report this bug with the agent's log from `journalctl -u landfall`")
     })
 }
 
@@ -86,7 +86,7 @@ impl Supervisor {
     }
 
     fn record_panic(&self, name: &'static str, refusal: Refusal) {
-        tracing::error!(worker = name, %refusal, "a worker has panicked, and is restarted");
+        tracing::error!(worker = name, %refusal, "a background task panicked and is being restarted");
         self.0.lock().entry(name).or_default().last_panic = Some(Incident { at: Instant::now(), refusal });
     }
 
@@ -102,13 +102,13 @@ impl Supervisor {
     /// Records how a step has ended. A missing quorum or a silent host has a finding of its own.
     pub(super) fn record_step(&self, name: &'static str, failure: Option<Refusal>) {
         if let Some(refusal) = &failure {
-            tracing::debug!(worker = name, %refusal, "a step has failed");
+            tracing::debug!(worker = name, %refusal, "a background task failed");
         }
         let mut all = self.0.lock();
         let failing = &mut all.entry(name).or_default().failing;
         *failing = failure.filter(|refusal| refusal.class != Class::Unreachable).map(|refusal| {
             if failing.is_none() {
-                tracing::warn!(worker = name, %refusal, "a step has failed, and is tried again");
+                tracing::warn!(worker = name, %refusal, "a background task failed; retrying");
             }
             Incident { at: failing.as_ref().map_or_else(Instant::now, |first| first.at), refusal }
         });
@@ -118,20 +118,28 @@ impl Supervisor {
     pub fn notes(&self) -> Vec<Note> {
         let mut notes = Vec::new();
         for (name, Health { last_panic, failing }) in self.0.lock().iter() {
-            notes.extend(last_panic.as_ref().filter(|last| last.at.elapsed() < PANIC_SHOWN).map(|last| Note {
-                vm: Note::HOST,
-                code: codes::WORKER_PANICKED.to_owned(),
-                message: format!("the agent's worker '{name}' was restarted after the {}", last.refusal.message),
-                remedy: "report this with that host's `journalctl -u landfall`; `systemctl restart landfall` there ends \
-                         this finding, and leaves the VMs running"
-                    .to_owned(),
+            notes.extend(last_panic.as_ref().filter(|last| last.at.elapsed() < PANIC_SHOWN).map(|last| {
+                Note {
+                    vm: Note::HOST,
+                    code: codes::WORKER_PANICKED.to_owned(),
+                    message: format!("the agent's worker '{name}' was restarted after the {}", last.refusal.message),
+                    remedy: "report this bug with the host's `journalctl -u landfall`; to clear this warning, run \
+                     `systemctl restart landfall` on the host (VMs keep running)"
+                        .to_owned(),
+                }
             }));
-            notes.extend(failing.as_ref().filter(|first| first.at.elapsed() >= FAILURE_PATIENCE).map(|first| Note {
-                vm: Note::HOST,
-                code: codes::WORKER_FAILING.to_owned(),
-                message: format!("the agent's worker '{name}' keeps failing: {}", first.refusal.message),
-                remedy:
-                    first.refusal.remedy.as_deref().unwrap_or("read that host's `journalctl -u landfall`").to_owned(),
+            notes.extend(failing.as_ref().filter(|first| first.at.elapsed() >= FAILURE_PATIENCE).map(|first| {
+                Note {
+                    vm: Note::HOST,
+                    code: codes::WORKER_FAILING.to_owned(),
+                    message: format!("the agent's worker '{name}' keeps failing: {}", first.refusal.message),
+                    remedy: first
+                        .refusal
+                        .remedy
+                        .as_deref()
+                        .unwrap_or("run `journalctl -u landfall` on the host for details")
+                        .to_owned(),
+                }
             }));
         }
         notes

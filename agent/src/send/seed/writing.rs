@@ -52,7 +52,9 @@ pub(super) async fn write(node: &Node, vm: VmId, folder: PathBuf, export: Arc<Ex
     let report = node.vms.vm(vm).filter(|report| report.role == VmRole::Primary).ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("{} does not have VM {vm}", node.name))
             .field("vm")
-            .remedy("run the command at the primary's site, while the VM service runs there")
+            .remedy(
+                "run the command at the VM's primary site, and check that the VM service is running on the VM's host",
+            )
     })?;
     let sent = node.state().primaries.share(&vm);
     let excluded = sent.as_ref().map_or(&[][..], |sent| &sent.excluded);
@@ -121,7 +123,7 @@ async fn last_instant(
         if since.is_none() || bytes <= CLOSING_BYTES || !shrinks(bytes, before) {
             return Ok((standstill, instant));
         }
-        tracing::info!(%vm, bytes, "the seed catches up with what the VM has written");
+        tracing::info!(%vm, bytes, "updating the seed with the VM's latest writes");
         before = bytes;
         since = Some(end_marked(node, standstill, keep).await?);
         on_disk(writing, move |writing| writing.catch_up(&changes)).await?;
@@ -174,7 +176,7 @@ impl Writing {
             let message = format!("{} already exists", quoted(&there.to_string_lossy()));
             return Err(Refusal::new(Class::Refused, codes::FILE_EXISTS, message)
                 .field("dir")
-                .remedy("write the seed into another folder, or move the file away"));
+                .remedy("export the seed to another directory, or move the existing file"));
         }
         self.export.begin(self.disks.iter().map(|disk| disk.bytes).sum(), &self.folder)?;
         let copied = self.disks.iter().zip(&self.origins).try_for_each(|(disk, origin)| self.copy(disk, origin));
@@ -284,7 +286,7 @@ fn index_of(indexes: &IndexFolder, disk: &DiskSpec) -> Result<HashIndex, Refusal
 }
 
 fn gone(path: &Path) -> Refusal {
-    fault("read", path, &std::io::Error::other("it is gone"))
+    fault("read", path, &std::io::Error::other("the file no longer exists"))
 }
 
 fn put(file: &File, extent: &Extent) -> std::io::Result<()> {

@@ -54,7 +54,7 @@ impl OpenLog {
         if let Some(Parts { bytes, written, .. }) = parts {
             order.passed(written.disk, written.offset);
             let writer = ChangeSetWriter::create(path, None)?;
-            let room = room::reserve(durable::folder_of(path), "a part of a restore", *bytes)?;
+            let room = room::reserve(durable::folder_of(path), "one batch of a restore", *bytes)?;
             return Ok(Some(Self { path: path.to_owned(), writer, order, _room: Some(room) }));
         }
         let writer = match ChangeSetWriter::resume(path, u64::MAX) {
@@ -141,7 +141,7 @@ impl Failover {
                     self.show_restored(vm, prepared.percent(extent.disk, extent.offset));
                 }
                 DataRequest::End { extents } if extents == writer.counts().extents => break None,
-                _ => return Err(mismatched("the holder")),
+                _ => return Err(mismatched("the replica host")),
             }
             if writer.lacks().is_some() {
                 return Err(self.no_room(&path));
@@ -152,8 +152,11 @@ impl Failover {
 
     /// Of this class the restore ends immediately, because each try would fetch everything again.
     fn no_room(&self, log: &Path) -> Refusal {
-        let message =
-            format!("{} has no room for the differences in {}", self.node.name, durable::folder_of(log).display());
+        let message = format!(
+            "{} does not have enough disk space in {} to stage the data for the restore",
+            self.node.name,
+            durable::folder_of(log).display()
+        );
         Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_room::REMEDY)
     }
 

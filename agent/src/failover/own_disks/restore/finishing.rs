@@ -61,7 +61,7 @@ impl Failover {
         };
         let (relisted, tracked) = tokio::join!(relisting, tracking);
         if relisted != Ok(Ok(())) || tracked.is_err() {
-            tracing::warn!(vm = %job.vm, ?relisted, ?tracked, "the restored disks are compared with the replica");
+            tracing::warn!(vm = %job.vm, ?relisted, ?tracked, "the restored disks will be resynced with the replica");
         }
         Ok(())
     }

@@ -147,7 +147,7 @@ impl Failover {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::DISKS_CHANGED,
-                "its images have changed since it was stopped",
+                "the VM's disk images have changed since it was stopped",
             )
             .remedy("repeat the restore"));
         }
@@ -162,7 +162,7 @@ impl Failover {
         let restored = prepared.disks.clone();
         let (disks, volumes) = blocking(move || {
             let _turn = sent.enter();
-            let compare = format!("compare both sides with `landfall vm resync {vm}`, then repeat the restore");
+            let compare = format!("run `landfall vm resync {vm}`, then repeat the restore");
             let mut disks = Vec::new();
             for disk in &restored {
                 let target = disk.image.target.clone();
@@ -300,7 +300,7 @@ impl Failover {
             return Ok(prepared);
         }
         let file = folder_of(&self.node, restore.vm()).join(RECORD);
-        Err(fault("read", &file, &std::io::Error::other("it belongs to another restore")))
+        Err(fault("read", &file, &std::io::Error::other("the file belongs to another restore")))
     }
 
     /// Undoes [`Failover::hold_images`], but for the lock.

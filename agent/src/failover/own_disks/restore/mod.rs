@@ -70,7 +70,7 @@ impl Restore {
     }
 
     fn undo_note(&self, point: u64) -> String {
-        format!("`landfall vm restore {} --point {point}` undoes this", self.vm())
+        format!("to undo the restore, run `landfall vm restore {} --point {point}`", self.vm())
     }
 
     fn stands(&self, state: &State) -> bool {
@@ -80,7 +80,7 @@ impl Restore {
 }
 
 fn has_ended() -> Refusal {
-    Refusal::new(Class::Refused, codes::RUN_MOVED_ON, "the restore has ended meanwhile")
+    Refusal::new(Class::Refused, codes::RUN_MOVED_ON, "the restore has already finished or was cancelled")
 }
 
 impl Failover {
@@ -221,6 +221,6 @@ impl Failover {
                 return Ok((report, taken));
             }
         }
-        Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "its disks may have changed since it was stopped"))
+        Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "the VM's disks may have changed since it was stopped"))
     }
 }

@@ -88,9 +88,15 @@ impl Failover {
         // A short block amid an image has no entry of its own in the index.
         let is_odd = |disk: &&RestoredDisk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES);
         if let Some(disk) = prepared.disks.iter().find(is_odd) {
-            let why = format!("its disk {} has grown from a size that cannot be written in place", disk.image.target);
-            return Err(unusable(why)
-                .remedy("give its host room in a storage location or `work_dir`, and leave --in-place out"));
+            let why = format!(
+                "the VM's disk {} was enlarged from a size that is not block-aligned, so it cannot be restored \
+                 in place",
+                disk.image.target
+            );
+            return Err(unusable(why).remedy(
+                "free up disk space in a storage location or `work_dir` on the VM's host, then repeat the \
+                     restore without --in-place",
+            ));
         }
         let place = self.place_for(images_of(&prepared.disks)).await?;
         Ok(Parts { bytes: place.part_bytes(), ..Parts::default() })

@@ -101,7 +101,7 @@ impl Matching<'_> {
         });
         // It may be one of those that seem gone, under a new name.
         if let Some(unsent) = self.images.iter().find(|image| !self.is_sent(image) && gone.clone().next().is_some()) {
-            return Err(not_sent(&format!("its disk {} is in no recovery point now", unsent.target)));
+            return Err(not_sent(&format!("the VM's disk {} is not replicated yet", unsent.target)));
         }
         Ok(present.chain(gone).collect())
     }
@@ -131,14 +131,17 @@ impl Matching<'_> {
 
 fn not_sent(why: &str) -> Refusal {
     Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, why)
-        .remedy("repeat this once `landfall vm show VM` shows that the disk is copied")
+        .remedy("try again once `landfall vm show VM` shows that the disk is replicated")
 }
 
 impl Failover {
     pub(in crate::failover::own_disks) async fn own_report(&self, vm: VmId) -> Result<VmReport, Refusal> {
         let mut listed = self.node.vms.service()?.list().await?.into_iter();
         let report = listed.find(|report| report.vm.id == vm && report.role == VmRole::Primary);
-        report.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()).remedy("it has left this host"))
+        report.ok_or_else(|| {
+            Refusal::not_found("vm", &vm.to_string())
+                .remedy("the VM is no longer on this host; run `landfall vm list` to find it")
+        })
     }
 
     /// Asks the other site which of the `wanted` disks its newest point has. That point has the `present` content.
@@ -155,7 +158,7 @@ impl Failover {
             true => {
                 match rewind::ask(&self.node, primary, RewindRequest::SameDisks(Form, content_root_of(wanted))).await? {
                     RewindAnswer::SameDisks(_, _, same) => same,
-                    _ => return Err(mismatched("the holder")),
+                    _ => return Err(mismatched("the replica host")),
                 }
             }
             false => by_name(&present, wanted),
@@ -231,7 +234,7 @@ impl Failover {
         let matching = match matching.filter(Matching::is_current) {
             Some(matching) => matching,
             None => {
-                let late = |_| not_sent("no recovery point has its present disks yet");
+                let late = |_| not_sent("no recovery point includes all of the VM's current disks yet");
                 let taken = timeout(POINT_DEADLINE, self.senders.point_now(vm, false)).await.map_err(late)??;
                 self.match_disks(primary, &report, taken.content.clone(), wanted).await?
             }
@@ -244,9 +247,11 @@ impl Failover {
         let place = self.place_for(plan.written().cloned().collect()).await?;
         let short = log_room::warning(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes);
         let mut notes =
-            Vec::from_iter(short.map(|short| format!("{short}; if that is too little, it needs --in-place")));
+            Vec::from_iter(short.map(|short| format!("{short}; if the space is not enough, use --in-place")));
         if report.state != VmState::Running && !self.node.state().site.debts.contains(&report.vm.id) {
-            notes.push("it is off, and stays off until `landfall vm start`".to_owned());
+            notes.push(
+                "the VM is shut off and stays off after the restore; run `landfall vm start` to start it".to_owned(),
+            );
         }
         Ok(notes)
     }

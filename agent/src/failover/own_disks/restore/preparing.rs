@@ -42,11 +42,19 @@ fn pending_undo(before: &SenderFigures, after: &SenderFigures) -> String {
     let rate = after.traffic.since(before.traffic).wire_bytes / SAMPLE.as_secs();
     let bytes = unsent_bytes(after);
     match (bytes.checked_div(rate).filter(|_| bytes > 0), &after.fault) {
-        (_, Some(fault)) => format!("the undo point cannot be made now, because {}", fault.message),
-        (Some(seconds), _) => {
-            format!("the undo point needs an upload of about {}, which takes about {}", size(bytes), exact(seconds))
+        (_, Some(fault)) => {
+            format!("the VM's current state cannot be saved as an undo point because {}", fault.message)
         }
-        (None, _) => "the undo point needs an upload whose duration is not known yet".to_owned(),
+        (Some(seconds), _) => {
+            format!(
+                "saving the VM's current state as an undo point needs an upload of about {}, which takes about {}",
+                size(bytes),
+                exact(seconds)
+            )
+        }
+        (None, _) => {
+            "saving the VM's current state as an undo point needs an upload whose duration is not known yet".to_owned()
+        }
     }
 }
 
@@ -63,15 +71,16 @@ impl Failover {
         if let Some(why) = damaged.values().next().cloned() {
             if !self.node.vms.defines_vms().await? || self.node.state().site.transient.contains(&vm) {
                 let remedy = format!(
-                    "Landfall cannot change this VM's definition; to start it at {0}, run `landfall failover unplanned {vm}` at {0}",
+                    "Landfall cannot change this VM's definition; to start the VM at {0} instead, run `landfall \
+                     failover unplanned {vm}` at {0}",
                     primary.to
                 );
                 return Err(why.remedy(remedy));
             }
             if report.state == VmState::Running {
                 return Err(why.remedy(format!(
-                    "copy what you need out of the guest, because its writes since the last point get no undo point; \
-                     then power the VM off with `virsh destroy {vm}` on {}, and repeat the restore",
+                    "copy what you need out of the guest, because anything written since the last recovery point \
+                     will be lost; then run `virsh destroy {vm}` on {} and repeat the restore",
                     self.node.name
                 )));
             }
@@ -126,12 +135,12 @@ impl Failover {
         let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         let report = self.own_report(vm).await?;
         let damaged = self.admit_restore(primary, &report, choices).await?;
-        let fate = if choices.discard_damaged { "is deleted" } else { "stays as it is" };
+        let fate = if choices.discard_damaged { "will be deleted" } else { "will be kept" };
         let mut notes: Vec<String> =
             damaged.keys().map(|disk| format!("whatever is left of the old image of {disk} {fate}")).collect();
         let has_undo = damaged.is_empty() && !choices.no_undo;
         let present = match has_undo {
-            true => self.point_for_plan(vm).await.map_err(|why| format!("{why}; --no-undo skips it")),
+            true => self.point_for_plan(vm).await.map_err(|why| format!("{why}; add --no-undo to skip the undo point")),
             false => Err(NO_UNDO_NOTE.to_owned()),
         };
         let matching = match present {
@@ -144,7 +153,9 @@ impl Failover {
         };
         let plan = self.plan_matched(&matching, choices).await?;
         if !has_undo && plan.written().next().is_some() {
-            notes.push("its disks are read after the shutdown, which may find more differences".to_owned());
+            notes.push(
+                "the VM's disks are scanned after the shutdown, so there may be more data to transfer".to_owned(),
+            );
         }
         let of_disks = if has_undo { plan.notes() } else { plan.notes_of_disks() };
         Ok([of_disks, notes, self.warnings_of_restore(&report, &plan).await?].concat())

@@ -46,7 +46,7 @@ fn is_wanted(state: &State, vm: VmId, token: PromotionId) -> bool {
 }
 
 fn changed() -> Refusal {
-    Refusal::new(Class::Refused, codes::DISKS_CHANGED, "its images have changed since it was stopped")
+    Refusal::new(Class::Refused, codes::DISKS_CHANGED, "the VM's disk images have changed since it was stopped")
         .remedy("repeat the restore")
 }
 
@@ -72,7 +72,7 @@ impl Failover {
                 RoundAnswer::Target(_, has_all_copies) => {
                     Ok(Target { line, point: record.point(&primary.vm, has_all_copies) })
                 }
-                _ => Err(mismatched("the holder")),
+                _ => Err(mismatched("the replica host")),
             }
         })
         .await
@@ -107,8 +107,11 @@ impl Failover {
                     return Ok(false);
                 }
                 if !in_place {
-                    let message =
-                        format!("{} has no room for the differences in {}", self.node.name, place.folder.display());
+                    let message = format!(
+                        "{} does not have enough disk space in {} to stage the data for the restore",
+                        self.node.name,
+                        place.folder.display()
+                    );
                     return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_room::REMEDY));
                 }
                 refuse_parts(job, point)?;
@@ -249,8 +252,7 @@ impl Failover {
                 if !this.log_whole(disks, job, &mut target, in_place)? {
                     this.log_part(disks, job, &mut target)?;
                 }
-                let resync =
-                    format!("compare both sides with `landfall vm resync {}`, then repeat the restore", job.vm);
+                let resync = format!("run `landfall vm resync {}`, then repeat the restore", job.vm);
                 let growth = reserve(
                     job,
                     disks.check().map_err(|why| if why.is_retryable() { why } else { why.remedy(resync) })?,
@@ -267,7 +269,8 @@ impl Failover {
             .await?;
         // Fetching may have taken days, during which the definition could be edited.
         self.check_restored(&job).await?;
-        let undo = job.record.undo.map_or("it has no undo point".to_owned(), |point| restore.undo_note(point));
+        let undo =
+            job.record.undo.map_or("this restore has no undo point".to_owned(), |point| restore.undo_note(point));
         Ok([new_images, job.record.notes, vec![undo]].concat())
     }
 
@@ -278,7 +281,7 @@ impl Failover {
             let mut written = job.record.written().filter_map(|disk| disks.disk(&disk.image.target));
             let Some(lost) = written.find(|disk| !is_defined(disk, &report)) else { return Ok(()) };
             Err(changed().remedy(format!(
-                "run `virsh edit {}`, and give disk {} the image {} again",
+                "run `virsh edit {}` and set the source of disk {} back to {}",
                 job.vm,
                 lost.image.target,
                 lost.image.path.display()
@@ -340,10 +343,14 @@ fn refuse_parts(job: &Job, point: &OfferedPoint) -> Result<(), Refusal> {
     if let Some(disk) =
         job.record.written().find(|disk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES))
     {
-        let why = format!("its disk {} has grown from a size that cannot be written in place", disk.image.target);
-        return Err(
-            unusable(why).remedy("give its host room in a storage location or `work_dir`, and leave --in-place out")
+        let why = format!(
+            "the VM's disk {} was enlarged from a size that is not block-aligned, so it cannot be restored in place",
+            disk.image.target
         );
+        return Err(unusable(why).remedy(
+            "free up disk space in a storage location or `work_dir` on the VM's host, then repeat the \
+                 restore without --in-place",
+        ));
     }
     if point.has_all_copies { Ok(()) } else { Err(single_copy()) }
 }

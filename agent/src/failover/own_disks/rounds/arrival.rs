@@ -65,7 +65,7 @@ impl Failover {
         };
         let service = self.node.vms.service()?;
         if service.list().await?.iter().any(|report| report.vm.id == vm && report.role == VmRole::FailedOver) {
-            self.in_turn("take a VM over", service.adopt(vm)).await?;
+            self.in_turn("register a VM as a primary", service.adopt(vm)).await?;
         }
         if let Some(why) = refused {
             self.node
@@ -125,7 +125,9 @@ impl Failover {
         }
         // It is an ordinary VM from now on, which a person can mend and start.
         self.node.events.record(
-            Happening::critical("vm_power", format!("VM {vm} does not start: {why}")).vm(vm).node(&self.node.name),
+            Happening::critical("vm_power", format!("VM {vm} failed to start after the failback: {why}"))
+                .vm(vm)
+                .node(&self.node.name),
         );
         Ok(None)
     }
@@ -168,7 +170,8 @@ impl Failover {
             if let Some(root) = known
                 && let Err(refusal) = own::track_as(&self.node, vm, root, || true).await
             {
-                tracing::info!(%vm, %refusal, "the writes of a VM that has come home are not recorded from its start");
+                tracing::info!(%vm, %refusal, "could not start change tracking after the failback; the first replication cycle will read \
+                     the VM's disks in full");
             }
         }
         set(&marks.defined, Vec::new()).await
@@ -184,7 +187,7 @@ impl Failover {
         let places = NetworkPlaces { network: folder.join(NETWORK), seed: folder.join("seed.img") };
         let planned = replica.clone();
         let network = blocking(move || network::decide(&state, &planned, id, &places)).await?;
-        self.in_turn("set a VM aside", service.retire(vm, id)).await?;
+        self.in_turn("archive a VM's definition", service.retire(vm, id)).await?;
         let mut terms = self.terms_at_home(rounds, &replica).await?;
         let (old, new): (Vec<_>, Vec<_>) = whole.disks.iter().partition(|disk| disk.new_because.is_none());
         terms.own_disks = old.iter().map(|disk| disk.image.target.clone()).collect();

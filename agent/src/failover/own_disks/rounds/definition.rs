@@ -53,17 +53,18 @@ fn redefined(disk: &HomeDisk, report: &VmReport) -> Refusal {
     let defined = report.images.iter().find(|image| image.target == *target);
     let defined = defined.map_or("no usable image".into(), |image| image.path.to_string_lossy());
     let message = format!(
-        "the failback has written disk {target} to {}, but the VM's definition at home now has {defined}",
+        "the failback wrote disk {target} to {}, but the VM's definition at the home site now points to {defined}",
         path.display()
     );
     Refusal::new(Class::Refused, codes::IMAGES_REDEFINED, message).remedy(REPEAT)
 }
 
-const REPEAT: &str = "repeat `landfall site failback`, which then writes the images that the definition names";
+const REPEAT: &str = "run `landfall site failback` again to write the images that the VM's definition now uses";
 
 fn with_revert_remedy(disk: &HomeDisk, report: &VmReport) -> Refusal {
     redefined(disk, report).remedy(format!(
-        "run `virsh edit {}` and give disk {} the image {} again; remove any overlay that is based on that image",
+        "run `virsh edit {}` and set the source of disk {} back to {}; remove any overlay that is based on that \
+         image",
         report.vm.id,
         disk.image.target,
         disk.image.path.display()

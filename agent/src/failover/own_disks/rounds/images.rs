@@ -41,8 +41,10 @@ fn refuse_leaving_images(plan: &Plan, images: &[Image]) -> Result<(), Refusal> {
         let folder = durable::folder_of(path);
         if images.iter().any(|image| image.target == *target && image.path.exists()) {
             refuse_new_image(folder, room::available(folder)?, *bytes).map_err(|short| {
-                Refusal { message: format!("{why}, and {}", short.message), ..short }
-                    .remedy("free space there, or repair or delete the old image; then repeat the failback")
+                Refusal { message: format!("{why}, and {}", short.message), ..short }.remedy(
+                    "free up disk space in that directory, or repair or delete the old image; then repeat \
+                         the failback",
+                )
             })?;
         }
     }
@@ -53,11 +55,11 @@ impl Failover {
     /// Refuses unless this host could write the `wanted` disks of `vm` in rounds. Without any, the VM may still run here.
     pub(crate) async fn check_rounds(&self, vm: VmId, wanted: Vec<DiskSpec>) -> Result<(), Refusal> {
         if !self.node.vms.defines_vms().await? {
-            return Err(Refusal::new(Class::Refused, codes::NOT_SUPPORTED, "its VM service defines no VMs"));
+            return Err(Refusal::new(Class::Refused, codes::NOT_SUPPORTED, "the host's VM service cannot define VMs"));
         }
         let state = self.node.state();
         if state.site.transient.contains(&vm) {
-            return Err(unusable("its host forgets its definition whenever it stops".to_owned()));
+            return Err(unusable("the VM is transient, so its definition is lost whenever it stops".to_owned()));
         }
         // Only further rounds can complete its disks.
         let has_begun = state.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
@@ -72,7 +74,7 @@ impl Failover {
     fn refuse_stand_ins(&self, vm: VmId, wanted: &[DiskSpec]) -> Result<(), Refusal> {
         let state = self.node.state();
         let Some(disk) = wanted.iter().find(|disk| excluded(&state, vm).contains(&disk.target)) else { return Ok(()) };
-        Err(unusable(format!("it has another disk in place of its excluded disk {}", disk.target))
+        Err(unusable(format!("the VM has another disk in place of its excluded disk {}", disk.target))
             .remedy("repeat the failback"))
     }
 
@@ -103,7 +105,9 @@ impl Failover {
             let mut old = report.images;
             old.retain(|image| is_of_guest(image) && spec.disks.iter().any(|disk| disk.target == image.target));
             if self.own_images(vm, &old) != old {
-                return Err(unusable("its old copy runs from the files of a replica".to_owned()));
+                return Err(unusable(
+                    "the VM's old copy at the home site uses the files of a replica as its disks".to_owned(),
+                ));
             }
             // A volume may have been extended since it was chosen.
             images.retain(|chosen| old.iter().all(|old| old.path != chosen.path));
@@ -137,7 +141,8 @@ impl Failover {
             self.try_definition(fetch).await?;
         }
         self.choose_images(rounds, &wanted).await?;
-        let remedy = "end that use, for example with `virsh blockpull` or `virsh undefine`; or give the disk a copy of its image with `virsh edit`. Then repeat the failback";
+        let remedy = "remove the dependency on the image (for example with `virsh blockpull` or `virsh undefine`), or \
+             point the disk to a copy of its image with `virsh edit`; then repeat the failback";
         let uses = self
             .hold_rounds(rounds)
             .await
@@ -192,7 +197,7 @@ impl Failover {
                     DiskAction::New { why, .. }
                         if !is_whole && disks.disk(&target).is_some_and(|disk| disk.image.path.exists()) =>
                     {
-                        return Err(unusable(why).remedy("repair that, and repeat the failback"));
+                        return Err(unusable(why).remedy("fix the problem with the image, then repeat the failback"));
                     }
                     DiskAction::New { path, bytes, why } => disks.add_new(&DiskSpec { target, bytes }, path, why)?,
                     _ => {}
@@ -215,8 +220,8 @@ impl Failover {
                 let is_old = |disk: &HomeDisk| disk.new_because.is_none();
                 // Only its old definition may name the old images, and without that the VM would be given back.
                 if terms.retired.is_none() && rounds.disks.lock().disks().iter().any(is_old) {
-                    return Err(unusable("its old copy has been undefined".to_owned())
-                        .remedy("define it again with `virsh define`, and repeat the failback"));
+                    return Err(unusable("the VM is no longer defined in libvirt at the home site".to_owned())
+                        .remedy("define the VM again with `virsh define`, then repeat the failback"));
                 }
             }
         }
@@ -315,8 +320,9 @@ impl Failover {
             .filter_map(|disk| Some(new_image_note(&disk.image.target, &disk.image.path, disk.new_because.as_ref()?)));
         let branch = disks.branch().filter(|branch| !branch.was_sent).map(|branch| branch.id);
         let kept = branch.zip(self.node.state().vm(rounds.vm).peer().cloned());
-        let kept =
-            kept.map(|(branch, site)| format!("what its old copy had written stays at {site} as branch {branch}"));
+        let kept = kept.map(|(branch, site)| {
+            format!("the data that the VM's old copy wrote at the home site is kept at {site} as branch {branch}")
+        });
         let notes: Vec<String> = new.chain(kept).collect();
         self.change_home(rounds.vm, |home| {
             home.signs.branch = branch;

@@ -185,7 +185,11 @@ impl Failover {
         // The copies of the other site may have changed since the last part.
         let offered = open_point(&fetch.rounds, fetch.line.clone(), Some(fetch.point.round.point)).await?;
         if offered.round != fetch.point.round {
-            return Err(Refusal::new(Class::Failed, codes::RUN_MOVED_ON, "the round begins again with a newer point"));
+            return Err(Refusal::new(
+                Class::Failed,
+                codes::RUN_MOVED_ON,
+                "the failback transfer is restarting from a newer recovery point",
+            ));
         }
         fetch.point = offered;
         let this = self.clone();
@@ -223,7 +227,8 @@ impl Failover {
             };
             // The other VMs wait for one that is torn.
             if bytes > place.bytes && self.has_other_log(vm) && self.inbound(vm)?.content != HomeContent::Torn {
-                let message = "it waits for the room that the log of another VM takes";
+                let message = "the failback is waiting for disk space, and continues once another VM's staged data has \
+                     been written";
                 return Err(Refusal::new(Class::Unreachable, codes::NO_ROOM, message));
             }
             // Thin images may grow on the same file system, by as much again.
@@ -263,23 +268,27 @@ impl Failover {
             return Ok(());
         }
         if !fetch.point.may_tear && !self.node.state().site.in_place.contains(&inbound.token) {
-            let found =
-                place.map(|place| format!(", and has at most {} in {}", size(place.bytes), place.folder.display()));
+            let found = place.map(|place| {
+                format!(", but has at most {} available in {}", size(place.bytes), place.folder.display())
+            });
             let message = format!(
-                "{} needs {} for the log of the differences{}",
+                "{} needs {} of disk space to stage the changes for the failback{}",
                 self.node.name,
                 size(bytes),
                 found.unwrap_or_default()
             );
             let is_live = place.is_none() && fetch.point.round.point.sequence == UNSTORED;
             let message = if is_live {
-                "no recovery point fits at the other site, and its disks changed while they were read".to_owned()
+                "the site running the VM has no disk space for a recovery point, and the VM's disks changed \
+                 while they were being read"
+                    .to_owned()
             } else {
                 message
             };
             return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(
-                "`landfall site failback --in-place` writes them piece by piece, and the VM exists only where it runs until that \
-                 is done; or give that host room in a storage location or `work_dir`",
+                "free up disk space in a storage location or `work_dir` on that host; or run `landfall site \
+                 failback --in-place` to overwrite the home disks directly, which leaves them unusable until the \
+                 failback finishes",
             ));
         }
         if fetch.point.has_all_copies { Ok(()) } else { Err(single_copy()) }
@@ -361,7 +370,7 @@ async fn open_point(rounds: &Rounds, mut line: Line, wanted: Option<PointName>) 
             {
                 tree::check_disks(&images::specs(&point)).map(|()| *point)
             }
-            _ => Err(mismatched("the holder")),
+            _ => Err(mismatched("the replica host")),
         }
     });
     opening.await

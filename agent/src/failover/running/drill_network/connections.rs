@@ -44,7 +44,7 @@ fn port_of(number: u64) -> u16 {
 }
 
 fn broken() -> Refusal {
-    Refusal::new(Class::Failed, codes::CONNECTION_BROKEN, "the connection to the copy is broken")
+    Refusal::new(Class::Failed, codes::CONNECTION_BROKEN, "the connection to the test VM was lost")
         .remedy("connect again")
 }
 
@@ -59,8 +59,11 @@ impl TestNetworks {
     ) -> Result<ConnectionNews, Refusal> {
         let network = self.0.lock().get(&drill).filter(|network| network.lock().plugged.contains(&vm)).cloned();
         let network = network.ok_or_else(|| {
-            Refusal::new(Class::Refused, codes::NOT_ON_TEST_NETWORK, "the copy is not on the test network")
-                .remedy("it needs a network adapter, and must run under libvirt; `landfall site status last` shows it")
+            Refusal::new(Class::Refused, codes::NOT_ON_TEST_NETWORK, "the test VM is not connected to the test network")
+                .remedy(
+                    "check that the VM has a network adapter and runs under libvirt; run `landfall site status \
+                     last` to see its state",
+                )
         })?;
         let named = |number: u64| {
             let found = network.lock().connections.get(&port_of(number)).filter(|one| one.number == number).cloned();
@@ -105,18 +108,17 @@ async fn way(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<Way, Refus
         match found() {
             Some(way) if way.is_open => return Ok(way),
             Some(way) => {
-                let message = format!("the copy refuses connections to {}:{port}", way.to);
+                let message = format!("the test VM refused the connection to {}:{port}", way.to);
                 return Err(Refusal::new(Class::Refused, codes::PORT_CLOSED, message)
-                    .remedy("name a port on which the guest listens"));
+                    .remedy("use a port that the guest is listening on"));
             }
             None => {}
         }
     }
     let message =
-        format!("port {port} of the drill's copy of the VM has not answered for {} s", (PATIENCE * TRIES).as_secs());
+        format!("the drill's test VM did not respond on port {port} within {} s", (PATIENCE * TRIES).as_secs());
     Err(Refusal::new(Class::Unreachable, codes::PORT_SILENT, message).remedy(
-        "the guest may still be booting, or its firewall drops the packets; `landfall site status last` shows how \
-         far it is",
+        "run `landfall site status last` to see whether the guest is still booting, and check the guest's firewall",
     ))
 }
 
@@ -126,9 +128,8 @@ fn open(shared: &Arc<Mutex<Network>>, way: Way, port: u16, mut number: u64) -> R
     let forsaken = network.connections.iter().filter(|(_, one)| one.named_at.lock().elapsed() > patience);
     forsaken.map(|(own, _)| *own).collect::<Vec<_>>().into_iter().for_each(|own| network.close(own));
     if network.connections.len() >= CONNECTIONS_MAX {
-        let message =
-            format!("{CONNECTIONS_MAX} connections to drill copies on that host are open, which is the limit");
-        return Err(Refusal::new(Class::Refused, TOO_MANY, message).remedy("close one"));
+        let message = format!("the host has reached the limit of {CONNECTIONS_MAX} open connections to test VMs");
+        return Err(Refusal::new(Class::Refused, TOO_MANY, message).remedy("close a connection, then try again"));
     }
     // JSON's numbers are exact up to 53 bits.
     number >>= 12;

@@ -122,10 +122,10 @@ impl TestNetworks {
         let Some(((_, run), service)) = drill.zip(node.config.vm_service.as_ref()) else { return Ok(false) };
         let socket = cable::socket(&service.path);
         if UnixStream::connect(&socket).await.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-            let message = format!("the VM service offers no test network at {}", socket.display());
+            let message = format!("the VM service has no test network socket at {}", socket.display());
             return Err(Refusal::new(Class::Failed, codes::NO_TEST_NETWORK, message).remedy(
-                "it may be of an older version; restart it, which does not affect running VMs: `systemctl restart \
-                 landfall-vms`",
+                "the service may still be running an older version; run `systemctl restart landfall-vms` \
+                 (running VMs are not affected)",
             ));
         }
         let shared = Arc::clone(self.0.lock().entry(run.token).or_insert_with(|| {
