@@ -188,22 +188,23 @@ pub struct HostState {
 pub fn fault(interface: &InterfaceName, means: &HostState) -> Option<String> {
     match means {
         HostState { permitted: false, .. } => Some(
-            "the agent may not change addresses: give it CAP_NET_ADMIN (in its systemd unit: \
-             AmbientCapabilities=CAP_NET_ADMIN)"
+            "the agent is not permitted to change IP addresses; add AmbientCapabilities=CAP_NET_ADMIN to its \
+             systemd unit"
                 .to_owned(),
         ),
         HostState { link: None, .. } => Some(format!(
-            "there is no interface {interface}: restore it, or set another one with cap_interface in the host's file"
+            "there is no interface {interface}; restore it, or set cap_interface to another one in the \
+             configuration file"
         )),
         HostState { link: Some(Link { up: false, .. }), .. } => {
-            Some(format!("interface {interface} is down: run `ip link set {interface} up`"))
+            Some(format!("interface {interface} is down; run `ip link set {interface} up`"))
         }
         HostState { link: Some(Link { running: false, .. }), .. } => {
-            Some(format!("interface {interface} has no carrier: check its cable, switch or bridge ports"))
+            Some(format!("interface {interface} has no carrier; check its cable, switch or bridge ports"))
         }
         HostState { fixed: Some(address), .. } => Some(format!(
-            "this machine has {address} permanently: remove it from the machine's network configuration (ip address \
-             del {address} dev ...)"
+            "{address} is configured statically on this host; remove it from the host's network configuration \
+             (ip address del {address} dev ...)"
         )),
         _ => None,
     }
@@ -215,7 +216,7 @@ pub fn unanswered((ip, port): (IpAddr, u16), cap: &CapAddress) -> Option<String>
     let remedy = format!("use listen = \"{anywhere}:{}\"", cap.port());
     if port != cap.port() {
         return Some(format!(
-            "primaries connect to the CAP's address at port {}, but listen has port {port}: {remedy}",
+            "primary sites connect to the site's floating address on port {}, but listen has port {port}; {remedy}",
             cap.port()
         ));
     }
@@ -225,7 +226,7 @@ pub fn unanswered((ip, port): (IpAddr, u16), cap: &CapAddress) -> Option<String>
     };
     let missed = cap.addresses().iter().find(|address| !taken(address.ip()))?;
     Some(format!(
-        "listen has {ip}, so this host receives nothing that is sent to the CAP's address {}: {remedy}",
+        "listen is set to {ip}, so this host receives no traffic for the site's floating address {}; {remedy}",
         missed.ip()
     ))
 }

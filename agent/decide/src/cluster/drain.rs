@@ -54,8 +54,11 @@ pub fn tie(
     }
     if usage.promoted {
         let what = match receives {
-            true => "it is failed over and runs there; with --restart it is shut down and starts on another host",
-            false => "it is failed over, and its copies stay where they are",
+            true => {
+                "the VM is failed over and running on that host; add --restart to shut it down and start it on \
+                 another host"
+            }
+            false => "the VM is failed over, so its copies are not moved",
         };
         return Tie::Stays(what.to_owned());
     }
@@ -71,7 +74,7 @@ pub fn tie(
     }
     if usage.tested {
         return Tie::Stays(
-            "a test failover of it is running: end it first with `landfall failover test VM --stop`".to_owned(),
+            "a test failover of the VM is running; stop it first with `landfall failover test VM --stop`".to_owned(),
         );
     }
     if usage.returning {
@@ -90,7 +93,7 @@ pub fn tie(
     match chosen(replica, free, down, seed) {
         Ok(to) if may_be_filled => Tie::Fill(to),
         Ok(to) => Tie::Hold(to),
-        Err(why) => Tie::Stays(format!("no other host can take it ({why})")),
+        Err(why) => Tie::Stays(format!("no other host can take the replica ({why})")),
     }
 }
 

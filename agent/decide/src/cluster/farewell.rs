@@ -45,10 +45,12 @@ pub fn findings(waiting: &[(String, Fqdn)]) -> Vec<Finding> {
         level: Level::Warning,
         code: codes::REPLICA_LEFT.to_owned(),
         about: name.clone(),
-        message: format!("it is no longer replicated, but {cap} could not be notified yet and keeps its replica"),
+        message: format!(
+            "the VM is no longer replicated, but {cap} could not be notified yet and still has the replica"
+        ),
         remedy: format!(
-            "check that {cap} is reachable: it is then notified automatically; if that site is lost for good: \
-             `landfall peer remove {cap}`"
+            "check that {cap} is reachable, and Landfall will notify it automatically; if that site is \
+             permanently lost, run `landfall peer remove {cap}`"
         ),
     };
     waiting.iter().map(finding).collect()

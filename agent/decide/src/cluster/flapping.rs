@@ -204,7 +204,7 @@ impl Quarantined {
     pub fn reason(&self) -> String {
         let minutes = WINDOW.as_secs() / 60;
         let (losses, steady) = (self.losses, self.steady_seconds / 60);
-        format!("was lost {losses} times within {minutes} minutes; it must stay up for {steady} minutes")
+        format!("went down {losses} times within {minutes} minutes and must stay up for {steady} minutes")
     }
 }
 
@@ -215,12 +215,12 @@ pub fn findings(held: &[(NodeName, Quarantined)]) -> Vec<Finding> {
         code: codes::NODE_QUARANTINED.to_owned(),
         about: node.to_string(),
         message: format!(
-            "it {}: until then it gets no new replicas or copies, no vote, and cannot own the CAP",
+            "the host {}; until then it gets no new replicas or copies, and cannot vote or lead the site",
             held.reason()
         ),
         remedy: format!(
-            "check its machine, its agent's log and its network; once the cause is removed: `landfall node restore \
-             {node}`"
+            "check the host's hardware, network and agent log; once the cause is fixed, run `landfall node \
+             restore {node}`"
         ),
     };
     held.iter().map(finding).collect()

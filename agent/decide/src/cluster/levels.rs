@@ -45,19 +45,24 @@ pub fn findings(now: Level, programs: &[Program]) -> Vec<Finding> {
                 Severity::Critical,
                 codes::NODE_TOO_OLD,
                 format!(
-                    "it runs {} (level {level}), but the site uses level {now}: it receives no new log entries",
+                    "the host runs {} (level {level}), which is too old for the site's compatibility level \
+                     {now}, so it receives no site updates",
                     program.version
                 ),
             ),
             level if level < highest => (
                 Severity::Warning,
                 codes::LEVEL_KEPT_DOWN,
-                format!("it still runs {} (level {level}), which keeps the site at level {now}", program.version),
+                format!(
+                    "the host still runs {} (level {level}), which keeps the site at compatibility level {now}",
+                    program.version
+                ),
             ),
             _ => return None,
         };
         let (code, about) = (code.to_owned(), program.node.to_string());
-        let remedy = "install the version of the other hosts on it, then restart its agent".to_owned();
+        let remedy =
+            "upgrade Landfall on that host to the same version as the other hosts, then restart its agent".to_owned();
         Some(Finding { level, code, about, message, remedy })
     };
     programs.iter().filter_map(of).collect()

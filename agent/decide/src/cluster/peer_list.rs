@@ -28,11 +28,11 @@ pub fn is_old(peer: &Peer, now: UnixMillis) -> bool {
 pub fn refusal(peer: &Peer, now: UnixMillis) -> Option<Refusal> {
     is_old(peer, now).then(|| {
         let (cap, hours) = (&peer.list.cap, age(peer, now).as_secs() / 3600);
-        let message = format!("the member list of {cap} was last confirmed {hours} h ago: its hosts are refused");
+        let message = format!("the host list of {cap} was last confirmed {hours} h ago, so its hosts are refused");
         Refusal::new(Class::Refused, codes::PEER_LIST_OLD, message).remedy(format!(
-            "check that the agents of both sites reach each other's control addresses and that their clocks are \
-             right; if the hosts of both have new addresses, run `landfall peer connect {cap} ADDRESS`; once the member \
-             lists are exchanged (`landfall peer list`), replication resumes automatically"
+            "check that the agents of both sites can reach each other's control addresses and that their clocks \
+             are correct; if both sites have new addresses, run `landfall peer connect {cap} ADDRESS`; \
+             replication resumes automatically once the host lists are exchanged (see `landfall peer list`)"
         ))
     })
 }

@@ -119,10 +119,10 @@ pub fn check(state: &State, from: &Member, command: &Command) -> Result<(), Refu
     let (allowed, who) = match speaker(command) {
         Speaker::Anyone => (true, ""),
         Speaker::DataNode => (!from.witness, "a host that can run VMs"),
-        Speaker::Owner => (false, "the owner of the CAP"),
-        Speaker::Itself(member) => (member == from.id, "the member that it names"),
-        Speaker::Receiver(vm) => (receives(&vm), "the holder of the replica"),
-        Speaker::ReceiverOr(vm, member) => (member == from.id || receives(&vm), "the holder of the replica"),
+        Speaker::Owner => (false, "the site's leader"),
+        Speaker::Itself(member) => (member == from.id, "the affected host"),
+        Speaker::Receiver(vm) => (receives(&vm), "the replica host"),
+        Speaker::ReceiverOr(vm, member) => (member == from.id || receives(&vm), "the replica host"),
         Speaker::Sender(vm) => (sends(&vm), "the host that sends the VM"),
     };
     if allowed || planted::is(Bug::ProposalsTakenFromAnybody) {
@@ -137,7 +137,7 @@ pub fn check_term(newest: Option<Term>, term: Term) -> Result<(), Refusal> {
     let Some(newest) = newest.filter(|newest| term < *newest && !planted::is(Bug::OldTermCarriedOut)) else {
         return Ok(());
     };
-    let message = format!("term {term} is over: this host has applied {newest}");
+    let message = format!("the request came from a former leader (term {term}); this host is already at term {newest}");
     Err(Refusal::new(Class::Refused, Code::StaleTerm.word(), message).field("term"))
 }
 

@@ -33,7 +33,7 @@ pub fn blockers(conditions: &RecoveryConditions) -> Vec<Refusal> {
     if *witness {
         blockers.push(refused(
             codes::WITNESS,
-            format!("{node} is a witness: it runs no VM and does not have the key of the CA"),
+            format!("{node} is a witness, so it runs no VMs and does not have the key of the site's CA"),
             "run the command on a host that can run VMs; if none is left, create a new site and pair it again",
         ));
     }
@@ -41,21 +41,21 @@ pub fn blockers(conditions: &RecoveryConditions) -> Vec<Refusal> {
         blockers.push(refused(
             codes::NOTHING_LOST,
             format!("{node} is the only member of its site"),
-            "there is nothing to recover: this host alone has the majority",
+            "there is nothing to recover, because this host has quorum on its own",
         ));
     } else if *quorate {
         blockers.push(refused(
             codes::QUORATE,
-            "a majority of the voters answers, so the site can still decide".to_owned(),
-            "remove hosts that are lost for good: `landfall node remove HOST`",
+            "the site still has quorum, so it does not need to be recovered".to_owned(),
+            "if hosts are lost permanently, remove them with `landfall node remove HOST`",
         ));
     } else if !answering.is_empty() {
         let names: Vec<&str> = answering.iter().map(NodeName::as_str).collect();
         blockers.push(refused(
             codes::OTHERS_ANSWER,
-            format!("{} still answers, and would continue as a member of the old site", names.join(", ")),
-            "start enough of the other hosts again; or switch the other machines off for good, and recover on the one \
-             that has the newest state (`applied` in `landfall node show`)",
+            format!("{} is still reachable, and would continue as a member of the old site", names.join(", ")),
+            "start enough hosts to regain quorum; or power off the other hosts permanently, and recover on the \
+             host with the newest state (`applied` in `landfall node show`)",
         ));
     }
     blockers
@@ -66,17 +66,23 @@ pub fn lost(given_up: &GivenUp) -> Vec<String> {
     let mut lost = Vec::new();
     let names: Vec<&str> = given_up.members.iter().map(NodeName::as_str).collect();
     lost.push(format!(
-        "decisions of the site that this host has not received: settings, tokens, authorizations, placements, \
-         failovers; only {} can have them",
+        "site changes that this host has not received (settings, tokens, authorizations, placements, failovers); \
+         only {} can have them",
         list(&names)
     ));
     lost.push(format!(
-        "{}: no longer a member; make sure that it is off, because it can only join again as a new host",
+        "{}: no longer a member; make sure that each is powered off, because it can only rejoin as a new host",
         list(&names)
     ));
     let each = |vms: &[String], what: &str| (!vms.is_empty()).then(|| format!("{}: {what}", vms.join(", ")));
-    lost.extend(each(&given_up.without_points, "this host has no recovery point of it; its primary sends it again"));
-    lost.extend(each(&given_up.older_points, "the other hosts may have newer recovery points of it than this host"));
+    lost.extend(each(
+        &given_up.without_points,
+        "this host has no recovery point of the VM; the primary site will replicate it again",
+    ));
+    lost.extend(each(
+        &given_up.older_points,
+        "the other hosts may have newer recovery points of the VM than this host",
+    ));
     lost.extend(each(
         &given_up.runs,
         "failed over to a host that is being removed; this host does not know whether the VM still runs there, or \
@@ -84,7 +90,7 @@ pub fn lost(given_up: &GivenUp) -> Vec<String> {
     ));
     lost.extend(each(
         &given_up.senders,
-        "ran on a host that is being removed; it is replicated again once its folder is on this host",
+        "ran on a host that is being removed; replication resumes once the VM's directory is on this host",
     ));
     lost.extend(each(
         &given_up.hand_overs,
@@ -97,10 +103,10 @@ pub fn lost(given_up: &GivenUp) -> Vec<String> {
 /// What is to be done afterwards.
 pub fn next(given_up: &GivenUp) -> Vec<String> {
     let mut next = vec![
-        "within seconds, `landfall cluster status` shows this host as the owner".to_owned(),
-        "each paired site is asked which site may run each VM; `landfall failover status VM` shows `unknown` \
-         until it has answered; if it cannot answer, decide with `landfall failover resolve VM --keep here` or \
-         `--keep there`"
+        "run `landfall cluster status`; this host should be the leader within seconds".to_owned(),
+        "Landfall asks each paired site which site may run each VM, and `landfall failover status VM` shows \
+         `unknown` until then; if a site cannot answer, decide with `landfall failover resolve VM --keep here` \
+         or `--keep there`"
             .to_owned(),
         "add a host (`landfall token create`) or a witness (`landfall token create --witness`), so that the site \
          survives the next failure"
@@ -108,8 +114,8 @@ pub fn next(given_up: &GivenUp) -> Vec<String> {
     ];
     if !given_up.members.is_empty() {
         next.push(
-            "on a former member that comes back: `landfall cluster leave --force`, then `landfall cluster join \
-             TOKEN`"
+            "if a removed host comes back, run `landfall cluster leave --force` on it, then `landfall cluster \
+             join TOKEN`"
                 .to_owned(),
         );
     }

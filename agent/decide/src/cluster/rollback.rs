@@ -99,7 +99,7 @@ pub struct Loss {
 pub fn message(node: &str, loss: &Loss) -> String {
     let Loss { kept, had } = loss;
     let had = had.map_or_else(|| "other members at its site".to_owned(), |had| had.to_string());
-    format!("the data folder of {node} was rolled back: it had {had} and now has {kept}, so the host does not vote")
+    format!("the data directory of {node} was rolled back (it had {had} and now has {kept}), so the host cannot vote")
 }
 
 /// What to do about `node`.

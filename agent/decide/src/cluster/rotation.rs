@@ -40,7 +40,7 @@ pub fn check_issuers(issuers: usize, missed: &[NodeName]) -> Result<(), Refusal>
     );
     Err(Refusal::new(Class::Refused, codes::TOO_FEW_ISSUERS, message)
         .field("node")
-        .remedy("start their agents; if a host is lost for good: `landfall node remove HOST`"))
+        .remedy("start the agents on those hosts; if a host is permanently lost, run `landfall node remove HOST`"))
 }
 
 /// Refuses to retire the old CA if most of `voters` would be shut out with it: the cluster could decide nothing any
@@ -51,12 +51,12 @@ pub fn check_voters(voters: &BTreeSet<MemberId>, left_behind: &[MemberId]) -> Re
         return Ok(());
     }
     let message = format!(
-        "{left} of {} voters have no certificate of the new CA: without them, the site has no majority",
+        "{left} of {} voting hosts have no certificate from the new CA, and the site would lose quorum without them",
         voters.len()
     );
     Err(Refusal::new(Class::Refused, codes::NO_QUORUM_LEFT, message)
         .field("finish")
-        .remedy("start their agents; `landfall cluster status` shows which hosts use the new CA"))
+        .remedy("run `landfall cluster status` to see which hosts use the new CA, and start the agents on the others"))
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub fn check(heir: &Heir) -> Result<(), Refusal> {
     check_able(heir)?;
     let node = &heir.node;
     if heir.quarantined {
-        let remedy = format!("name another host, or end the quarantine: `landfall node restore {node}`");
+        let remedy = format!("choose another host, or run `landfall node restore {node}` to end the quarantine");
         return refused(codes::QUARANTINED, format!("{node} failed repeatedly and is quarantined"), remedy);
     }
     Ok(())
@@ -50,15 +50,15 @@ fn refused(code: &str, message: String, remedy: String) -> Result<(), Refusal> {
 pub fn check_able(heir: &Heir) -> Result<(), Refusal> {
     let node = &heir.node;
     if heir.witness {
-        let message = format!("{node} is a witness, which never owns the CAP");
-        return refused(codes::WITNESS, message, "name a host that can run VMs".to_owned());
+        let message = format!("{node} is a witness, which cannot lead the site");
+        return refused(codes::WITNESS, message, "choose a host that can run VMs".to_owned());
     }
     if heir.drained {
-        let remedy = format!("end the drain first (`landfall node restore {node}`), or name another host");
+        let remedy = format!("run `landfall node restore {node}` to end the drain, or choose another host");
         return refused(codes::DRAINED, format!("{node} is drained"), remedy);
     }
     if !heir.up {
-        let remedy = "name a host that is up; `landfall node list` shows them".to_owned();
+        let remedy = "choose a host that `landfall node list` shows as up".to_owned();
         return refused(codes::NODE_DOWN, format!("{node} does not answer"), remedy);
     }
     match heir.lag {

@@ -122,8 +122,8 @@ pub fn findings(twins: &[(String, Twin)]) -> Vec<Finding> {
 
 fn message(heard_by: &str, addresses: &[String]) -> String {
     format!(
-        "{heard_by} receives messages with its key from {} at the same time: another machine has a copy of the \
-         key",
+        "another machine has a copy of the host's key: {heard_by} receives messages with that key from {} at the \
+         same time",
         addresses.join(" and ")
     )
 }
@@ -132,9 +132,9 @@ fn message(heard_by: &str, addresses: &[String]) -> String {
 pub fn remedy(who: &str) -> String {
     let node = who.split('.').next().unwrap_or(who);
     format!(
-        "find out which machine is the real host; run `landfall node remove {node}` at its site, which refuses the \
-         key within a second; then run `landfall cluster leave --force` and `landfall cluster join TOKEN` on the real \
-         host, which gives it a new key"
+        "find out which machine is the real host; run `landfall node remove {node}` at its site to revoke the \
+         key; then run `landfall cluster leave --force` and `landfall cluster join TOKEN` on the real host to \
+         give it a new key"
     )
 }
 

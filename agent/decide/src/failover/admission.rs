@@ -68,17 +68,18 @@ impl Together {
         match take(&mut verdict.supply, verdict.demand) {
             Share::Short(left) if !self.overcommit => {
                 let message = format!(
-                    "the VM needs {} MiB of memory, and {} MiB are left",
+                    "the VM needs {} MiB of memory, but only {} MiB are available",
                     verdict.demand.bytes >> 20,
                     left >> 20
                 );
-                let remedy = format!("stop other VMs on {host}, or move fewer VMs; --overcommit starts it anyway");
+                let remedy =
+                    format!("stop other VMs on {host}, move fewer VMs, or add --overcommit to start the VM anyway");
                 admission
                     .obstacles
                     .push(Refusal::new(Class::Refused, codes::NO_MEMORY, on_host(&message)).remedy(remedy));
             }
             Share::UsualPages => {
-                admission.warnings.push(on_host("other VMs take the huge pages, so it gets usual ones"))
+                admission.warnings.push(on_host("other VMs use up the huge pages, so this VM gets normal pages"))
             }
             Share::Whole | Share::Short(_) => {}
         }
@@ -88,8 +89,12 @@ impl Together {
 
 /// Why a VM is not stopped while the host or site `who` has not tried it.
 pub fn pending(who: &str, why: &str) -> Refusal {
-    Refusal::new(Class::Failed, codes::TRIAL_PENDING, format!("{who} has not tried yet whether the VM starts: {why}"))
-        .remedy(format!("the VM keeps running meanwhile; if this lasts, run `landfall doctor` at {who}"))
+    Refusal::new(
+        Class::Failed,
+        codes::TRIAL_PENDING,
+        format!("{who} has not completed the VM's preflight check yet: {why}"),
+    )
+    .remedy(format!("the VM keeps running meanwhile; if this persists, run `landfall doctor` at {who}"))
 }
 
 /// Fits `verdict` to a VM that only changes its host, and has the `present` notes. It may lack what it lacks already. It must
@@ -124,7 +129,8 @@ pub fn is_refusal(fault: &Refusal) -> bool {
 
 /// What a plan says beside its blockers.
 pub fn warnings(admission: &Admission) -> Vec<String> {
-    let waits = admission.pending.iter().map(|why| format!("{}; the VM is stopped only after that trial", why.message));
+    let waits =
+        admission.pending.iter().map(|why| format!("{}; the VM is stopped only after that check passes", why.message));
     waits.chain(admission.warnings.iter().cloned()).collect()
 }
 

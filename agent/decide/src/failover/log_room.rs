@@ -12,17 +12,21 @@ use crate::keep::share::size;
 const LEAF_BLOCKS: u64 = 16;
 
 /// What helps if the log does not fit.
-pub const REMEDY: &str = "add --in-place, with which the VM is off while the differences travel; or give that host room \
-                          in a storage location or `work_dir`, and repeat the restore";
+pub const REMEDY: &str = "add --in-place (the VM is off during the whole transfer), or free disk space in a storage location or \
+     `work_dir` on that host; then repeat the restore";
 
 /// What a plan says if leaves of `differing_bytes` may not fit into `folder`, the place of `host` with the most room.
 pub fn warning(host: &NodeName, differing_bytes: Option<u64>, folder: &Path, room_bytes: u64) -> Option<String> {
     let differing = match differing_bytes {
         Some(bytes) if bytes <= room_bytes => return None,
         Some(bytes) => format!("up to {} differ", size(bytes)),
-        None => "its disks are too large to count the differences beforehand".to_owned(),
+        None => "the VM's disks are too large to measure the changes in advance".to_owned(),
     };
-    Some(format!("{differing}, and {host} has at most {} for their log, in {}", size(room_bytes), folder.display()))
+    Some(format!(
+        "{differing}, and {host} has at most {} free to stage the changes, in {}",
+        size(room_bytes),
+        folder.display()
+    ))
 }
 
 /// Refuses if the log cannot fit even if only one block of each leaf differs.

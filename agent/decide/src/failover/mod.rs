@@ -95,7 +95,7 @@ pub fn paused(primary: &Primary) -> Option<Refusal> {
     let VmSpec { id, name, .. } = &primary.vm;
     let refusal =
         || Refusal::new(Class::Refused, codes::PAUSED, format!("the replication of {name} is paused")).field("vm");
-    primary.paused.map(|_| refusal().remedy(format!("resume it first: `landfall vm resume {id}`")))
+    primary.paused.map(|_| refusal().remedy(format!("run `landfall vm resume {id}` first")))
 }
 
 /// What failing over to `chosen` gives up, `now` by the wall clock in milliseconds.
@@ -130,7 +130,7 @@ pub fn not_running(replica: &Replica, promotion: &Promotion, run: &RunFigures) -
         }
         None => return None,
     };
-    Some(Refusal { message: format!("it is failed over and does not run: {}", why.message), ..why })
+    Some(Refusal { message: format!("the VM is failed over but is not running: {}", why.message), ..why })
 }
 
 /// The command of a launch over other images: wherever it names one of the primary's, the failover's stands instead.

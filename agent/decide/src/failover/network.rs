@@ -260,7 +260,7 @@ pub fn passed_over(state: &State, replica: &Replica) -> Vec<String> {
     };
     let emulated = replica.vm.adapters.iter().filter(|adapter| adapter.kind != AdapterKind::Synthetic);
     let names = emulated.filter(is_covered).map(|adapter| quoted(&adapter.name));
-    names.map(|name| format!("a rule covers adapter {name}, but an emulated adapter keeps its addresses")).collect()
+    names.map(|name| format!("a network mapping rule matches adapter {name}, but the addresses of an emulated adapter cannot be changed")).collect()
 }
 
 /// Why the guest of `replica` would not get the addresses that are planned for it, and what helps.
@@ -272,8 +272,9 @@ pub fn cannot_readdress(state: &State, replica: &Replica) -> Option<(&'static st
             ("no guest agent answers", "install qemu-guest-agent in the guest, and give the VM a channel for it")
         }
         Readdressing::NoExec => (
-            "its guest agent refuses guest-exec",
-            "allow guest-exec and guest-exec-status in the guest (RHEL: /etc/sysconfig/qemu-ga), and restart its agent",
+            "the guest agent refuses guest-exec",
+            "allow guest-exec and guest-exec-status in the guest (RHEL: /etc/sysconfig/qemu-ga), and restart the \
+             guest agent",
         ),
     };
     planned(state, replica).iter().any(AdapterPlan::changes).then_some(why)

@@ -21,13 +21,13 @@ const PART_LEFT: u64 = 50;
 pub const LEFT_MAX: u64 = 1 << 30;
 
 /// What helps if a restore cannot write the VM's own images.
-const START_THERE: &str = "start the VM at the other site: `landfall failover unplanned VM --before TIME`";
+const START_THERE: &str = "start the VM at the other site with `landfall failover unplanned VM --before TIME`";
 
 /// What the plan of a restore says if it makes no undo point.
 pub const NO_UNDO_NOTE: &str = "no undo point is made, so the VM loses what it has not replicated";
 /// What helps if the image that is to replace a damaged one does not fit.
-pub const OTHER_PLACE: &str =
-    "repeat the restore with --image-dir DIR for another folder, or with --discard-damaged to delete the damaged image";
+pub const OTHER_PLACE: &str = "repeat the restore with --image-dir DIR to use another directory, or with --discard-damaged to delete the \
+     damaged image";
 
 /// Why the disks get other content.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -191,7 +191,7 @@ pub fn none_on(node: &NodeName) -> Refusal {
 
 /// What is said of a new image.
 pub fn new_image_note(target: &DiskTarget, path: &Path, why: &str) -> String {
-    format!("its disk {target} gets the new image {}, because {why}", path.display())
+    format!("disk {target} gets the new image {}, because {why}", path.display())
 }
 
 /// Refuses to write `bytes` of a new image into `folder`, which has `free_bytes`, if that would leave too little.
@@ -244,7 +244,9 @@ impl Survey {
         let Some(content) = disk.wanted else { return Ok(DiskAction::NotWanted) };
         let may_get_new = self.purpose == Purpose::Homecoming;
         match (&disk.image, &found.objection) {
-            (None, _) if may_get_new => self.new_image(content, found, "it has no readable old image on this host"),
+            (None, _) if may_get_new => {
+                self.new_image(content, found, "the disk has no readable old image on this host")
+            }
             (None, _) => Ok(DiskAction::Gone),
             (Some(_), _) if content.change == Change::None => Ok(DiskAction::Unchanged),
             (Some(_), Some(objection)) if self.is_restore() && objection.code == codes::DISK_DAMAGED => {
@@ -252,12 +254,15 @@ impl Survey {
             }
             (Some(_), Some(objection)) if may_get_new => self.new_image(content, found, &objection.message),
             (Some(_), Some(objection)) if self.is_restore() && objection.remedy.is_none() => {
-                Err(objection.clone().remedy(format!("repair that, and repeat the restore; or {START_THERE}")))
+                Err(objection.clone().remedy(format!("fix the problem and repeat the restore, or {START_THERE}")))
             }
             (Some(_), Some(objection)) => Err(objection.clone()),
             (Some(image), None) if self.is_restore() && content.bytes > image.bytes => {
-                let why = format!("its disk {} had {} bytes then, and is smaller now", disk.target, content.bytes);
-                Err(unusable(why).remedy("enlarge it first"))
+                let why = format!(
+                    "disk {} had {} bytes at that recovery point, and is smaller now",
+                    disk.target, content.bytes
+                );
+                Err(unusable(why).remedy("enlarge the disk to at least that size, then repeat the restore"))
             }
             (Some(image), None) => {
                 let growth = found.file.map_or(0, |file| file.growth(image, content));
@@ -268,7 +273,7 @@ impl Survey {
 
     fn new_image(&self, content: Content, found: &Findings, why: &str) -> Result<DiskAction, Refusal> {
         let Some(Place { path, free_bytes }) = found.place.clone() else {
-            let message = format!("{why}, and the pool `default` is not a folder, or is not mounted");
+            let message = format!("{why}, and libvirt's pool `default` is not a directory or is not mounted");
             return Err(Refusal::new(Class::Refused, codes::NO_POOL, message));
         };
         refuse_new_image(path.parent().unwrap_or(&path), free_bytes, self.data_bytes.unwrap_or(0).min(content.bytes))?;
@@ -290,14 +295,14 @@ impl Survey {
         match self.purpose {
             Purpose::Restore(_) if !has_any && !gone.is_empty() => {
                 let message = format!(
-                    "it has none of that point's disks ({}) any more, so nothing would be restored",
+                    "the VM no longer has any of that recovery point's disks ({}), so nothing would be restored",
                     gone.join(", ")
                 );
                 Err(Refusal::new(Class::Refused, codes::DISKS_CHANGED, message).remedy(START_THERE))
             }
             Purpose::Homecoming | Purpose::HomecomingOfCommand if !has_any => Err(none_on(&self.node)),
             Purpose::HomecomingOfCommand if has_other_disks => {
-                Err(unusable("it has other disks than when it left".to_owned()))
+                Err(unusable("the VM's set of disks has changed since it left this site".to_owned()))
             }
             _ => Ok(()),
         }
@@ -326,7 +331,7 @@ impl Survey {
             size(room.free_bytes)
         );
         Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(format!(
-            "free space there or delete snapshots and copies of the image, and repeat the restore; or {START_THERE}"
+            "free disk space or delete snapshots and copies of the image, then repeat the restore; or {START_THERE}"
         )))
     }
 }
@@ -363,8 +368,12 @@ impl Plan {
 
         match &self.purpose {
             _ if paths.is_empty() => {}
-            Purpose::Restore(site) => notes.push(format!("its present state is first saved as a point at {site}")),
-            _ => notes.insert(0, format!("its disks return to {} on {}", paths.join(", "), self.node)),
+            Purpose::Restore(site) => {
+                notes.push(format!("the VM's current state is first saved as a recovery point at {site}"))
+            }
+            _ => {
+                notes.insert(0, format!("the VM's disks will be written back to {} on {}", paths.join(", "), self.node))
+            }
         }
         notes
     }
@@ -391,12 +400,15 @@ impl Plan {
         Some(match action {
             DiskAction::Written { image, content, growth } => written_note(image, *content, *growth),
             DiskAction::New { path, why, .. } => new_image_note(target, path, why),
-            DiskAction::Unchanged => format!("its disk {target} has not changed since that point"),
-            DiskAction::Excluded => format!("its disk {target} is excluded, and stays as it is"),
-            DiskAction::NotWanted => format!("its disk {target} was added after that point, and stays as it is"),
+            DiskAction::Unchanged => format!("disk {target} has not changed since that recovery point"),
+            DiskAction::Excluded => format!("disk {target} is excluded from replication, and is left unchanged"),
+            DiskAction::NotWanted => {
+                format!("disk {target} was added after that recovery point, and is left unchanged")
+            }
             DiskAction::Gone => {
                 format!(
-                    "it no longer has that point's disk {target}; `landfall point export` at {site} writes it to a file"
+                    "the VM no longer has that recovery point's disk {target}; run `landfall point export` at \
+                     {site} to save the disk to a file"
                 )
             }
         })
@@ -409,7 +421,7 @@ fn at_most(bytes: u64) -> String {
 }
 
 fn written_note(image: &Image, content: Content, growth: u64) -> String {
-    let mut note = format!("{} is written", image.path.display());
+    let mut note = format!("{} will be overwritten", image.path.display());
     if content.bytes < image.bytes {
         note.push_str(", and keeps its larger size");
     }
@@ -417,7 +429,7 @@ fn written_note(image: &Image, content: Content, growth: u64) -> String {
         note.push_str(&format!(": up to {} differ", at_most(overlap.differing_bytes)));
     }
     if growth > 0 {
-        note.push_str(&format!("; it grows by up to {}", at_most(growth)));
+        note.push_str(&format!("; the file grows by up to {}", at_most(growth)));
     }
     note
 }

@@ -39,9 +39,12 @@ pub fn overdue(state: &State, vm: VmId, now: Now) -> Option<Refusal> {
         .get(&vm)
         .filter(|pending| now.is_past(pending) && state.awaits_shutdown(vm) == Some(pending.by))?;
     let message = format!(
-        "it was asked to shut down {DEADLINE_MINUTES} minutes ago, and its last state is not at the other site yet"
+        "the VM was asked to shut down {DEADLINE_MINUTES} minutes ago, but its final state has not reached the \
+         other site"
     );
-    let remedy = format!("it runs here again; `landfall vm show {vm}` shows what is slow, then repeat the command");
+    let remedy = format!(
+        "the VM runs at this site again; run `landfall vm show {vm}` to find the delay, then repeat the command"
+    );
     Some(Refusal::new(Class::Failed, codes::START_OVERDUE, message).remedy(remedy))
 }
 

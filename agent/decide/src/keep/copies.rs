@@ -28,8 +28,12 @@ pub fn has_all_copies(state: &State, replica: &Replica) -> bool {
 
 /// Why a VM's own disks are not written in place without that.
 pub fn single_copy() -> Refusal {
-    Refusal::new(Class::Failed, codes::SINGLE_COPY, "it is written in place only while all its copies are in sync")
-        .remedy("`landfall vm show VM` at the other site shows its copies")
+    Refusal::new(
+        Class::Failed,
+        codes::SINGLE_COPY,
+        "the VM's disks cannot be overwritten in place until all its copies at the other site are in sync",
+    )
+    .remedy("run `landfall vm show VM` at the other site to check its copies")
 }
 
 /// How long a node that has left a set, or was given up while it copied, is not asked again: it failed a moment ago,

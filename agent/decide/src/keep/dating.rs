@@ -108,8 +108,8 @@ pub fn refuse_during_stay(state: &State, vm: VmId, time: UnixMillis, point: &Poi
         stay.from
     );
     let remedy = format!(
-        "`landfall point list {vm}` shows the points: --point {} is the VM's last state before that time. If this \
-         site had a replica then, `landfall failover unplanned {vm} --before TIME --force` starts the VM from it",
+        "use --point {} for the VM's last state before that time (see `landfall point list {vm}`). If this site \
+         had a replica then, run `landfall failover unplanned {vm} --before TIME --force` to start the VM from it",
         point.sequence
     );
     Err(Refusal::new(Class::Refused, codes::OTHER_LINEAGE, message).field("before").remedy(remedy))
@@ -118,8 +118,9 @@ pub fn refuse_during_stay(state: &State, vm: VmId, time: UnixMillis, point: &Poi
 /// Refuses a `time` at which `vm` ran at this site, if it was set back since: the newest point before it may be far older.
 pub fn refuse_given_up_stay(state: &State, vm: VmId, time: UnixMillis) -> Result<(), Refusal> {
     let Some(until) = state.given_up_at(vm, time) else { return Ok(()) };
-    let message = format!("the VM's state of {} was abandoned at {}", Utc(time), Utc(until));
-    let remedy = format!("choose by number with --point; `landfall point list {vm}` shows the points");
+    let message =
+        format!("the VM's state of {} was abandoned when the VM was rolled back at {}", Utc(time), Utc(until));
+    let remedy = format!("run `landfall point list {vm}`, and choose a recovery point with --point");
     Err(Refusal::new(Class::Refused, codes::OTHER_LINEAGE, message).field("before").remedy(remedy))
 }
 
@@ -138,10 +139,10 @@ pub fn refuse_set_aside(
     }
     let number = point.sequence;
     let message = format!(
-        "point {number} holds the state that a restore has replaced, and no point has the VM's state at {}",
+        "no point has the VM's state at {}; recovery point {number} holds the state that a restore has replaced",
         Utc(time)
     );
-    let remedy = format!("choose by number with --point; `landfall point list {vm}` shows the points");
+    let remedy = format!("run `landfall point list {vm}`, and choose a recovery point with --point");
     Err(Refusal::new(Class::Refused, codes::OTHER_LINEAGE, message).field("before").remedy(remedy))
 }
 
@@ -150,8 +151,8 @@ pub fn skipped_states(state: &State, vm: VmId, time: UnixMillis, point: &Point) 
     let skips = |stay: &Stay| time < stay.since && stay.from == point.sequence;
     let stay = state.own_stays(vm).into_iter().find(skips)?;
     Some(format!(
-        "it has already started from this point at {}, which abandoned any later state until then; --point chooses one of \
-         those from `landfall point list {vm}`",
+        "the VM was already restarted from this recovery point at {}, so the points in between are skipped; to \
+         use one of them, pass --point with a number from `landfall point list {vm}`",
         Utc(stay.since)
     ))
 }

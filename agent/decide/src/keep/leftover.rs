@@ -115,8 +115,8 @@ pub fn findings(left: &[Left]) -> Vec<Finding> {
         level: Level::Warning,
         code: codes::FILES_LEFT.to_owned(),
         about: at.clone(),
-        message: format!("the files of {replicas} replicas that have ended take {} MiB", bytes >> 20),
-        remedy: "on this host, `landfall storage list` shows them, and `landfall storage remove VM` removes them"
+        message: format!("leftover files of {replicas} former replicas use {} MiB", bytes >> 20),
+        remedy: "on this host, run `landfall storage list` to see them and `landfall storage remove VM` to delete them"
             .to_owned(),
     };
     left.iter().map(of).collect()
@@ -124,19 +124,27 @@ pub fn findings(left: &[Left]) -> Vec<Finding> {
 
 /// The status of files; `files` is `None` if they have no readable manifest, and so prove nothing.
 pub fn standing(replica: Option<&Replica>, me: MemberId, files: Option<Files>, uses: Uses) -> FileStatus {
-    let Some(files) = files else { return FileStatus::Used("its manifest cannot be read") };
+    let Some(files) = files else { return FileStatus::Used("the replica's manifest cannot be read") };
     match kept_for(replica, me, files) {
         None => FileStatus::Superseded,
-        Some(Keep::Unknown) if !uses.told => FileStatus::Used("the VM service does not say which VMs use it"),
-        Some(Keep::Unknown) if uses.by_vm || files.registered => {
-            FileStatus::Used("a VM of this host may have its disks there")
+        Some(Keep::Unknown) if !uses.told => {
+            FileStatus::Used("the VM service has not reported which VMs use the files")
         }
-        Some(Keep::Unknown) if uses.written => FileStatus::Used("it has disks that the VM wrote here after a failover"),
-        Some(Keep::Unknown) if files.branches => FileStatus::Used("it has a branch of which there is no other copy"),
-        Some(Keep::Unknown) if files.in_use => FileStatus::Used("it is being read"),
+        Some(Keep::Unknown) if uses.by_vm || files.registered => {
+            FileStatus::Used("a VM on this host may have its disks in that directory")
+        }
+        Some(Keep::Unknown) if uses.written => {
+            FileStatus::Used("the files include disks that the VM wrote here after a failover")
+        }
+        Some(Keep::Unknown) if files.branches => FileStatus::Used(
+            "the files include a saved version of the VM's disks (a branch) of which there is no other copy",
+        ),
+        Some(Keep::Unknown) if files.in_use => FileStatus::Used("the files are being read"),
         Some(Keep::Unknown) => FileStatus::Ended,
-        Some(Keep::Branch) => FileStatus::Used("it has a branch of which there is no other copy"),
-        Some(_) => FileStatus::Used("the site keeps the replica here"),
+        Some(Keep::Branch) => FileStatus::Used(
+            "the files include a saved version of the VM's disks (a branch) of which there is no other copy",
+        ),
+        Some(_) => FileStatus::Used("the site still stores the replica on this host"),
     }
 }
 

@@ -48,7 +48,7 @@ impl Room {
         let needed = disk_bytes.saturating_add(disk_bytes / 4096 + (16 << 20));
         let largest = self.largest_file.filter(|largest| *largest < needed)?;
         Some(format!(
-            "storage '{}' takes files of up to {}, but a disk needs one of {}, which XFS would take",
+            "storage '{}' supports files of up to {}, but a disk needs a file of {} (XFS supports that size)",
             self.name,
             size_text(largest),
             size_text(needed)
@@ -67,7 +67,9 @@ pub fn check_growth(replica: &Replica, disk_bytes: u64, candidates: &[Candidate]
     let has_grown = disk_bytes > largest_disk(&replica.vm.disks);
     candidates.iter().filter(keeps_it).filter(|_| has_grown).try_for_each(|host| {
         let drain = format!("`landfall node drain {}`", host.node);
-        let remedy = format!("at the replica's site, put that storage on XFS, or move its replicas elsewhere: {drain}");
+        let remedy = format!(
+            "at the replica's site, put that storage on XFS, or move the host's replicas elsewhere with {drain}"
+        );
         check_storable(host, replica, disk_bytes).map_err(|refusal| refusal.remedy(remedy))
     })
 }
@@ -190,7 +192,7 @@ pub fn check_storable_somewhere(candidates: &[Candidate], request: &PlacementReq
 /// The refusal if all nodes were passed over.
 pub fn no_node(passed_over: &[PassedOver]) -> Refusal {
     Refusal::new(Class::Failed, codes::NO_NODE, format!("no host can take the replica ({})", told(passed_over)))
-        .remedy("correct one of these causes, then try again")
+        .remedy("fix the problem on one of these hosts, then try again")
 }
 
 /// Why each of them was passed over, as one line.
@@ -225,7 +227,7 @@ pub fn choose(
         .filter(|(candidate, _)| Some(candidate.member) != chosen)
         .map(|(candidate, why)| {
             // Name both reasons: the present obstacle, and the one that remains after it.
-            let quarantine = candidate.quarantine.as_ref().map(|why| format!("is quarantined: it {why}"));
+            let quarantine = candidate.quarantine.as_ref().map(|why| format!("is quarantined because it {why}"));
             let reasons: Vec<String> = why.into_iter().chain(quarantine).collect();
             let reason =
                 if reasons.is_empty() { "is suitable, but was not chosen".to_owned() } else { reasons.join(", and ") };
@@ -272,7 +274,7 @@ pub fn objection(candidate: &Candidate, request: &PlacementRequest) -> Option<St
     (free_bytes.saturating_sub(*promised_bytes) < needed).then(|| {
         let promised = match promised_bytes {
             0 => String::new(),
-            promised => format!(", {promised} of them reserved for first copies in progress"),
+            promised => format!(", {promised} of them reserved for initial replications in progress"),
         };
         let held = match request.allocated {
             None => "the disks".to_owned(),

@@ -63,10 +63,10 @@ pub fn with_read_back(vm: VmId, read_at: UnixMillis, now: UnixMillis, interval: 
     }
     let mut reasons = Reasons::of(vm);
     reasons.extend(verdict.details);
-    let message = format!("parts of its replica have not been read back since {}", Utc(read_at));
+    let message = format!("parts of the VM's replica have not been read back for verification since {}", Utc(read_at));
     reasons.warning(codes::READ_BACK_OVERDUE, message, "landfall settings show");
-    let remedy = "wait if Landfall was just upgraded; otherwise raise scrub_rate or scrub_interval with `landfall \
-                  settings set`, and end test failovers, during which nothing is read";
+    let remedy = "if Landfall was just upgraded, wait; otherwise raise scrub_rate or scrub_interval with `landfall \
+         settings set`, and stop any test failovers, which pause verification";
     reasons.mended_by(Some(remedy.to_owned()));
     reasons.verdict(verdict.state)
 }

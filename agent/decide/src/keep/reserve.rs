@@ -18,7 +18,8 @@ const DEFAULT_MOST: u64 = 20 << 30;
 const LAST_LEAST: u64 = 1 << 30;
 
 /// What helps where room is short.
-pub const FREE_ROOM: &str = "enlarge the storage, or remove points: `landfall point remove VM --older-than 1d`";
+pub const FREE_ROOM: &str =
+    "enlarge the storage, or delete old recovery points with `landfall point remove VM --older-than 1d`";
 
 /// The reserve on a file system of `bytes`.
 pub fn of(settings: &Values, bytes: u64) -> u64 {
@@ -50,13 +51,13 @@ pub fn finding(state: &State, member: MemberId, room: &StorageRoom) -> Option<Fi
         true => (
             Level::Critical,
             codes::FAILOVER_ROOM_LOW,
-            format!("the VMs that are failed over to {node} have only {} left to write", size(*free)),
+            format!("the VMs that are failed over to {node} have only {} of disk space left", size(*free)),
         ),
         false => (
             Level::Warning,
             codes::RESERVE_USED,
             format!(
-                "{node} has only {} free for what VMs write after a failover; its reserve is {}",
+                "{node} has only {} free for what VMs write after a failover, less than the reserve of {}",
                 size(*free),
                 size(*reserve)
             ),

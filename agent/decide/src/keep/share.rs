@@ -8,7 +8,7 @@ use super::reserve::FREE_ROOM;
 use crate::codes;
 
 /// What helps a VM that keeps no older points.
-const ENLARGE: &str = "enlarge the storage; `landfall storage list` shows what else uses it";
+const ENLARGE: &str = "enlarge the storage, or run `landfall storage list` to see what else uses it";
 
 /// What stays free for the next change set of each replica of other primaries.
 const KEPT_FOR_EACH: u64 = 256 << 20;
@@ -63,24 +63,25 @@ pub fn size(bytes: u64) -> String {
 /// Why the replication of `replica` to the cluster `here` waits, whose changes have `needed` more room. Both sites show it.
 pub fn refusal(replica: &Replica, here: &str, needed: u64, room: &Room) -> Refusal {
     let primary = &replica.primary;
-    let lack = format!("they need at least {}, and {} are free for them", size(needed), size(room.bytes));
+    let lack = format!("the changes need at least {}, and {} are available", size(needed), size(room.bytes));
     let Room { node, taken, .. } = room;
-    let fewer = "keep fewer points (`landfall vm set VM --recovery-points N`)";
+    let fewer = "keep fewer recovery points (`landfall vm set VM --recovery-points N`)";
     let (code, why, remedy) = match room.limit {
         Limit::Quota(quota) => (
             codes::OVER_QUOTA,
-            format!("the next changes do not fit into its quota of {}", size(quota)),
+            format!("the next changes would exceed the quota of {}", size(quota)),
             format!("run `landfall authorization add {primary} --quota SIZE` at {here} with a larger size"),
         ),
         Limit::Kept(kept) => (
             codes::ROOM_KEPT,
-            format!("the next changes do not fit, since the last {} are kept for other primaries", size(kept)),
-            format!("free space in the storage location of {node}"),
+            format!("the next changes do not fit because the last {} are reserved for other primary sites", size(kept)),
+            format!("free disk space in the storage location of {node}"),
         ),
         // A fault of the disk, so that a node with more room takes the replica over.
         Limit::Reserve(reserve) => {
             let message = format!(
-                "the storage of {node} at {here} is too full for the next changes: its last {} are reserved for failovers; {lack}",
+                "the storage of {node} at {here} is too full for the next changes (the last {} are reserved for \
+                 failovers); {lack}",
                 size(reserve)
             );
             let free_room = if replica.recovery_points == 0 { ENLARGE } else { FREE_ROOM };
@@ -89,7 +90,7 @@ pub fn refusal(replica: &Replica, here: &str, needed: u64, room: &Room) -> Refus
                 .remedy(format!("at {here}, {free_room}; replication then continues automatically"));
         }
     };
-    let message = format!("the replicas of {primary} take {} on {node} at {here}, and {why}; {lack}", size(*taken));
+    let message = format!("the replicas of {primary} use {} on {node} at {here}, and {why}; {lack}", size(*taken));
     Refusal::new(Class::Failed, code, message)
         .remedy(format!("{remedy}, or {fewer}; replication then continues automatically"))
 }

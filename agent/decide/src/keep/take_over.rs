@@ -47,8 +47,8 @@ pub fn check(
     let (owner, vm) = (&replica.primary, replica.vm.id);
     let message = format!("{owner} still replicates a VM with this UUID to {here}: {}", replica.vm.name);
     Err(Refusal::new(Class::Refused, codes::PRIMARY_STILL_SENDS, message).field("take_over").remedy(format!(
-        "if yours is a different VM, give it a UUID of its own; if it has moved, run `landfall vm pause {vm}` at \
-         {here}, repeat this command, and run `landfall vm resume {vm}` there"
+        "if yours is a different VM, give it a new UUID; if the VM has moved, run `landfall vm pause {vm}` at \
+         {here}, repeat this command, and run `landfall vm resume {vm}` at {here}"
     )))
 }
 

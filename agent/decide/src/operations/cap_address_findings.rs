@@ -42,35 +42,37 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
     };
     // A missing owner is a finding of its own.
     if let Some((owner, false)) = &fact.owner {
-        let why =
-            fact.fault.as_deref().unwrap_or("it has only just become the owner, or its report has not arrived yet");
-        let message = format!("{owner} owns the CAP but does not have its address {addresses}: {why}");
-        let remedy = "correct this on the host; until then, clients reach the CAP at its agents' own addresses";
+        let why = fact.fault.as_deref().unwrap_or("the host has only just become the leader, or has not reported yet");
+        let message =
+            format!("{owner} leads the site but does not have the site's floating address {addresses}: {why}");
+        let remedy = "fix the problem on that host; until then, clients reach the site at the hosts' own addresses";
         add(Level::Critical, codes::CAP_ADDRESS_UNHELD, cap, message, remedy);
     }
     if let Some(who) = &fact.foreign {
-        let message = format!("{who} also has the CAP's address {addresses}: some clients reach it instead");
-        let remedy = "find the machine with that link-layer address (`ip neigh`, the switch's table) and remove the \
-            address from it";
+        let message = format!(
+            "{who} is also using the site's floating address {addresses}, so some clients reach the wrong machine"
+        );
+        let remedy = "find the machine with that MAC address (`ip neigh`, or the switch's table) and remove the IP \
+             address from it";
         add(Level::Critical, codes::CAP_ADDRESS_FOREIGN, cap, message, remedy);
     }
     if let Some(why) = &fact.unannounced {
         let message = format!(
-            "the owner can neither announce {addresses} nor detect another machine with it: after a move, clients in \
-             its subnet need 5 to 40 s to find it: {why}"
+            "the leader cannot announce {addresses} or detect an address conflict ({why}), so clients in the \
+             subnet need 5 to 40 s to find a new leader"
         );
         let remedy = "let the agents open /dev/net/tun (systemd: no PrivateDevices=), or give them CAP_NET_RAW as well";
         add(Level::Warning, codes::CAP_ADDRESS_UNANNOUNCED, cap, message, remedy);
     }
     for (node, why) in &fact.unfit {
-        let message = format!("it could not hold the CAP's address: {why}");
-        let remedy = "correct this before the present owner fails";
+        let message = format!("the host would be unable to take over the site's floating address: {why}");
+        let remedy = "fix this now, so that the host can take over if the current leader fails";
         add(Level::Warning, codes::CAP_ADDRESS_UNFIT, node, message, remedy);
     }
     for (address, why) in &fact.dialled {
         if let Some(why) = why {
             let message = format!("no agent answers at {address} from this host: {why}");
-            let remedy = "check that this host has a route to it, and that no firewall blocks UDP";
+            let remedy = "check that this host has a route to that address, and that no firewall blocks UDP";
             add(Level::Critical, codes::CAP_ADDRESS_UNREACHABLE, cap, message, remedy);
         }
     }

@@ -12,16 +12,16 @@ use crate::codes;
 /// The finding about a silent peer.
 pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
     let mut remedy =
-        "find out whether that site is down, or only the line to it; in that case its VMs still run".to_owned();
+        "check whether that site is down or only the link is, in which case its VMs are still running".to_owned();
     let waits = |replica: &Replica| replica.primary == *cap && !state.vm(replica.vm.id).is_failed_over();
     if state.level >= feature::RUNS && state.replicas.values().any(waits) {
-        remedy += &format!(". If it is down, `landfall site failover {cap}` starts them all here");
+        remedy += &format!(". If the site is down, run `landfall site failover {cap}` to start all its VMs here");
     }
     Finding {
         level: Level::Critical,
         code: codes::PEER_SILENT.to_owned(),
         about: cap.to_string(),
-        message: format!("none of its hosts has answered since {}", Utc(since)),
+        message: format!("the site is unreachable: none of its hosts has answered since {}", Utc(since)),
         remedy,
     }
 }

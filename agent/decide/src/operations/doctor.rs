@@ -75,14 +75,15 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
         if let Some(ahead) = skewed(*ahead) {
             let (seconds, word) = (ahead.unsigned_abs() / 1000, if ahead < 0 { "behind" } else { "ahead of" });
             let message = format!(
-                "its clock is {seconds} s {word} this host's: times and ages of recovery points are misleading"
+                "the clock is {seconds} s {word} this host's clock, so the times and ages of recovery points are \
+                 inaccurate"
             );
             found.add(
                 Level::Warning,
                 codes::CLOCK_SKEW,
                 whose,
                 message,
-                "synchronize both clocks by NTP; `timedatectl status` shows whether they are",
+                "synchronize both clocks with NTP, and check them with `timedatectl status`",
             );
         }
     }
@@ -98,7 +99,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     }
     for (vm, adapter, family) in &facts.left_static {
         let message =
-            format!("adapter '{adapter}' has a static {family} address at the primary, but none for a failover");
+            format!("adapter '{adapter}' has a static {family} address at the primary site, but no failover address");
         let [vm_word, adapter_word] = [vm, adapter].map(|name| name.replace('\'', "'\\''"));
         let remedy = format!(
             "landfall network set '{vm_word}' --adapter '{adapter_word}' --{family} ADDRESS/BITS; or add a rule for \
@@ -107,13 +108,13 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
         found.add(Level::Warning, codes::STATIC_ADAPTER, vm, message, remedy);
     }
     for what in &facts.unfinished {
-        let message = "it was not checked, because there was no answer in time".to_owned();
+        let message = "the check timed out with no answer".to_owned();
         found.add(
             Level::Warning,
             codes::NO_ANSWER,
             what,
             message,
-            "give the checks more time: landfall doctor --timeout 30s",
+            "run `landfall doctor --timeout 30s` to give the checks more time",
         );
     }
     found.0.sort_by(|a, b| (std::cmp::Reverse(a.level), a).cmp(&(std::cmp::Reverse(b.level), b)));
@@ -123,23 +124,30 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
 fn of_cluster(cluster: &ClusterFact, found: &mut Findings) {
     let ClusterFact { cap, owned, quorate, voters, live_voters } = cluster;
     if !quorate {
-        let message = format!("{live_voters} of {voters} voters answer, which is no majority: nothing can be changed");
-        let remedy = "start the agents that are down (`landfall node list` shows them); if all hosts have new addresses, \
-            run `landfall cluster connect ADDRESS` with that of another host; if hosts are lost for good, see `landfall \
-            cluster recover --dry-run`";
+        let message = format!(
+            "the site has no quorum ({live_voters} of {voters} voting hosts are reachable), so no changes can be \
+             made"
+        );
+        let remedy = "start the agents that `landfall node list` shows as down; if all hosts have new addresses, run \
+             `landfall cluster connect ADDRESS` with the address of another host; if hosts are lost permanently, \
+             run `landfall cluster recover --dry-run`";
         found.add(Level::Critical, codes::NO_QUORUM, cap, message, remedy);
     } else if !owned {
-        let message = "no host owns the CAP: primaries get no answer".to_owned();
-        let remedy = "wait some seconds for an election, then check `landfall broker status` and the agents' logs";
+        let message = "the site has no leader, so primary sites get no answer from it".to_owned();
+        let remedy =
+            "wait a few seconds for the hosts to elect one, then check `landfall broker status` and the agents' logs";
         found.add(Level::Critical, codes::NO_OWNER, cap, message, remedy);
     } else if *live_voters < *voters && (live_voters - 1) * 2 <= *voters {
-        let message = format!("{live_voters} of {voters} voters answer: if one more fails, the site has no majority");
-        let remedy = "start the agents that are down; `landfall node list` shows them";
+        let message = format!(
+            "only {live_voters} of {voters} voting hosts are reachable, so one more failure would cost the site \
+             its quorum"
+        );
+        let remedy = "start the agents that `landfall node list` shows as down";
         found.add(Level::Warning, codes::QUORUM_AT_RISK, cap, message, remedy);
     }
     if *voters == 2 {
-        let message = "the site has two voters: if either fails, it has no majority".to_owned();
-        let remedy = "add a witness: landfall token create --witness";
+        let message = "the site has only two voting hosts, and loses quorum if either one fails".to_owned();
+        let remedy = "run `landfall token create --witness` to add a witness as a third vote";
         found.add(Level::Warning, codes::NO_LOSS_SURVIVABLE, cap, message, remedy);
     }
 }
@@ -147,19 +155,21 @@ fn of_cluster(cluster: &ClusterFact, found: &mut Findings) {
 fn of_node(node: &NodeFact, found: &mut Findings) {
     let name = node.node.as_str();
     if !node.live {
-        let message = "it does not answer the other hosts".to_owned();
+        let message = "the host is unreachable from the other hosts".to_owned();
         let remedy = format!(
-            "check the machine, its agent and its network; if the host is lost for good: landfall node remove \
-             {name}"
+            "check the host's power, network and Landfall agent; if the host is permanently lost, run `landfall \
+             node remove {name}`"
         );
         return found.add(Level::Critical, codes::NODE_DOWN, name, message, remedy);
     }
     if let Some((level, why)) = &node.vm_service {
-        let remedy = "start `landfall vm-service --config FILE` there, or check its log and disks";
-        found.add(*level, codes::VM_SERVICE, name, format!("its VM service {why}"), remedy);
+        let remedy =
+            "start `landfall vm-service --config FILE` on that host, or check the service's log and the host's disks";
+        found.add(*level, codes::VM_SERVICE, name, format!("the host's VM service {why}"), remedy);
     } else if node.settings_behind {
-        let message = "its VM service has not applied the newest settings".to_owned();
-        let remedy = "check the log of its VM service; `landfall node list` shows the revision that it has applied";
+        let message = "the host's VM service has not applied the latest settings".to_owned();
+        let remedy =
+            "check the VM service's log on that host, and run `landfall node list` to see which revision is applied";
         found.add(Level::Warning, codes::SETTINGS_BEHIND, name, message, remedy);
     }
     for RoomFact { name: storage, free, promised, held, fault } in &node.rooms {
@@ -170,7 +180,7 @@ fn of_node(node: &NodeFact, found: &mut Findings) {
                 Level::Critical,
                 codes::STORAGE_FAULT,
                 &about,
-                format!("nothing can be stored there: {fault}"),
+                format!("the storage location is unusable: {fault}"),
                 remedy,
             );
             continue;
@@ -178,15 +188,19 @@ fn of_node(node: &NodeFact, found: &mut Findings) {
         let left = free.saturating_sub(*promised);
         let wanted = u128::from(*held) * ROOM_PERCENT / 100;
         if *free < promised.saturating_add(RESERVE_BYTES) {
-            let message = format!("{free} bytes are free, and first copies in progress may need {promised}");
-            let remedy = "free some space, or move replicas: landfall vm move VM --to HOST";
+            let message = format!(
+                "the storage is nearly full: {free} bytes are free, and initial replications in progress may \
+                 need {promised}"
+            );
+            let remedy = "free disk space, or move replicas with `landfall vm move VM --to HOST`";
             found.add(Level::Critical, codes::STORAGE_FULL, &about, message, remedy);
         } else if u128::from(left) < wanted {
             let message = format!(
-                "after reservations, {left} bytes are left for the recovery points of replicas that take {held} \
-                 bytes"
+                "disk space is low: only {left} unreserved bytes remain for the recovery points of {held} bytes \
+                 of replicas"
             );
-            let remedy = "free some space, keep fewer recovery points, or move replicas: landfall vm move VM --to HOST";
+            let remedy =
+                "free disk space, keep fewer recovery points, or move replicas with `landfall vm move VM --to HOST`";
             found.add(Level::Warning, codes::STORAGE_LOW, &about, message, remedy);
         }
     }
@@ -199,8 +213,8 @@ fn of_lines(lines: &[LineFact], found: &mut Findings) {
             Err(why) => {
                 let message = format!("{from} cannot reach the {port} port of {to} at {address}: {why}");
                 let remedy = format!(
-                    "allow UDP to {address} through firewalls and NAT in both directions; `advertise` in the file of \
-                     {to} sets the address that it announces, `outside` the one for other sites"
+                    "allow UDP to {address} through firewalls and NAT in both directions; if the address is \
+                     wrong, set `advertise` (or `outside`, for other sites) in the configuration file of {to}"
                 );
                 found.add(Level::Critical, &format!("unreachable_{port}"), &about, message, remedy);
             }
@@ -208,7 +222,7 @@ fn of_lines(lines: &[LineFact], found: &mut Findings) {
                 let message =
                     format!("packets to the {port} port of {to} are limited to {mtu} bytes, which slows transfers");
                 let remedy =
-                    "let the path carry packets of 1500 bytes, or let ICMP \"packet too big\" pass its firewalls";
+                    "raise the path's MTU to 1500 bytes, or allow ICMP \"packet too big\" through the firewalls";
                 found.add(Level::Warning, codes::SMALL_MTU, &about, message, remedy);
             }
             Ok(_) => {}
@@ -224,11 +238,12 @@ fn of_certificate(whose: &str, until: UnixMillis, now: UnixMillis, found: &mut F
         _ => return,
     };
     let message = format!(
-        "its certificate expires in {} h and was not renewed: after that, no host accepts it",
+        "the host's certificate was not renewed and expires in {} h, after which other hosts will reject the host",
         left.as_secs() / 3600
     );
-    let remedy = "`landfall event tail` on that host shows the reason; if the certificate has expired, run `landfall \
-        token create` on another host (--witness for a witness) and `landfall cluster join TOKEN` on that one";
+    let remedy = "run `landfall event tail` on that host to see the reason; if the certificate has expired, run `landfall \
+         token create` on another host (--witness for a witness), then `landfall cluster join TOKEN` on the \
+         affected host";
     found.add(level, codes::CERTIFICATE_EXPIRES, whose, message, remedy);
 }
 
@@ -239,10 +254,12 @@ fn of_peer(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, found: &mut Findi
         age if age > LIST_LATE => Level::Warning,
         _ => return,
     };
-    let message =
-        format!("its member list was last confirmed {} h ago: after 24 h, its hosts are refused", age.as_secs() / 3600);
-    let remedy = "check that the agents of both sites reach each other's control addresses; `landfall peer list` \
-        shows the peers";
+    let message = format!(
+        "that site's host list was last confirmed {} h ago, and its hosts are refused after 24 h",
+        age.as_secs() / 3600
+    );
+    let remedy =
+        "check that the agents of both sites can reach each other's control addresses (see `landfall peer list`)";
     found.add(level, codes::PEER_LIST_OLD, cap.as_str(), message, remedy);
 }
 

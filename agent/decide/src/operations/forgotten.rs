@@ -16,11 +16,12 @@ pub fn findings(state: &State, now: UnixMillis, day_ms: u64) -> Vec<Finding> {
         code: codes::TEST_FORGOTTEN.to_owned(),
         about: state.replicas.get(&vm).map_or_else(|| vm.to_string(), |replica| replica.vm.name.to_string()),
         message: format!(
-            "its test has run since {}, and keeps point {}: the replica takes more room each day",
+            "a test failover has been running since {} and keeps recovery point {} from being pruned, so the \
+             replica keeps growing",
             Utc(test.started_at),
             test.point.sequence
         ),
-        remedy: format!("if nobody needs the test, end it: `landfall failover test {vm} --stop`"),
+        remedy: format!("if the test is no longer needed, run `landfall failover test {vm} --stop`"),
     })
     .collect()
 }

@@ -22,7 +22,7 @@ pub fn of(from: &Origin, news: News) -> Notice {
     let News { mut open, new, over } = news;
     let ended = |(name, seconds): &(String, u64)| {
         let (code, about) = name.split_once(' ').unwrap_or_default();
-        format!("{about}: {} is over, after {}", code.replace('_', " "), span(*seconds))
+        format!("{about}: {} is resolved after {}", code.replace('_', " "), span(*seconds))
     };
     let more = |count: usize| if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
     let subject = match (open.first(), over.first()) {
@@ -44,13 +44,15 @@ pub fn of(from: &Origin, news: News) -> Notice {
 pub fn trial(from: &Origin) -> Notice {
     signed(
         from,
-        &format!("a test from {}", from.node),
-        "This is how Landfall reports trouble. Nothing needs to be done.",
+        &format!("test notification from {}", from.node),
+        "This is a test of Landfall's notifications. No action is needed.",
     )
 }
 
 fn signed(Origin { cluster, node }: &Origin, subject: &str, text: &str) -> Notice {
-    let text =
-        format!("{text}\n\nSent by host {node} of {cluster}. `landfall doctor` there shows the present state.\n");
+    let text = format!(
+        "{text}\n\nSent by host {node} of {cluster}. Run `landfall doctor` on that host to see the current \
+             state.\n"
+    );
     Notice { level: Level::Ok, subject: format!("[{cluster}] {subject}"), text, findings: Vec::new() }
 }

@@ -36,21 +36,23 @@ pub fn findings(fact: &RotationFact, now: UnixMillis) -> Vec<Finding> {
         message,
         remedy,
     };
-    let end = format!("the rotation of the CA waits for it until {}", fact.ends_by);
-    let finish = "or end the rotation without it: landfall cluster rotate-ca --finish";
+    let end = format!("the CA rotation will wait until {}", fact.ends_by);
+    let finish = "to finish the rotation without waiting, run `landfall cluster rotate-ca --finish`";
     let nodes = fact.nodes.iter().map(|(node, live)| {
         let remedy = match live {
-            true => "find the reason in its log (`certificate_not_renewed`)".to_owned(),
-            false => format!("start its agent; if the host is lost for good: landfall node remove {node}"),
+            true => "search the host's log for `certificate_not_renewed` to find the reason".to_owned(),
+            false => {
+                format!("start the host's agent; if the host is permanently lost, run `landfall node remove {node}`")
+            }
         };
-        let message = format!("it has no certificate of the new CA yet: {end}");
+        let message = format!("the host has no certificate from the new CA yet; {end}");
         finding(codes::CA_ROTATION_NODE, node, message, format!("{remedy}; {finish}"))
     });
     let peers = fact.peers.iter().map(|cap| {
-        let message = format!("it has not committed the new CA yet: {end}");
+        let message = format!("that site has not accepted the new CA yet; {end}");
         let remedy = format!(
-            "check that its agents run and reach this site's agents, and check its events for `peer_ca_refused`; \
-             if it is lost for good: landfall peer remove {cap}; {finish}"
+            "check that the other site's agents are running and can reach this site, and search its events for \
+             `peer_ca_refused`; if that site is permanently lost, run `landfall peer remove {cap}`; {finish}"
         );
         finding(codes::CA_ROTATION_PEER, cap, message, remedy)
     });

@@ -63,12 +63,12 @@ pub fn one_way(sender: &Fqdn, keeper: &Fqdn) -> Finding {
         code: codes::ONE_WAY.to_owned(),
         about: Line::about(keeper, sender),
         message: format!(
-            "{sender} reaches {keeper}, but cannot be reached from there: its VMs are replicated, but could not come \
-             home after a failover"
+            "{sender} can connect to {keeper}, but not the reverse, so VMs are replicated but could not fail \
+             back after a failover"
         ),
         remedy: format!(
-            "upgrade the hosts of both sites; or forward the control and data ports (UDP) of each host of {sender}, and \
-             name the router's address as `advertise` in that host's file"
+            "upgrade the hosts of both sites; or forward the control and data ports (UDP) of each host of \
+             {sender}, and set `advertise` to the router's address in that host's configuration file"
         ),
     }
 }
@@ -79,8 +79,9 @@ pub fn slow_line(line: String, round_trip: Duration) -> Option<Finding> {
         level: Level::Warning,
         code: codes::SLOW_LINE.to_owned(),
         about: line,
-        message: format!("the line is slow: a round trip takes {:.1} s", round_trip.as_secs_f32()),
-        remedy: "find what fills the line, or turn on its router's queue management (SQM); replication goes on"
+        message: format!("the link is slow: a round trip takes {:.1} s", round_trip.as_secs_f32()),
+        remedy: "find out what is saturating the link, or enable queue management (SQM) on the router; replication \
+             continues"
             .to_owned(),
     })
 }

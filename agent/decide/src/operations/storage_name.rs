@@ -42,7 +42,7 @@ pub fn absent(name: &StorageName, hosts: &[Host]) -> Option<BTreeSet<StorageName
 
 /// Refuses a name that no node has.
 pub fn refusal(name: &StorageName, there: &BTreeSet<StorageName>) -> Refusal {
-    Refusal::invalid("storage", name.as_str(), &format!("the hosts of this site have: {}", listed(there)))
+    Refusal::invalid("storage", name.as_str(), &format!("use one of this site's storage locations: {}", listed(there)))
 }
 
 fn listed(names: &BTreeSet<StorageName>) -> String {
@@ -63,7 +63,9 @@ pub fn findings(named: &[Named]) -> Vec<Finding> {
             level: Level::Warning,
             code: codes::UNKNOWN_STORAGE.to_owned(),
             about: by.clone(),
-            message: format!("its new replicas go to storage '{name}', which no host has: they are refused"),
+            message: format!(
+                "new replicas are refused because they are assigned to storage '{name}', which no host has"
+            ),
             remedy,
         }
     };

@@ -24,12 +24,13 @@ pub fn check_limits(disks: &[DiskSpec], site: &Fqdn, level: Level) -> Result<(),
         return Ok(());
     };
     let message = format!(
-        "disk {} has {}, but a host of {site} runs a version that ends at 4 TiB",
+        "disk {} is {}, but a host of {site} runs a Landfall version that supports at most 4 TiB",
         huge.target,
         size_text(huge.bytes)
     );
     Err(Refusal::new(Class::Refused, codes::DISK_SIZE, message).field("disk.bytes").remedy(format!(
-        "upgrade every host of {site} to Landfall 0.5.0; `landfall cluster status` there shows the older ones"
+        "upgrade every host of {site} to Landfall 0.5.0; run `landfall cluster status` at that site to find the \
+         older hosts"
     )))
 }
 
@@ -44,15 +45,15 @@ pub fn check(target: &DiskTarget, replica: u64, disk: u64) -> Result<(), Refusal
         std::cmp::Ordering::Equal => return Ok(()),
         std::cmp::Ordering::Greater => {
             let message = format!(
-                "disk '{target}' has grown from {replica} to {disk} bytes: its replica is enlarged automatically, \
-                 then replication continues"
+                "disk '{target}' has grown from {replica} to {disk} bytes; Landfall enlarges the replica and \
+                 resumes replication automatically"
             );
             Refusal::new(Class::Failed, Code::DiskGrowing.word(), message)
         }
         std::cmp::Ordering::Less => {
-            let message = format!("disk '{target}' has shrunk: it has {disk} bytes, and its replica has {replica}");
+            let message = format!("disk '{target}' has shrunk to {disk} bytes, but its replica has {replica}");
             // After a revert to a snapshot, "old size" alone could mean either.
-            let remedy = format!("with `virsh blockresize VM {target} {replica}B` or the like, {SHRUNK_REMEDY}");
+            let remedy = format!("use `virsh blockresize VM {target} {replica}B` or similar to {SHRUNK_REMEDY}");
             Refusal::new(Class::Refused, codes::DISK_RESIZED, message).remedy(remedy)
         }
     };

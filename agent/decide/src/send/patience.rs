@@ -28,9 +28,9 @@ impl Patience {
             return failure;
         }
         self.0 = (hold * 2).min(HOLD_MOST);
-        let message = format!("its disks were not read within {}", span(hold.as_secs()));
+        let message = format!("reading the VM's disks timed out after {}", span(hold.as_secs()));
         Refusal::new(Class::Failed, codes::NOT_ONE_INSTANT, message).remedy(match hold < HOLD_MOST {
-            true => format!("the next try may take {}", span(self.0.as_secs())),
+            true => format!("Landfall retries automatically with a timeout of {}", span(self.0.as_secs())),
             false => "move the VM to faster storage, or exclude its slowest disk".to_owned(),
         })
     }
@@ -47,8 +47,9 @@ pub fn lasting(fault: Refusal) -> Refusal {
         return fault;
     }
     let remedy = format!(
-        "no recovery point is made meanwhile; {}; `landfall doctor` and `journalctl -u landfall` show more",
-        fault.remedy.as_deref().unwrap_or("it is tried again")
+        "no recovery points are created while this lasts; {}; run `landfall doctor` and `journalctl -u landfall` \
+         for details",
+        fault.remedy.as_deref().unwrap_or("Landfall retries automatically")
     );
     fault.remedy(remedy)
 }

@@ -122,13 +122,14 @@ impl Rounds {
         // A round sends what was written during the round before.
         let rate = |took: Duration| last.bytes as f64 * 8e-6 / took.as_secs_f64().max(0.001);
         let message = format!(
-            "the guest changes at least {:.1} Mbit/s, and the line carries {:.1} Mbit/s of it, so no recovery point is completed",
+            "no recovery point can complete, because the guest changes at least {:.1} Mbit/s and the link \
+             carries only {:.1} Mbit/s",
             rate(self.before_last?.took),
             rate(last.took),
         );
         Some(Refusal::new(Class::Failed, codes::LINE_TOO_SLOW, message).remedy(format!(
-            "give it a faster line or a higher limit (`landfall vm show {vm}` shows it), exclude its busiest disk, or give \
-             this host's work_dir {} MiB of free room; sending goes on meanwhile",
+            "add bandwidth or raise the limit (see `landfall vm show {vm}`), exclude the VM's busiest disk, or \
+             provide {} MiB of free space in this host's work_dir; the transfer continues meanwhile",
             (last.bytes + last.bytes / 8).div_ceil(1 << 20),
         )))
     }

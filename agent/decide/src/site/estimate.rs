@@ -151,14 +151,15 @@ fn notes(estimate: &SiteEstimate) -> Vec<String> {
     let mut notes: Vec<String> = slow_line(estimate).into_iter().collect();
     if estimate.first_copy_seconds.is_some_and(|seconds| seconds > SEED_AFTER_SECONDS) {
         let command = "`landfall vm seed export VM DIR` after `landfall vm enable VM --to CAP --start +7d`";
-        notes.push(format!("carry the largest VMs on a disk instead: {command}"));
+        notes.push(format!("to shorten initial replication, ship the largest VMs on a portable disk: run {command}"));
     }
     notes.extend(estimate.hosts.iter().filter_map(shortage));
     let uncertain =
         estimate.vms.iter().filter(|vm| vm.observed_seconds.is_none_or(|seconds| seconds < TELLING_SECONDS));
     if let count @ 1.. = uncertain.count() {
         notes.push(format!(
-            "the writes of {count} of the VMs were counted for less than an hour: repeat this after a day"
+            "the write rate of {count} of the VMs was measured for less than an hour; repeat this estimate after \
+             a day"
         ));
     }
     notes
@@ -168,7 +169,7 @@ fn slow_line(estimate: &SiteEstimate) -> Option<String> {
     let line = estimate.line_kbit.filter(|line| *line <= estimate.needed_kbit)?;
     let daily = size(estimate.daily_bytes);
     Some(format!(
-        "a line of {line} kbit/s does not carry the {daily} that the VMs write in a day, unless that compresses"
+        "a link of {line} kbit/s is too slow for the {daily} that the VMs write per day, unless the data compresses"
     ))
 }
 
@@ -177,20 +178,22 @@ fn shortage(host: &HostEstimate) -> Option<String> {
     // At home, the log of a failback can lie elsewhere.
     let in_outage = host.needed_bytes.saturating_add(if host.is_here { 0 } else { host.outage_week_bytes });
     let (needed, purpose) = match host.needed_bytes > free {
-        true if host.is_here => (host.needed_bytes, "its indexes and spools, which `work_dir` puts elsewhere"),
+        true if host.is_here => (host.needed_bytes, "indexes and spool files (set `work_dir` to store them elsewhere)"),
         true => (host.needed_bytes, "its replicas"),
-        false => (in_outage, "an outage of a week"),
+        false => (in_outage, "a week-long failover"),
     };
     let site = if host.is_here { "" } else { " at the other site" };
     (needed > free)
-        .then(|| format!("{node}{site} has {} free, and needs about {} for {purpose}", size(free), size(needed)))
+        .then(|| format!("{node}{site} has {} free, but needs about {} for {purpose}", size(free), size(needed)))
 }
 
 /// What `doctor` advises from the `estimate` for the VMs that replicate to `site`.
 pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Finding> {
-    let sums = "`landfall site protect --dry-run` shows the estimate";
+    let sums = "run `landfall site protect --dry-run` to see the estimate";
     let room = estimate.hosts.iter().filter(|host| !host.is_here).filter_map(shortage);
-    let room = room.map(|message| warning(codes::NO_ROOM_FOR_OUTAGE, site, message, format!("add room there; {sums}")));
+    let room = room.map(|message| {
+        warning(codes::NO_ROOM_FOR_OUTAGE, site, message, format!("add disk space on that host; {sums}"))
+    });
     let line = slow_line(estimate)
         .map(|message| warning(codes::LINE_TOO_SLOW, site, message, format!("raise `bandwidth_limit`; {sums}")));
     room.chain(line).collect()

@@ -38,7 +38,7 @@ pub fn shortages(site: &Fqdn, needs: Vec<RoomNeed>) -> Vec<String> {
         // Another site may have chosen the text.
         let folder: String = need.folder.chars().filter(|letter| !letter.is_control()).take(200).collect();
         format!(
-            "the file system of {folder} on {} at {site} needs up to {}, and has {} to spare",
+            "the file system of {folder} on {} at {site} needs up to {}, but has only {} available",
             need.node,
             size(total(need)),
             size(need.available_bytes)
@@ -50,17 +50,17 @@ pub fn shortages(site: &Fqdn, needs: Vec<RoomNeed>) -> Vec<String> {
 /// Why a run with these `shortages` does not begin.
 pub fn refusal(shortages: &[String]) -> Option<Refusal> {
     let named = shortages.chunks(NAMED_MAX).next()?.join("; ");
-    Some(Refusal::new(Class::Refused, codes::NO_ROOM, format!("the VMs do not fit: {named}")).remedy(
-        "free or add room there, or move fewer VMs with --except. --overcommit begins anyway: replication then waits \
-         for room, and a VM whose images cannot grow runs from its replica's files",
+    Some(Refusal::new(Class::Refused, codes::NO_ROOM, format!("not enough disk space for the VMs: {named}")).remedy(
+        "free or add disk space, or move fewer VMs with --except. To start anyway, add --overcommit; replication \
+         then waits for free space, and a VM whose images cannot grow runs from its replica's files",
     ))
 }
 
 /// What the plan of a move to `site` says if the site that the VMs leave has these `shortages` for their replicas.
 pub fn without_replicas(site: &Fqdn, shortages: &[String]) -> Option<String> {
     Some(format!(
-        "The VMs cannot replicate back: {}. They get their recovery points at {site} instead, until `landfall site \
-         failback` brings them home.",
+        "The VMs cannot replicate back: {}. Their recovery points are stored at {site} instead, until you run \
+         `landfall site failback`.",
         shortages.chunks(NAMED_MAX).next()?.join("; ")
     ))
 }
@@ -80,15 +80,18 @@ pub fn no_way_home(site: &Fqdn, vms: &[ByReplica]) -> Option<Finding> {
     let shortages = shortages(site, vms.iter().flat_map(|vm| vm.needs.clone()).collect());
     let named = shortages.chunks(NAMED_MAX).next()?.join("; ");
     let ByReplica { name, why, .. } = vms.first()?;
-    let others = if vms.len() > 1 { format!(", and so do {} more", vms.len() - 1) } else { String::new() };
+    let others = if vms.len() > 1 { format!(" ({} more VMs also need one)", vms.len() - 1) } else { String::new() };
     Some(Finding {
         level: Level::Warning,
         code: codes::NO_WAY_HOME.to_owned(),
         about: site.to_string(),
         message: format!(
-            "VMs that fail over could not come home: {named}. {name} needs a replica here for that, because {why}{others}"
+            "VMs could not fail back after a failover: {named}. {name} needs a replica at this site to fail \
+             back, because {why}{others}"
         ),
-        remedy: "give this site's storage for replicas that much room: `[[storage]]` in each host's file".to_owned(),
+        remedy: "add that much disk space to this site's replica storage (`[[storage]]` in each host's configuration \
+             file)"
+            .to_owned(),
     })
 }
 
@@ -108,8 +111,8 @@ pub fn short_for_log(site: &Fqdn, needs: &[RoomNeed]) -> Option<String> {
     let shortage =
         shortages(site, logs.collect()).into_iter().next().filter(|_| needs.iter().any(|need| need.log_bytes > 0))?;
     Some(format!(
-        "The differences may not fit into a log: {shortage}. The failback then needs --in-place, with which a VM exists only \
-         where it runs until its disks are written."
+        "There may not be enough disk space to stage the changes: {shortage}. The failback then needs \
+         --in-place, which leaves each VM without a usable copy at its primary site until its disks are written."
     ))
 }
 

@@ -75,8 +75,8 @@ pub fn run_limit(state: &State, peer: &Fqdn) -> usize {
 /// What helps if there are more VMs than the `most` of a run.
 pub fn past_limit(most: usize) -> &'static str {
     match most < SiteRun::VMS_MAX_SINCE_5 {
-        true => "upgrade every host of both sites: one run can then handle 2,000 VMs",
-        false => "replicate the others to another site",
+        true => "upgrade every host of both sites to raise the limit to 2,000 VMs",
+        false => "replicate the remaining VMs to another site",
     }
 }
 
@@ -92,16 +92,16 @@ pub fn deleted(state: &State, replica: &Replica, time: UnixMillis, day_ms: u64) 
             && is_later
     };
     let why = match state.replicas.values().any(succeeds) {
-        true => "another VM has its name now".to_owned(),
+        true => "a newer VM with the same name has replaced this one".to_owned(),
         false if time.0 - since.0 >= day_ms => {
-            format!("it has been gone from its site since {:.10}", Utc(since).to_string())
+            format!("the VM has been missing from its primary site since {:.10}", Utc(since).to_string())
         }
         false => return None,
     };
-    let start = format!("`landfall failover unplanned {vm}` starts it");
+    let start = format!("run `landfall failover unplanned {vm}` to start it anyway");
     Some(
         Refusal::new(Class::Refused, codes::VM_GONE, format!("{why}; {start}"))
-            .remedy(format!("if it was deleted on purpose: `landfall vm disable {vm}`")),
+            .remedy(format!("if the VM was deleted on purpose, run `landfall vm disable {vm}`")),
     )
 }
 
@@ -128,47 +128,58 @@ pub fn next_with(state: &State, peer: &SitePeer) -> Option<SiteStep> {
         _ if may_take_over && peer.failed_over == 0 => step(
             Need::Due,
             SiteAction::Failover,
-            format!("if {cap} is down, bring its VMs up here: `landfall site failover {cap}`"),
+            format!("if {cap} is down, run `landfall site failover {cap}` to start its VMs here"),
         ),
         Some((_, run)) => step(
             Need::Waiting,
             SiteAction::Status,
-            format!("a {} is under way: `landfall site status`", noun(run.goal)),
+            format!("a {} is under way; run `landfall site status` to see its progress", noun(run.goal)),
         ),
         None if related().any(|vm| awaits_choice(state, vm.id)) => step(
             Need::Due,
             SiteAction::Status,
-            "some VMs were started at both sites; `landfall failover status VM` shows how to choose a version"
+            "some VMs were started at both sites (split brain); run `landfall failover status VM` to see how to \
+             choose a version"
                 .to_owned(),
         ),
         None if is_left => step(
             if is_silent { Need::Waiting } else { Need::Due },
             SiteAction::Status,
-            format!("protect the VMs that are home again: `landfall site failback` at {cap}"),
+            format!("run `landfall site failback` at {cap} to protect the VMs that have returned to that site"),
         ),
         None if (is_split || is_back) && is_silent => {
-            let meanwhile = "until then, `landfall site protect --to SITE` protects the VMs at a third site";
-            let for_good = if is_split { "; if it is gone for good: `landfall site adopt`" } else { "" };
-            step(Need::Waiting, SiteAction::Failback, format!("once {cap} is back: {failback}; {meanwhile}{for_good}"))
+            let meanwhile =
+                "until then, you can protect the VMs at a third site with `landfall site protect --to SITE`";
+            let for_good =
+                if is_split { "; if the original site is permanently lost, run `landfall site adopt`" } else { "" };
+            step(
+                Need::Waiting,
+                SiteAction::Failback,
+                format!("once {cap} is back, run {failback}; {meanwhile}{for_good}"),
+            )
         }
-        None if is_back => {
-            step(Need::Due, SiteAction::Failback, format!("protect the VMs that are home again: {failback}"))
-        }
-        None if is_split => {
-            step(Need::Due, SiteAction::Failback, format!("protect the VMs again and bring them home: {failback}"))
-        }
+        None if is_back => step(
+            Need::Due,
+            SiteAction::Failback,
+            format!("run {failback} to protect the VMs that are back at their primary site"),
+        ),
+        None if is_split => step(
+            Need::Due,
+            SiteAction::Failback,
+            format!("run {failback} to protect the VMs again and return them to their primary site"),
+        ),
         None if is_abroad && is_silent => {
-            step(Need::Waiting, SiteAction::Failback, format!("once {cap} is back: {failback}"))
+            step(Need::Waiting, SiteAction::Failback, format!("once {cap} is back, run {failback}"))
         }
         None if is_abroad => step(
             Need::Optional,
             SiteAction::Failback,
-            format!("when a restart suits you, bring the VMs home: {failback}"),
+            format!("when a restart of the VMs is convenient, run {failback} to return them to their primary site"),
         ),
         None if peer.received > 0 => step(
             Need::Optional,
             SiteAction::Drill,
-            format!("`landfall site drill{with}` proves that its VMs boot here"),
+            format!("run `landfall site drill{with}` to test that the other site's VMs boot here"),
         ),
         None => None,
     }
@@ -177,12 +188,20 @@ pub fn next_with(state: &State, peer: &SitePeer) -> Option<SiteStep> {
 /// The most urgent step of the site.
 pub fn next(state: &State, peers: &[SitePeer], unprotected: &[UnprotectedVm]) -> Option<SiteStep> {
     let count = unprotected.iter().filter(|vm| !vm.is_exempt && vm.fault.is_none()).count();
-    let protect =
-        step(Need::Optional, SiteAction::Protect, format!("{} without a replica: `landfall site protect`", vms(count)));
+    let protect = step(
+        Need::Optional,
+        SiteAction::Protect,
+        format!("run `landfall site protect` to protect {} without a replica", vms(count)),
+    );
     let protect = protect.filter(|_| count > 0 && !peers.is_empty() && state.site.protection.is_none());
     let homeless = state.guests().find(|(_, home)| !state.peers.contains(home)).and_then(|(_, home)| {
-        let ways = "pair it again, or another site for `landfall site failback --to SITE`; or `landfall site adopt`";
-        step(Need::Waiting, SiteAction::Failback, format!("VMs of {home} run here, which is not paired: {ways}"))
+        let ways = "pair that site again, pair another site and run `landfall site failback --to SITE`, or run \
+             `landfall site adopt` to keep the VMs here";
+        step(
+            Need::Waiting,
+            SiteAction::Failback,
+            format!("VMs of {home} are running here, but that site is not paired; {ways}"),
+        )
     });
     peers.iter().filter_map(|peer| peer.next.clone()).chain(homeless).chain(protect).min_by_key(|step| step.action)
 }
@@ -209,20 +228,24 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
     for vm in site.unprotected.iter().filter(|vm| site.protection.is_some() && !vm.is_exempt) {
         let why = vm.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
         let first = vm.fault.as_ref().and_then(|fault| fault.remedy.as_deref());
-        let first = first.unwrap_or("a new VM gets a replica after ten minutes, or now with `landfall site protect`");
-        let remedy = format!("{first}; `landfall vm disable {}` exempts it", vm.uuid);
-        found.push(warning(codes::VM_UNPROTECTED, &vm.name, format!("it has no replica{why}"), remedy));
+        let first = first
+            .unwrap_or("a new VM gets a replica automatically after ten minutes, or run `landfall site protect` now");
+        let remedy = format!("{first}; if the VM needs no protection, run `landfall vm disable {}`", vm.uuid);
+        found.push(warning(codes::VM_UNPROTECTED, &vm.name, format!("the VM has no replica{why}"), remedy));
     }
     for (vm, at) in state.site.ended.iter() {
         let Some(Replica { vm: spec, primary, .. }) = state.replicas.get(vm) else { continue };
-        let message =
-            format!("{primary} has ended its replication at {}; the replica stays for its kept points", Utc(*at));
-        let remedy = format!("if that was intended, end it here too: `landfall vm disable {vm}`");
+        let message = format!(
+            "{primary} disabled the VM's replication at {}; the replica remains because of retention \
+                 (`keep_days`)",
+            Utc(*at)
+        );
+        let remedy = format!("if that was intended, run `landfall vm disable {vm}` at this site too");
         found.push(warning(codes::REPLICATION_ENDED, &spec.name, message, remedy));
     }
     for replica in state.replicas.values() {
         found.extend(cannot_readdress(state, replica).map(|(why, remedy)| {
-            let message = format!("it has failover addresses, but {why}: only cloud-init could set them");
+            let message = format!("the VM has failover addresses, but {why}, so only cloud-init could set them");
             warning(codes::ADDRESSES_OUT_OF_REACH, &replica.vm.name, message, remedy.to_owned())
         }));
         found.extend(passed_over(state, replica).into_iter().map(|message| {
@@ -244,34 +267,32 @@ fn failed_in(drill: &RunStatus, counts: impl Fn(VmId) -> bool) -> Vec<String> {
 fn of_peer(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
     let (cap, mut found) = (&peer.cap, Vec::new());
     if !peer.without_memory.is_empty() {
-        let message = format!("this site lacks the memory to start {}", named(&peer.without_memory));
+        let message = format!("this site does not have enough memory to start {}", named(&peer.without_memory));
         found.push(warning(
             codes::SITE_TOO_SMALL,
             cap,
             message,
-            "add memory or a host; `landfall site status` shows the figures",
+            "add memory or a host; run `landfall site status` to see how much is needed",
         ));
     }
     let (count, most) = (peer.sent.max(peer.received) as usize, run_limit(state, cap));
     if count > most {
-        let message = format!("{count} VMs replicate with that site, but one run can handle only {most}");
+        let message =
+            format!("{count} VMs replicate with that site, but a site failover or drill can handle only {most}");
         found.push(warning(codes::RUN_TOO_LARGE, cap, message, past_limit(most)));
     }
     let failed =
         peer.drill.as_ref().map(|drill| failed_in(drill, |vm| state.replicas.contains(&vm))).unwrap_or_default();
     if let Some(id) = peer.drill.as_ref().and_then(|drill| drill.id).filter(|_| !failed.is_empty()) {
-        let remedy =
-            format!("`landfall site report {id} > drill.html` shows why; fix that, then run `landfall site drill`");
-        found.push(warning(
-            codes::DRILL_FAILED,
-            cap,
-            format!("its last drill has failed for {}", named(&failed)),
-            remedy,
-        ));
+        let remedy = format!(
+            "run `landfall site report {id} > drill.html` to see the cause, fix it, then run `landfall site \
+                 drill`"
+        );
+        found.push(warning(codes::DRILL_FAILED, cap, format!("the last drill failed for {}", named(&failed)), remedy));
     }
     if let Some(time) = peer.drill_overdue_since {
-        let remedy = "run it now, which also shows any obstacle: `landfall site drill`";
-        found.push(warning(codes::DRILL_OVERDUE, cap, format!("the drill of {time} has not run"), remedy));
+        let remedy = "run `landfall site drill` to start it now, or to see what blocks it";
+        found.push(warning(codes::DRILL_OVERDUE, cap, format!("the drill scheduled for {time} did not run"), remedy));
     }
     let is_recent = |ended: Utc| now.0.saturating_sub(ended.0.0) < GIVEN_UP_MS;
     let lately = peer.run.as_ref().filter(|run| run.ended_at.is_some_and(is_recent));
@@ -294,38 +315,42 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
     let staying: Vec<String> = site.unprotected.iter().filter(|vm| !vm.is_exempt).map(|vm| vm.name.clone()).collect();
     if let Some((_, home)) = state.guests().next().filter(|_| !staying.is_empty()) {
         let message =
-            format!("its VMs run here; a failback would leave these VMs behind without a replica: {}", named(&staying));
-        let remedy =
-            "`landfall site failback --with VM` takes a VM along; `landfall vm disable VM` marks it as staying here";
+            format!("a failback to that site would leave these VMs behind without a replica: {}", named(&staying));
+        let remedy = "run `landfall site failback --with VM` to include a VM, or `landfall vm disable VM` to mark it as \
+             staying here";
         found.push(warning(codes::VM_STAYS_BEHIND, home, message, remedy));
     }
     for peer in site.peers.iter().filter(|peer| peer.received > 0) {
         let cap = &peer.cap;
         if state.resolved_settings().keep_days > 0 && (runs_commands || state.is_trusted(cap)) {
             let remedy = match runs_commands {
-                true => "keep its replicas on libvirt hosts, which never run a primary's commands".to_owned(),
-                false => format!("`landfall authorization add {cap} --untrusted`"),
+                true => {
+                    "store that site's replicas on libvirt hosts, which never run a primary site's commands".to_owned()
+                }
+                false => format!("run `landfall authorization add {cap} --untrusted`"),
             };
-            let message =
-                "by a planned failover, that site can run programs here, and so erase its kept points".to_owned();
+            let message = "if compromised, that site could use a planned failover to run programs here and erase its \
+                 retained recovery points"
+                .to_owned();
             found.push(warning(codes::KEPT_POINTS_EXPOSED, cap, message, remedy));
         }
         if state.resolved_settings().keep_days == 0 && state.rewind_span().is_none() {
             let message = format!(
-                "the VMs of {cap} have only their hourly points, so damage on a Friday night cannot be undone on Monday"
+                "the VMs of {cap} have only hourly recovery points, so damage on a Friday night cannot be undone \
+                 on Monday"
             );
-            let remedy = "keep daily points: `landfall settings set keep_days=14`";
+            let remedy = "run `landfall settings set keep_days=14` to retain daily recovery points";
             found.push(warning(codes::SHORT_HISTORY, cap, message, remedy));
         }
         let drilled = peer.drill.iter().flat_map(|drill| &drill.vms);
         let unproven: Vec<String> =
             drilled.filter(|vm| vm.result == RunResult::Unproven).map(|vm| vm.name.clone()).collect();
         if !unproven.is_empty() {
-            let remedy = "install QEMU's guest agent, or name a port: `landfall vm set VM --port PORT`";
+            let remedy = "install the QEMU guest agent, or set a port to probe with `landfall vm set VM --port PORT`";
             found.push(warning(
                 codes::VM_UNPROVEN,
                 cap,
-                format!("these VMs have never been seen to boot: {}", named(&unproven)),
+                format!("the last drill could not confirm that these VMs boot: {}", named(&unproven)),
                 remedy,
             ));
         }

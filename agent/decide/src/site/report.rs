@@ -102,12 +102,12 @@ impl Report<'_> {
 
     fn verdict(&self) -> String {
         let (class, said) = match (self.run.state, self.named(RunResult::Failed), self.named(RunResult::Unproven)) {
-            (RunState::Succeeded, _, None) => ("good", "Passed: every VM that was started has booted.".to_owned()),
+            (RunState::Succeeded, _, None) => ("good", "Passed: every VM that was started booted.".to_owned()),
             (RunState::Failed, None, Some(unproven)) if self.proves_nothing() => {
-                ("bad", format!("No VM has booted, so these are unproven: {unproven}."))
+                ("bad", format!("No VM was confirmed to boot. Unproven: {unproven}."))
             }
             (RunState::Succeeded, _, Some(unproven)) => {
-                ("", format!("No VM has failed, but these are unproven: {unproven}."))
+                ("", format!("No VM failed, but these are unproven: {unproven}."))
             }
             (RunState::Failed, Some(failed), _) if self.run.fault.is_none() => ("bad", format!("Failed: {failed}.")),
             _ => ("bad", self.run.summary.clone()),
@@ -119,17 +119,19 @@ impl Report<'_> {
         let RunStatus { from, to, .. } = self.run;
         let scenario = match self.run.goal {
             Goal::Drill => {
-                format!("{from} is assumed lost. Copies of its VMs start at {to}, on a network of their own.")
+                format!("{from} is assumed lost. Copies of its VMs start at {to}, on an isolated network.")
             }
             Goal::Failover => format!("{from} was lost. Its VMs started at {to} from their replicas."),
-            Goal::Restore if from == to => format!("A VM at {to} was to start again from an older point of that site."),
-            Goal::Restore => format!("A VM at {to} was to get an older state from its replica at {from}."),
-            _ => format!("The VMs moved from {from} to {to} without loss."),
+            Goal::Restore if from == to => {
+                format!("Restart of a VM at {to} from an older recovery point stored at that site.")
+            }
+            Goal::Restore => format!("Restore of a VM at {to} to an older state from its replica at {from}."),
+            _ => format!("The VMs moved from {from} to {to} without data loss."),
         };
         let against = |took: u64| match self.target_seconds {
             target if self.run.state != RunState::Succeeded => {
-                let missed = target.map(|target| format!("; the target of {} for all is missed", exact(target)));
-                format!("{}, for the VMs that have not failed{}", exact(took), missed.unwrap_or_default())
+                let missed = target.map(|target| format!("; the target of {} for all VMs was missed", exact(target)));
+                format!("{}, for the VMs that did not fail{}", exact(took), missed.unwrap_or_default())
             }
             Some(target) => format!(
                 "{}, {} the target of {}",
@@ -151,7 +153,7 @@ impl Report<'_> {
 
     fn of_vm(&self, vm: &RunVmStatus) -> String {
         let read_back = match vm.verify_seconds {
-            Some(took) => format!("read back and whole, in {}", exact(took)),
+            Some(took) => format!("read back and verified in {}", exact(took)),
             None => "not read back by this run".to_owned(),
         };
         let age = vm.loss_seconds.map(|age| format!(", {} old", exact(age))).unwrap_or_default();
@@ -189,18 +191,17 @@ impl Report<'_> {
 
     fn untested(&self) -> Vec<String> {
         let of_drill = [
-            "The real networks: routers, firewalls, names and the users' way to the VMs.",
-            "Devices of the hosts, and disks that are excluded from replication.",
-            "The way back to the VMs' own site.",
+            "The production networks: routers, firewalls, DNS and user access to the VMs.",
+            "Host devices, and disks that are excluded from replication.",
+            "Failback to the VMs' primary site.",
         ];
         let applications = match self.steps.is_empty() {
             true => "Whether the applications work: only a port or the guest agent was checked.",
-            false => "Whether the applications work, beyond what the steps check.",
+            false => "Whether the applications work, beyond what the hook scripts check.",
         };
         let mut untested = vec![applications.to_owned()];
         untested.extend(of_drill.iter().filter(|_| self.run.goal == Goal::Drill).map(ToString::to_string));
-        untested
-            .extend(self.named(RunResult::Unproven).map(|names| format!("Whether these VMs have booted: {names}.")));
+        untested.extend(self.named(RunResult::Unproven).map(|names| format!("Whether these VMs booted: {names}.")));
         untested
     }
 }

@@ -88,9 +88,12 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
         fault: run.fault.clone().map(Into::into),
     };
     if status.state == RunState::Failed && !run.has_failed() {
-        let nothing = Refusal::new(Class::Failed, codes::NOTHING_PROVEN, "no VM was seen to boot");
-        status.fault =
-            Some(nothing.remedy("install QEMU's guest agent, or name a port: `landfall vm set VM --port PORT`").into());
+        let nothing = Refusal::new(Class::Failed, codes::NOTHING_PROVEN, "no VM was confirmed to boot");
+        status.fault = Some(
+            nothing
+                .remedy("install the QEMU guest agent, or set a port to probe with `landfall vm set VM --port PORT`")
+                .into(),
+        );
     }
     status.summary = match run.vms.first().filter(|_| run.goal.is_restore()) {
         Some(row) => summary_of_restore(run, row, status.state, state.primaries.get(&row.vm), &choices_of(state, run)),
@@ -137,18 +140,18 @@ fn words(run: &SiteRun, progress: &Progress, ready: Option<u64>) -> String {
         (RunResult::Booted | RunResult::Unproven, _) => "started, unproven".to_owned(),
         (RunResult::Pending, _) => match progress.step {
             RunStep::Waiting if progress.percent.is_some() => {
-                format!("it runs on; the differences are fetched{percent}")
+                format!("still running; fetching changes{percent}")
             }
-            RunStep::Stopped if run.goal == Goal::Restore => format!("off; the differences are fetched{percent}"),
-            RunStep::Released if run.goal == Goal::Restore => format!("its images are written{percent}"),
+            RunStep::Stopped if run.goal == Goal::Restore => format!("off; fetching changes{percent}"),
+            RunStep::Released if run.goal == Goal::Restore => format!("writing disk images{percent}"),
             RunStep::Protecting => format!("being protected{percent}"),
             RunStep::Writing | RunStep::Prepared if progress.percent.is_some() => {
-                format!("its images are written{percent}")
+                format!("writing disk images{percent}")
             }
             RunStep::Writing => "being prepared".to_owned(),
             RunStep::Prepared => "ready to move".to_owned(),
             RunStep::Stopping => "shutting down".to_owned(),
-            RunStep::Stopped => "off, and its last changes are sent".to_owned(),
+            RunStep::Stopped => "off; final changes sent".to_owned(),
             RunStep::Released => "handed over".to_owned(),
             RunStep::Starting => "starting".to_owned(),
             RunStep::Booting => "booting".to_owned(),
@@ -156,7 +159,7 @@ fn words(run: &SiteRun, progress: &Progress, ready: Option<u64>) -> String {
         },
     };
     match progress.step {
-        RunStep::Finishing if run.goal == Goal::Drill => format!("{found}; being read back"),
+        RunStep::Finishing if run.goal == Goal::Drill => format!("{found}; being verified"),
         RunStep::Finishing => format!("{found}; being protected again"),
         _ => found,
     }
@@ -210,29 +213,30 @@ fn summary_of_restore(
     match state {
         RunState::Planned if is_rewind => {
             format!(
-                "{name} would be switched off, and start again from {point}. What it has written stays here as a branch."
+                "{name} would be powered off and restarted from {point}. Its current disks would be kept at this \
+                 site as a branch."
             )
         }
         RunState::Succeeded if is_rewind && primary.is_none() => {
             format!("{name} is restored to {point}. It is still failed over.")
         }
         RunState::Failed if is_rewind && progress.note.is_some() => {
-            format!("The restore of {name} to {point} has stopped the VM, and then failed.")
+            format!("The restore of {name} to {point} failed after stopping the VM.")
         }
-        RunState::Planned => format!("{name} would go back to {point}."),
+        RunState::Planned => format!("{name} would be restored to {point}."),
         RunState::Running => format!("{name} is being restored to {point}."),
         RunState::Succeeded if primary.is_some_and(|primary| primary.paused.is_some()) => {
-            format!("{name} is restored to {point}. Its replication is paused until `landfall vm resume`.")
+            format!("{name} is restored to {point}. Its replication is paused until you run `landfall vm resume`.")
         }
         RunState::Succeeded => format!("{name} is restored to {point}, and protected by {peer}."),
         // The note names the point that undoes it, from just before the first write.
         _ if progress.note.is_some() => {
-            format!("The restore of {name} to {point} has written to its images, and then failed.")
+            format!("The restore of {name} to {point} failed after writing to its images.")
         }
         _ if choices.discard_damaged => {
-            format!("{name} is not restored, and its damaged images may be deleted already. Repeat the restore.")
+            format!("{name} is not restored, and its damaged images may already have been deleted. Repeat the restore.")
         }
-        _ => format!("{name} is not restored: its images are as they were."),
+        _ => format!("{name} is not restored, and its images are unchanged."),
     }
 }
 
@@ -250,28 +254,30 @@ fn summary(run: &SiteRun, status: &RunStatus) -> String {
     let said = match (status.state, run.goal, run.fault.as_ref().filter(|_| of_step.is_none())) {
         (RunState::Planned, ..) if stays => format!("{all} would be protected by {} again.", status.from),
         (RunState::Planned, ..) => format!("{all} would start at {to}."),
-        (RunState::Running, ..) if run.cancelled => format!("The {what} is being taken back."),
+        (RunState::Running, ..) if run.cancelled => format!("The {what} is being cancelled."),
         (RunState::Running, ..) => format!("The {what} of {all} is under way."),
-        (RunState::Cancelled, ..) => format!("The {what} is cancelled."),
-        (_, _, Some(fault)) => format!("The {what} was given up: {}.", fault.message),
+        (RunState::Cancelled, ..) => format!("The {what} was cancelled."),
+        (_, _, Some(fault)) => format!("The {what} was aborted: {}.", fault.message),
         (_, Goal::Drill, _) => {
-            let kept = if run.ended_at.is_none() { " The VMs run until `landfall site cancel`." } else { "" };
+            let kept =
+                if run.ended_at.is_none() { " The VMs keep running until you run `landfall site cancel`." } else { "" };
             format!("{booted} of {all} booted, {unproven} unproven, {failed} failed.{kept} Report: {report}")
         }
         (_, Goal::Failover, _)
             if run.vms.iter().any(|row| row.progress.failover == Some(departure_in(run, row.vm))) =>
         {
             format!(
-                "{good} of {all} came up here. Once {} is back, `landfall status` shows how to keep this version.",
+                "{good} of {all} came up here. Once {} is back, run `landfall status` to see how to keep this \
+                 site's version.",
                 run.peer
             )
         }
         (_, Goal::Failover, _) => {
-            format!("{good} of {all} came up here. Once {} is back: `landfall site failback`", run.peer)
+            format!("{good} of {all} came up here. Once {} is back, run `landfall site failback`.", run.peer)
         }
         _ if stays => format!("{good} of {all} at {to} are protected by {} again.", status.from),
-        _ if failed > 0 => format!("{good} of {all} moved to {to} without a fault."),
+        _ if failed > 0 => format!("{good} of {all} moved to {to} without errors."),
         _ => format!("{all} moved to {to}, protected by {}.", status.from),
     };
-    of_step.map(|fault| format!("A step has failed ({}). ", fault.message)).unwrap_or_default() + &said
+    of_step.map(|fault| format!("A hook script failed ({}). ", fault.message)).unwrap_or_default() + &said
 }

@@ -75,18 +75,20 @@ pub fn findings(state: &State, nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Findi
         let differing = &content(steps) ^ &content(its);
         let names: BTreeSet<String> = differing.iter().map(|(name, _)| quoted(name)).collect();
         if !names.is_empty() {
-            let message = format!("its steps differ from those of {model}: {}", Vec::from_iter(names).join(", "));
-            let remedy = "give each host the same folder of steps: a run uses the steps of the host that owns the CAP";
+            let message =
+                format!("the host's hook scripts differ from those on {model}: {}", Vec::from_iter(names).join(", "));
+            let remedy = "install the same hook scripts (`steps.d`) on every host, because whichever host leads the site \
+                 runs its own";
             found.push(warning(codes::STEPS_DIFFER, node, message, remedy.to_owned()));
         }
     }
     if state.level < feature::HISTORY && !its.is_empty() {
-        let message = "its steps do not run while a host of this site has an older version".to_owned();
+        let message = "hook scripts do not run while any host of this site has an older version of Landfall".to_owned();
         found.push(warning(
             codes::STEP_UNUSABLE,
             model,
             message,
-            "upgrade the hosts that `landfall node list` shows".to_owned(),
+            "run `landfall node list` to find the older hosts, and upgrade them".to_owned(),
         ));
     }
     found

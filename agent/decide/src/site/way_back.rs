@@ -40,10 +40,10 @@ impl Arrival {
     pub fn refuse_later(&self, vm: VmId, time: UnixMillis) -> Result<(), Refusal> {
         let Some(from) = self.from.filter(|_| time >= self.at) else { return Ok(()) };
         let message = format!(
-            "it has been failed over since {}, and no recovery point covers the time that you gave",
+            "the VM has been failed over since {}, and no recovery point covers the requested time",
             Utc(self.at)
         );
-        let remedy = format!("`landfall vm restore {vm} --point {from}` goes back to the start of its failover");
+        let remedy = format!("run `landfall vm restore {vm} --point {from}` to go back to the start of the failover");
         Err(Refusal::new(Class::Refused, codes::NO_POINT, message).field("before").remedy(remedy))
     }
 }
@@ -66,15 +66,16 @@ pub fn under_way(
     if state.restore_that_gives_way(vm).is_some() {
         return Ok(None);
     }
-    let message = format!("{} is being restored to point {its_point}, as run {number}", row.name);
+    let message = format!("{} is already being restored to point {its_point} (run {number})", row.name);
     let remedy = format!(
-        "`landfall vm restore {vm} --point {its_point}` shows its progress; repeat this command once it has ended"
+        "run `landfall vm restore {vm} --point {its_point}` to follow that restore, and repeat this command once \
+         it has ended"
     );
     Err(Refusal::new(Class::Refused, codes::OTHER_OPTIONS, message).remedy(remedy))
 }
 
 /// The refusal for a point that is not the one of the plan (R16).
 pub fn other_content(number: u64) -> Refusal {
-    let message = format!("point {number} has a different content from the point that was chosen");
+    let message = format!("recovery point {number} no longer has the content that it had when it was selected");
     Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point")
 }

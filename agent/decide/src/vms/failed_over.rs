@@ -37,7 +37,7 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
         match detail.code.as_str() {
             codes::REPLICA_FAULT => reasons.critical(codes::REPLICA_FAULT, detail.message, status.clone()),
             codes::HOLDER_SILENT => {
-                reasons.critical(codes::HOLDER_SILENT, "the host that runs it does not answer", status.clone());
+                reasons.critical(codes::HOLDER_SILENT, "the host that runs the VM does not answer", status.clone());
                 reasons.mended_by(Some(without_host(state, vm.id)));
                 is_silent = true;
             }
@@ -46,11 +46,11 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
         }
     }
     if promotion.state.is_over() {
-        reasons.warning(codes::FAILED_OVER, "its failover to this site is being taken back", status);
+        reasons.warning(codes::FAILED_OVER, "the VM's failover to this site is being cancelled", status);
     } else {
         if let Some(at) = takeover_at_home(state, vm.id) {
             let message = format!(
-                "{} started its own version of the VM at {}, and you must choose which one to keep",
+                "{} started its own version of the VM at {} (split brain), and you must choose which one to keep",
                 replica.primary,
                 Utc(at)
             );
@@ -59,7 +59,7 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
         add_faults_of_run(&mut reasons, state, vm.id, reports);
         let host = host.filter(|_| !is_silent);
         let cost = host.and_then(|host| usual_cost(state, replica, host, reports)).unwrap_or_default();
-        let message = format!("it is failed over to this site, and its replication is not reversed yet{cost}");
+        let message = format!("the VM is failed over to this site, and its replication is not reversed yet{cost}");
         reasons.warning(codes::FAILED_OVER, message, status);
         host.into_iter().for_each(|host| add_exposure(&mut reasons, state, replica, host, reports));
     }
@@ -71,14 +71,19 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
 
 fn add_faults_of_run(reasons: &mut Reasons, state: &State, vm: VmId, reports: &Reports) {
     if reports.runs_damaged {
-        let message = "the point that it runs from is damaged, and the guest may have read the damaged data";
+        let message =
+            "the recovery point that the VM runs from is damaged, and the guest may have read the damaged data";
         reasons.critical(codes::POINT_DAMAGED, message, format!("landfall point list {vm}"));
-        let remedy = "check the guest's file systems; `landfall event tail` names the damaged bytes, and `landfall \
-                      point export` writes the disks of an older point";
+        let remedy = "check the guest's file systems; run `landfall event tail` to see which bytes are damaged, and \
+             `landfall point export` to get the disks of an older recovery point";
         reasons.mended_by(Some(remedy.to_owned()));
     }
     if let Some(restart) = restarting(state, vm) {
-        reasons.warning(codes::RESTARTING, "it is moving to another host", format!("landfall failover status {vm}"));
+        reasons.warning(
+            codes::RESTARTING,
+            "the VM is moving to another host",
+            format!("landfall failover status {vm}"),
+        );
         reasons.mended_by(Some(restart));
     }
     let is_down = |run: &&RunFigures| match Step::of(&run.step) {
@@ -87,15 +92,15 @@ fn add_faults_of_run(reasons: &mut Reasons, state: &State, vm: VmId, reports: &R
     };
     if let Some(run) = reports.run.as_ref().filter(is_down).filter(|_| !is_barred_by_takeover(state, vm)) {
         let why = run.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
-        let message = format!("it is failed over to this site and does not run{why}");
+        let message = format!("the VM is failed over to this site but is not running{why}");
         reasons.critical(codes::FAILED_OVER_STOPPED, message, format!("landfall failover status {vm}"));
-        let start = || Some(format!("`{}` starts it; {CHECK_LOG}", reasons.vm("start")));
+        let start = || Some(format!("run `{}` to start the VM; {CHECK_LOG}", reasons.vm("start")));
         reasons.mended_by(run.fault.as_ref().map_or_else(start, |fault| fault.remedy.clone()));
     }
 }
 
 fn cost_of_all(host: &NodeName) -> String {
-    format!("the loss of {host} would cost all that it has written since its failover")
+    format!("losing {host} would lose all writes since the failover")
 }
 
 fn paused_since(state: &State, replica: &Replica) -> Option<UnixMillis> {
@@ -116,37 +121,45 @@ fn wants_second_copy(state: &State) -> bool {
 fn usual_cost(state: &State, replica: &Replica, host: &NodeName, reports: &Reports) -> Option<String> {
     let all = cost_of_all(host);
     if !state.knows_own_points() {
-        return Some(format!("; it gets no recovery points while a host of this site runs an older version, so {all}"));
+        return Some(format!(
+            "; no recovery points are created while a host of this site runs an older version, so {all}"
+        ));
     }
     if !state.has_forked(replica.vm.id) {
-        return Some(format!("; its recovery points begin when it has started, so {all}"));
+        return Some(format!("; no recovery points are created until the VM has started, so {all}"));
     }
     if is_late(replica, reports.without_point?) || paused_since(state, replica).is_some() {
         return None;
     }
     if replica.in_sync.len() > 1 {
         let interval = span(u32::from(replica.frequency).into());
-        return Some(format!("; the loss of {host} would cost about {interval} of its writes"));
+        return Some(format!("; losing {host} would lose about {interval} of writes"));
     }
-    (!wants_second_copy(state)).then(|| format!("; it has no second copy, so {all}"))
+    (!wants_second_copy(state)).then(|| format!("; no other host has a copy, so {all}"))
 }
 
 /// Says why the loss of `host` would cost more than it need to, if so.
 fn add_exposure(reasons: &mut Reasons, state: &State, replica: &Replica, host: &NodeName, reports: &Reports) {
     let Some(age) = reports.without_point.filter(|_| state.has_forked(replica.vm.id)) else { return };
     if let Some(since) = paused_since(state, replica) {
-        let message = format!("it is paused since {}: the loss of {host} would cost its writes since then", Utc(since));
+        let message = format!(
+            "the VM's replication has been paused since {}, so losing {host} would lose all writes since then",
+            Utc(since)
+        );
         reasons.warning(codes::POINTS_STOPPED, message, reasons.vm("show"));
-        reasons.mended_by(Some(format!("resume it: `{}`", reasons.vm("resume"))));
+        reasons.mended_by(Some(format!("run `{}` to resume replication", reasons.vm("resume"))));
     } else if is_late(replica, age) {
         let lost = span(reports.lost.map_or(age, |(lost, _)| lost));
-        let message =
-            format!("it has had no recovery point for {lost}: the loss of {host} would cost the writes of that time");
+        let message = format!(
+            "the VM has had no new recovery point for {lost}, so losing {host} would lose the writes of that \
+                 period"
+        );
         reasons.warning(codes::POINTS_STOPPED, message, reasons.vm("show"));
     }
     if replica.in_sync.len() == 1 && wants_second_copy(state) {
-        let doing = if replica.joiner.is_some() { "another host is copying it" } else { "no other host copies it yet" };
-        let message = format!("only {host} has its data, and {doing}: {}", cost_of_all(host));
+        let doing =
+            if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
+        let message = format!("only {host} has the VM's data ({doing}), so {}", cost_of_all(host));
         reasons.warning(codes::SINGLE_COPY, message, "landfall node list");
     }
 }

@@ -29,7 +29,9 @@ fn newest(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMil
     if let Some(age) = rules::late(point.taken_at, interval, now) {
         let command = reasons.vm("show");
         reasons.warning(codes::POINT_LATE, format!("the newest recovery point is {} s old", age.as_secs()), command);
-        reasons.mended_by(Some("`landfall doctor` at the VM's own site finds the cause of the delay".to_owned()));
+        reasons.mended_by(Some(
+            "run `landfall doctor` at the VM's primary site to find the cause of the delay".to_owned(),
+        ));
     }
 }
 
@@ -39,12 +41,15 @@ fn window(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
         let command = reasons.vm("reset-statistics");
         reasons.warning(
             codes::CYCLES_MISSED,
-            format!("{missed} of {due} cycles were missed in this monitoring interval"),
+            format!("{missed} of {due} replication cycles were missed in this monitoring interval"),
             command,
         );
     }
     if let Some(average) = rules::slow(&sender.statistics, interval) {
-        let message = format!("a change set takes {} s on average in this monitoring interval", average.as_secs());
+        let message = format!(
+            "replication is slow: a change set takes {} s on average in this monitoring interval",
+            average.as_secs()
+        );
         reasons.warning(codes::LATENCY_HIGH, message, "landfall settings show");
     }
     if let Some(ahead) = sender.clock_skew_ms.and_then(rules::skewed) {
@@ -54,9 +59,9 @@ fn window(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
         let command = reasons.vm("show");
         let seconds = still.as_millis() / 100;
         let message =
-            format!("the VM stood still for {}.{} s while its last changes were captured", seconds / 10, seconds % 10);
+            format!("the VM was paused for {}.{} s while its latest changes were captured", seconds / 10, seconds % 10);
         reasons.warning(codes::STOOD_STILL, message, command);
-        let remedy = "put its images on a file system with reflinks (XFS, btrfs): they are then cloned in a moment";
+        let remedy = "to shorten the pause, put its images on a file system with reflinks (XFS, btrfs)";
         reasons.mended_by((sender.freeze.as_deref() == Some("stopped")).then(|| remedy.to_owned()));
     }
 }
@@ -66,16 +71,16 @@ fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
     if let Some(fault) = sender.reading.0.left_out.as_ref().filter(|_| sender.fault.is_none()) {
         let message = format!("a new disk is not in the recovery points: {}", fault.message);
         reasons.warning(codes::DISK_LEFT_OUT, message, reasons.vm("show"));
-        let first = format!("; a new `vm enable` needs `{}` first", reasons.vm("disable"));
+        let first = format!("; before you repeat `vm enable`, run `{}`", reasons.vm("disable"));
         reasons.mended_by(Some(
             fault.remedy.clone().unwrap_or_else(|| "repair the disk, or exclude it".to_owned()) + &first,
         ));
     }
     if let Some(why) = &sender.reading.0.application_overdue {
-        let message = format!("the last two application-consistent points are missing: {why}");
+        let message = format!("the last two application-consistent recovery points were not created: {why}");
         reasons.warning(codes::NO_APPLICATION_POINT, message, reasons.vm("show"));
-        let remedy = "run qemu-guest-agent in the guest, with a channel org.qemu.guest_agent.0; `virsh domtime VM` tests the \
-             agent";
+        let remedy = "run qemu-guest-agent in the guest with the channel org.qemu.guest_agent.0, and test the agent with \
+             `virsh domtime VM`";
         reasons.mended_by(Some(remedy.to_owned()));
     }
 }
@@ -93,7 +98,7 @@ fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Opti
         }
         Some(Code::PausedAtReplica) => {
             // The command that resumes it runs at the other cluster, so it is not offered for pasting here.
-            let remedy = format!("to continue, run `{}` there", reasons.vm("resume"));
+            let remedy = format!("to continue, run `{}` at the replica's site", reasons.vm("resume"));
             reasons.critical(&fault.code, format!("{}; {remedy}", fault.message), reasons.vm("show"));
             reasons.mended_by(Some(remedy));
             ReplicationState::Suspended
@@ -130,8 +135,8 @@ fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Opti
 /// The remedy for a sender that cannot reach a data port.
 fn way_to(receiver: &str) -> String {
     format!(
-        "start {receiver} if it is down; otherwise allow UDP to this address, its data port, through the firewalls \
-         of both sites; `landfall doctor` tests every connection between the hosts"
+        "start {receiver} if it is down; otherwise allow UDP to this address (the data port) through the \
+         firewalls of both sites; run `landfall doctor` to test every connection"
     )
 }
 
@@ -157,9 +162,8 @@ pub fn failed_return(run: Option<&RunFigures>) -> Option<Refusal> {
         .fault
         .as_ref()
         .filter(|fault| fault.code != codes::STILL_RUNNING)?;
-    let message =
-        format!("the VM has no replica, because the site that it has left cannot make one: {}", fault.message);
-    let remedy = fault.remedy.as_deref().unwrap_or("remove the cause there; the step is repeated automatically");
+    let message = format!("the VM has no replica, because its previous site cannot make one: {}", fault.message);
+    let remedy = fault.remedy.as_deref().unwrap_or("fix the cause at that site; Landfall retries automatically");
     // Of this class, so that the sender keeps trying.
     Some(Refusal::new(Class::Unreachable, codes::REVERSAL_FAILING, message).remedy(remedy))
 }
@@ -183,21 +187,21 @@ pub fn of_primary<N: Display>(
         let on: BTreeSet<MemberId> = primary.sender.iter().chain(&primary.rivals).copied().collect();
         let on: Vec<String> = on.into_iter().map(|member| name(member).to_string()).collect();
         let on = on.join(" and ");
-        let message = format!("the VM is on more than one host, {on}: nothing is sent until only one of them has it");
+        let message = format!("the VM is on more than one host ({on}), so replication is suspended");
         reasons.critical(codes::ON_SEVERAL_NODES, message, command);
         reasons.mended_by(Some("remove the VM from all but one of these hosts".to_owned()));
         return reasons.verdict(ReplicationState::Error);
     }
     if primary.sender.is_none() {
-        reasons.critical(codes::NO_SENDER, "no host of this site has the VM", "landfall node list");
+        reasons.critical(codes::NO_SENDER, "the VM was not found on any host of this site", "landfall node list");
         return reasons.verdict(ReplicationState::Error);
     }
     if primary.paused.is_some() {
         let command = reasons.vm("resume");
-        reasons.warning(codes::PAUSED, "it is paused at the primary: nothing is sent", command);
+        reasons.warning(codes::PAUSED, "replication is paused at the primary site, so no changes are sent", command);
     }
     let Some(sender) = sender else {
-        reasons.critical(codes::SENDER_SILENT, "the host that sends it does not answer", "landfall node list");
+        reasons.critical(codes::SENDER_SILENT, "the VM's host does not answer", "landfall node list");
         return reasons.verdict(ReplicationState::Error);
     };
     let interval = sender
@@ -209,7 +213,7 @@ pub fn of_primary<N: Display>(
         None => reasons.incomplete(starts_at),
     }
     if sender.unconfirmed.is_some() {
-        let message = "the newest recovery point is not confirmed: the host that received it has no quorum";
+        let message = "the newest recovery point is not confirmed, because the replica host has no quorum";
         reasons.warning(codes::POINT_UNCONFIRMED, message, "landfall cluster status");
     }
     window(&mut reasons, sender, interval);
@@ -237,8 +241,8 @@ fn copies(reasons: &mut Reasons, replica: &Replica, possible: usize) {
     if !replica.acknowledged || replica.seeding.is_some() || present >= possible {
         return;
     }
-    let doing = if replica.joiner.is_some() { "another host is copying it" } else { "no other host copies it yet" };
-    let message = format!("{present} of {possible} copies are complete: {doing}");
+    let doing = if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
+    let message = format!("only {present} of {possible} copies of the replica are complete; {doing}");
     reasons.warning(codes::COPIES_MISSING, message, "landfall node list");
 }
 
@@ -279,12 +283,12 @@ pub fn of_replica(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) 
     }
     if replica.paused.is_some() {
         let command = reasons.vm("resume");
-        let message = "it is paused at the replica: no data is accepted from its primary";
+        let message = "replication is paused at the replica's site, so no changes are accepted";
         reasons.critical(Code::PausedAtReplica.word(), message, command);
     }
     match holder {
         None => {
-            let message = "the host that receives it does not answer";
+            let message = "the VM's replica host does not answer";
             reasons.critical(codes::HOLDER_SILENT, message, "landfall node list");
         }
         Some(holder) => {
@@ -292,7 +296,7 @@ pub fn of_replica(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) 
                 reasons.critical(codes::REPLICA_FAULT, fault.clone(), "landfall event tail --no-follow");
             }
             if let Some(damage) = &holder.damage {
-                let there = format!("to compare both sides, run `{}` at {}", reasons.vm("resync"), replica.primary);
+                let there = format!("to resync the replica, run `{}` at {}", reasons.vm("resync"), replica.primary);
                 reasons.critical(
                     codes::POINT_DAMAGED,
                     format!("{damage}; {there}"),
@@ -304,7 +308,7 @@ pub fn of_replica(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) 
                 Some(point) => {
                     newest(&mut reasons, point, Duration::from_secs(u32::from(replica.frequency).into()), now);
                     if let Some(ahead) = rules::taken_ahead(point.taken_at, now) {
-                        reasons.skewed("the sender's", ahead);
+                        reasons.skewed("the sending host's", ahead);
                     }
                 }
                 None => reasons.incomplete(None),
@@ -314,8 +318,8 @@ pub fn of_replica(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) 
     add_copy_faults(&mut reasons, replica.vm.id, &reports.copies);
     copies(&mut reasons, replica, reports.possible);
     let state = if replica.seeding.is_some() {
-        let message =
-            "no host with the acknowledged recovery points answers: the primary sends a new copy to another host";
+        let message = "all hosts that have the VM's recovery points are unreachable, so the primary site is sending a new \
+             copy to another host";
         reasons.warning(codes::SEEDING, message, "landfall node list");
         ReplicationState::Seeding
     } else if replica.handover.is_some() {

@@ -79,7 +79,7 @@ impl WayBack {
 /// What comes next; `None` if nothing can be done now.
 pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<NextStep> {
     let Some(peer) = vm.peer() else {
-        let sentence = "`landfall vm enable VM --to SITE` gives it a replica at another site".to_owned();
+        let sentence = "run `landfall vm enable VM --to SITE` to create a replica at another site".to_owned();
         return Some(optional(Action::Enable, sentence));
     };
     let advice = Advice { state, vm, seen, peer };
@@ -92,12 +92,14 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<Ne
         Phase::FailedOver { branch, state } => {
             advice.of_run(state).unwrap_or_else(|| advice.failed_over(branch, state))
         }
-        Phase::Returning if state.rewinds_to(vm.id).is_some() => {
-            waiting("its disks are saved as a recovery point; then it starts from the older point".to_owned())
-        }
+        Phase::Returning if state.rewinds_to(vm.id).is_some() => waiting(
+            "the VM's disks are being saved as a recovery point; the VM then starts from the older point".to_owned(),
+        ),
         // A failover from an older point was cancelled, and the other site has only a replica.
         Phase::Receiving if state.rewound_under(vm.id).is_some() => advice.bring_up(Side::Here),
-        Phase::Returning => waiting(format!("its old disks here become a replica; then {peer} sends what differs")),
+        Phase::Returning => waiting(format!(
+            "the VM's old disks at this site are being turned into a replica; {peer} then sends the changes"
+        )),
         Phase::Sending => advice.sending()?,
         Phase::Receiving => advice.receiving()?,
         Phase::Detached | Phase::Unprotected => return None,
@@ -126,14 +128,17 @@ pub fn command(state: &State, vm: &VmRecord<'_>, action: Action) -> String {
 
 /// What brings the failed-over `vm` up while its host does not answer.
 pub fn without_host(state: &State, vm: VmId) -> String {
-    format!("start {} again; if it is off and stays off, {}", host_of(state, vm), from_newest_data(state, vm))
+    format!("start {} again; if that host is off and stays off, {}", host_of(state, vm), from_newest_data(state, vm))
 }
 
 /// The same while its host lacks its images.
 pub fn without_images(state: &State, vm: VmId) -> String {
     let host = host_of(state, vm);
-    let first = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("switch {host} off; then ") };
-    format!("if the storage of {host} is not mounted, mount it; if it is lost, {first}{}", from_newest_data(state, vm))
+    let first = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("power off {host}, then ") };
+    format!(
+        "if the storage of {host} is not mounted, mount it; if the storage is lost, {first}{}",
+        from_newest_data(state, vm)
+    )
 }
 
 /// The command that goes on with the newest data of the failed-over `vm` that outlasts its run.
@@ -144,27 +149,27 @@ fn from_newest_data(state: &State, vm: VmId) -> String {
     }
     let second = state.replicas.get(&vm).and_then(|one| one.in_sync.iter().find(|copy| **copy != one.holder));
     let source = match second.and_then(|second| state.members.get(second)) {
-        Some(second) => format!("its newest point on {}", second.node),
-        None => "the newest point that a host still has".to_owned(),
+        Some(second) => format!("its newest recovery point on {}", second.node),
+        None => "the newest recovery point on any remaining host".to_owned(),
     };
-    format!("`landfall site failover --lost-host {host}` starts it from {source}")
+    format!("run `landfall site failover --lost-host {host}` to start the VM from {source}")
 }
 
 /// The last resort for a failed-over `vm` whose run is lost.
 pub fn without_copy(vm: VmId) -> String {
-    format!("`landfall failover cancel {vm} --force` gives up what the VM wrote there")
+    format!("run `landfall failover cancel {vm} --force`, which abandons the VM's writes since the failover")
 }
 
 /// Where the failed-over `vm` is moving, and what calls that off.
 pub fn restarting(state: &State, vm: VmId) -> Option<String> {
     let to = &state.members.get(&state.planned_restart(vm)?.to)?.node;
     let back = format!("landfall vm move {} --to {} --restart", word(state, &state.vm(vm)), host_of(state, vm));
-    Some(format!("it shuts down, and then starts on {to}; `{back}` calls that off"))
+    Some(format!("the VM will shut down and start on {to}; to cancel the move, run `{back}`"))
 }
 
 fn host_of(state: &State, vm: VmId) -> &str {
     let member = state.vm(vm).promotion.and_then(|promotion| state.members.get(&promotion.holder));
-    member.map_or("its host", |member| member.node.as_str())
+    member.map_or("the VM's host", |member| member.node.as_str())
 }
 
 /// The VM in a command: its name if that is one plain word of a shell and no other VM's.
@@ -226,7 +231,10 @@ impl Advice<'_> {
             Some(_) => {
                 let own = self.site(if site == Side::Here { Side::There } else { Side::Here });
                 let disable = format!("`landfall vm disable {}`", word(self.state, self.vm));
-                format!("if it was deleted on purpose, run {disable} at {own}; if not, bring it up at {at}: {command}")
+                format!(
+                    "if the VM was deleted on purpose, run {disable} at {own}; if not, bring it up at {at}: \
+                     {command}"
+                )
             }
             None => format!("if the VM is down, bring it up on any host of {at}: {command}"),
         };
@@ -245,14 +253,15 @@ impl Advice<'_> {
             self.state.left_behind_on(self.vm.id).filter(|_| self.state.first_own_point(self.vm.id).is_some())
         {
             let sentence = format!(
-                "if {host} is off and stays off, `landfall site failover --lost-host {host}` starts it from its newest point"
+                "if {host} is off and stays off, run `landfall site failover --lost-host {host}` to start the VM \
+                 from its newest recovery point"
             );
             return or(due(Side::Here, None, sentence), choices.iter().copied());
         }
-        let mut sentence = format!("waiting for {} to say which site may run it", self.peer);
+        let mut sentence = format!("waiting for {} to confirm which site may run the VM", self.peer);
         if !choices.is_empty() {
             let commands: Vec<String> = choices.iter().map(|choice| self.command(*choice)).collect();
-            sentence += &format!("; if that site cannot answer, decide here: {}", commands.join(" or "));
+            sentence += &format!("; if that site cannot answer, decide here with {}", commands.join(" or "));
         }
         or(waiting(sentence), choices.iter().copied())
     }
@@ -262,23 +271,25 @@ impl Advice<'_> {
         match (self.vm.departure.map(|departure| departure.state), keep) {
             // It would block the reversal, and can never end.
             (Some(DepartureState::Preparing | DepartureState::Released(_)), _) => {
-                self.give(Side::Here, Action::Cancel, "take its planned failover back")
+                self.give(Side::Here, Action::Cancel, "cancel the VM's planned failover")
             }
-            (Some(DepartureState::Recalling(_)), _) => waiting("its planned failover is being taken back".to_owned()),
+            (Some(DepartureState::Recalling(_)), _) => {
+                waiting("the VM's planned failover is being cancelled".to_owned())
+            }
             (_, None) => {
                 let (there, here) = (self.command(Action::KeepThere), self.command(Action::KeepHere));
                 let sentence = format!(
-                    "to keep what the VM has written at {peer} since the failover: {there}; to keep this site's old \
-                     copy instead: {here}"
+                    "to keep what the VM has written at {peer} since the failover, run {there}; to keep this \
+                     site's old copy instead, run {here}"
                 );
                 or(due(Side::Here, Some(Action::KeepThere), sentence), [Action::KeepHere])
             }
             (_, Some(Side::Here)) => waiting(format!("{peer} is stopping its version of the VM")),
-            (_, Some(Side::There)) if !yielded => waiting("the old copy at this site is shutting down".to_owned()),
+            (_, Some(Side::There)) if !yielded => waiting("the VM's old copy at this site is shutting down".to_owned()),
             // Only the other site knows whether its failover is complete.
             (_, Some(Side::There)) => self.permission().unwrap_or_else(|| {
                 let (at, status) = (self.site(Side::There), self.command(Action::Other));
-                due(Side::There, None, format!("protect it again at {at}, where {status} names the command"))
+                due(Side::There, None, format!("run {status} at {at} to see how to protect the VM again"))
             }),
         }
     }
@@ -293,25 +304,26 @@ impl Advice<'_> {
         let step = match departure {
             DepartureState::Preparing if self.seen.may_be_down => self.bring_up(Side::There),
             DepartureState::Preparing if self.seen.step == Some(Step::Sending) => {
-                waiting(format!("its last changes are being sent to {peer}"))
+                waiting(format!("the VM's final changes are being sent to {peer}"))
             }
             DepartureState::Preparing => waiting("the guest is shutting down".to_owned()),
             // That site may run it by now, so only its answer gives the VM back.
             _ if self.seen.peer_silent => {
                 let sentence = format!(
-                    "bring {peer} back, or the line to it: the VM was handed over and may run there, so it stays off here"
+                    "bring {peer} or the link to it back online; the VM was handed over and may be running at \
+                     that site, so it stays off here"
                 );
                 return or(
                     due(Side::There, None, sentence),
                     matches!(departure, DepartureState::Released(_)).then_some(Action::Cancel),
                 );
             }
-            DepartureState::Released(_) => waiting(format!("waiting for {peer} to take it over")),
-            DepartureState::Recalling(_) => return waiting(format!("waiting for {peer} to give it back")),
+            DepartureState::Released(_) => waiting(format!("waiting for {peer} to take over the VM")),
+            DepartureState::Recalling(_) => return waiting(format!("waiting for {peer} to hand the VM back")),
             DepartureState::Departed(_) => {
                 return self
                     .permission()
-                    .unwrap_or_else(|| self.give(Side::There, Action::Reverse, "protect it again"));
+                    .unwrap_or_else(|| self.give(Side::There, Action::Reverse, "protect the VM again"));
             }
         };
         or(step, [Action::Cancel])
@@ -332,7 +344,7 @@ impl Advice<'_> {
                     None => self.command(Action::Cancel),
                 };
                 let step =
-                    waiting(format!("it does not start here yet; if that lasts, {back} returns it to where it was"));
+                    waiting(format!("the VM does not start here yet; if this persists, run {back} to move it back"));
                 Some(or(step, former.is_none().then_some(Action::Cancel)))
             }
             _ => restarting(self.state, id).map(waiting).or_else(|| self.going_home()).or_else(|| self.sending_ahead()),
@@ -342,20 +354,24 @@ impl Advice<'_> {
     fn failed_over(&self, branch: bool, state: PromotionState) -> NextStep {
         match state {
             PromotionState::Running if self.seen.step.is_some_and(Step::is_starting) => {
-                or(waiting("it is being started at this site".to_owned()), [Action::Cancel])
+                or(waiting("the VM is starting at this site".to_owned()), [Action::Cancel])
             }
             PromotionState::Running if branch => {
-                let what = "once you have seen that the VM works, make its failover final";
+                let what = "once you have checked that the VM works, make its failover final";
                 or(self.give(Side::Here, Action::Complete, what), [Action::Cancel])
             }
             PromotionState::Running => or(self.way_back(state), [Action::Cancel]),
             PromotionState::Completed | PromotionState::Reversing => self.way_back(state),
-            PromotionState::Withdrawing => {
-                waiting("it is being stopped, and what it wrote here is kept as a branch".to_owned())
-            }
-            PromotionState::Abandoning => {
-                waiting("it is being stopped, and what it wrote here is kept as a branch".to_owned())
-            }
+            PromotionState::Withdrawing => waiting(
+                "the VM is being stopped, and what it wrote at this site is kept as a branch (a saved \
+                     version of its disks)"
+                    .to_owned(),
+            ),
+            PromotionState::Abandoning => waiting(
+                "the VM is being stopped, and what it wrote at this site is kept as a branch (a saved \
+                     version of its disks)"
+                    .to_owned(),
+            ),
         }
     }
 
@@ -363,21 +379,24 @@ impl Advice<'_> {
         let (peer, is_reversing) = (self.peer, state == PromotionState::Reversing);
         match &self.seen.way_back {
             WayBack::Open if is_reversing => waiting(match self.seen.verified_percent {
-                Some(percent) => format!("the point that it runs from is being verified first: {percent} %"),
-                None => format!("waiting for {peer} to make its replica"),
+                Some(percent) => {
+                    format!("the recovery point that the VM runs from is being verified first: {percent} %")
+                }
+                None => format!("waiting for {peer} to create the VM's replica"),
             }),
-            WayBack::Open => self.give(Side::Here, Action::Reverse, "protect it again"),
+            WayBack::Open => self.give(Side::Here, Action::Reverse, "protect the VM again"),
             WayBack::OldCopyRuns => {
-                let what = format!("its old copy at {peer} may still run; stop that copy and keep this VM");
+                let what = format!("the VM's old copy at {peer} may still be running; stop that copy and keep the VM");
                 or(self.give(Side::Here, Action::KeepHere, &what), (!is_reversing).then_some(Action::KeepThere))
             }
             WayBack::Blocked(refusal) => blocked(Side::There, refusal),
             WayBack::Silent => {
-                let mut sentence =
-                    format!("{peer} does not answer; once it is back, `landfall status` names the next step");
+                let mut sentence = format!(
+                    "{peer} does not answer; once that site is back, run `landfall status` to see the next step"
+                );
                 if state == PromotionState::Completed {
                     let vm = word(self.state, self.vm);
-                    sentence += &format!("; if it is gone for good: `landfall vm disable {vm}`");
+                    sentence += &format!("; if that site is permanently lost, run `landfall vm disable {vm}`");
                 }
                 waiting(sentence)
             }
@@ -392,12 +411,14 @@ impl Advice<'_> {
             return Some(self.bring_up(Side::There));
         }
         if self.seen.is_copying || is_unsent {
-            let what = if self.vm.lineage.is_some() { "what differs" } else { "its first copy" };
-            return Some(waiting(format!("it is protected once {what} has arrived at {peer}")));
+            let what = if self.vm.lineage.is_some() { "the resync" } else { "initial replication" };
+            return Some(waiting(format!("the VM will be protected once {what} to {peer} completes")));
         }
         let sentence = match self.state.home_of(self.vm.id) == Some(peer) {
-            true => format!("when a restart suits you, bring it home to {peer}: {}", self.command(Action::Planned)),
-            false => format!("a planned failover moves it to {peer} without loss"),
+            true => {
+                format!("when a restart is convenient, fail the VM back to {peer}: {}", self.command(Action::Planned))
+            }
+            false => format!("use a planned failover to move the VM to {peer} without data loss"),
         };
         self.vm.is_sent().then(|| optional(Action::Planned, sentence))
     }
@@ -410,9 +431,11 @@ impl Advice<'_> {
                 true => due(
                     Side::There,
                     None,
-                    format!("bring {peer} back: only that site has what the VM wrote after {left}"),
+                    format!("bring {peer} back online, because only that site has what the VM wrote after {left}"),
                 ),
-                false => waiting(format!("it is protected once {peer} has sent what the VM wrote after {left}")),
+                false => {
+                    waiting(format!("the VM will be protected once {peer} has sent the changes made after {left}"))
+                }
             });
         }
         let unplanned = self.vm.is_startable().then_some(Action::Unplanned);
@@ -422,10 +445,10 @@ impl Advice<'_> {
         let step = match self.vm.test {
             Some(_) => {
                 let stop = self.command(Action::StopTest);
-                optional(Action::StopTest, format!("when you have finished, end the test: {stop}"))
+                optional(Action::StopTest, format!("when you have finished testing, run {stop}"))
             }
             None if unplanned.is_some() => {
-                optional(Action::Test, "a test failover shows whether it starts here".to_owned())
+                optional(Action::Test, "use a test failover to check that the VM starts at this site".to_owned())
             }
             None => return None,
         };
@@ -435,7 +458,7 @@ impl Advice<'_> {
 
 fn blocked(site: Side, refusal: &Refusal) -> NextStep {
     let remedy = refusal.remedy.as_ref().map(|remedy| format!("; {remedy}")).unwrap_or_default();
-    due(site, None, format!("it cannot be protected again, because {}{remedy}", refusal.message))
+    due(site, None, format!("the VM cannot be protected again, because {}{remedy}", refusal.message))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use landfall_proto::model::Side;
 use super::{Advice, WayBack, due, waiting};
 use crate::failover::own_points::next_destination;
 
-const UNDER_WAY: &str = "its failback is under way; `landfall site status` shows how far it is";
+const UNDER_WAY: &str = "the VM's failback is under way; run `landfall site status` to see its progress";
 
 impl Advice<'_> {
     /// Where the VM runs. `None` if no such failback has touched it.
@@ -31,18 +31,22 @@ impl Advice<'_> {
         }
         if self.state.sending(self.vm.id)?.paused.is_some() {
             let resume = format!("`landfall vm resume {}`", super::word(self.state, self.vm));
-            return Some(due(Side::Here, None, format!("it is paused, so {to} gets no point of it: {resume}")));
+            return Some(due(
+                Side::Here,
+                None,
+                format!("replication is paused, so {to} receives no recovery points of the VM; run {resume}"),
+            ));
         }
         if !self.state.peers.contains(to) {
             let sentence =
-                format!("{to} is no longer paired; `landfall site protect --to SITE` names another destination");
+                format!("{to} is no longer paired; run `landfall site protect --to SITE` to replicate to another site");
             return Some(due(Side::Here, None, sentence));
         }
         let how_far = match (&self.seen.fault, self.seen.sent_percent) {
             (Some(fault), _) => format!(": {}", fault.message),
             (None, percent) => percent.map(|percent| format!(": {percent} %")).unwrap_or_default(),
         };
-        Some(waiting(format!("it keeps its recovery points here until {to} has one{how_far}")))
+        Some(waiting(format!("the VM keeps its recovery points here until {to} has received one{how_far}")))
     }
 
     /// After a takeover. Either version may be in production, so there is no default action.
@@ -53,18 +57,15 @@ impl Advice<'_> {
             [Side::There, Side::Here]
         };
         let action = |side| if side == Side::Here { Action::KeepHere } else { Action::KeepThere };
-        let choice = |side| format!("{} keeps the one at {}", self.command(action(side)), self.site(side));
-        let sentence = format!("choose the version that is in production: {}, and {}", choice(first), choice(second));
+        let choice = |side| format!("{} to keep the one at {}", self.command(action(side)), self.site(side));
+        let sentence =
+            format!("choose the version of the VM that is in production: run {}, or {}", choice(first), choice(second));
         super::or(due(Side::Here, None, sentence), [action(first), action(second)])
     }
 
     fn repeat_failback(&self, site: Side) -> NextStep {
         let at = self.state.cap().filter(|_| site == Side::Here).unwrap_or(self.peer);
-        due(
-            site,
-            None,
-            format!("its failback is not finished: `landfall site failback` at {at} goes on from where it was"),
-        )
+        due(site, None, format!("the VM's failback is not finished; run `landfall site failback` at {at} to resume it"))
     }
 
     /// At its home.
@@ -75,11 +76,14 @@ impl Advice<'_> {
         let is_torn = self.state.refuse_torn(id).is_err();
         let inbound = self.state.site.inbound.get(&id)?;
         Some(match inbound.content.round() {
-            _ if self.state.is_back(id) => waiting("it is being made an ordinary VM of this site again".to_owned()),
+            _ if self.state.is_back(id) => waiting("the VM is returning to normal operation at this site".to_owned()),
             _ if self.seen.peer_silent && is_torn => due(
                 Side::There,
                 None,
-                format!("bring {peer} back: its disks here are half written, and only that site has the rest"),
+                format!(
+                    "bring {peer} back online, because the VM's disks here are half written and only that site \
+                     has the rest"
+                ),
             ),
             round if self.seen.peer_silent => {
                 let from = round
@@ -88,7 +92,8 @@ impl Advice<'_> {
                     Side::Here,
                     None,
                     format!(
-                        "bring {peer} back; if it is lost, `landfall site failover {peer}` starts the VM here {from}"
+                        "bring {peer} back online; if that site is lost, run `landfall site failover {peer}` to \
+                         start the VM here {from}"
                     ),
                 )
             }

@@ -9,7 +9,8 @@ use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState};
 use crate::codes;
 
 /// What helps if a failed-over VM has ended.
-pub(crate) const CHECK_LOG: &str = "the VM's own log says why, on the host that `landfall failover status VM` names";
+pub(crate) const CHECK_LOG: &str =
+    "to find the cause, check the VM's own log on the host that `landfall failover status VM` shows";
 
 /// A VM's state and health, with the reasons, the worst first.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +82,7 @@ impl Reasons {
     pub(crate) fn stopped(&mut self, stop: &Stop, authorize: String) {
         match stop {
             Stop::AuthorizationRemoved => {
-                let message = "the authorization entry that allowed its replication was removed";
+                let message = "the VM's replication stopped because its authorization entry was removed";
                 self.critical(codes::AUTHORIZATION_REMOVED, message, authorize);
             }
             Stop::PeerRemoved => {
@@ -94,7 +95,8 @@ impl Reasons {
     pub(crate) fn skewed(&mut self, whose: &str, ahead_ms: i64) {
         let (seconds, word) = (ahead_ms.unsigned_abs() / 1000, if ahead_ms < 0 { "behind" } else { "ahead of" });
         let message = format!(
-            "{whose} clock is {seconds} s {word} this site's: times and ages of recovery points are misleading"
+            "{whose} clock is {seconds} s {word} this site's, so the times and ages of recovery points are \
+             inaccurate"
         );
         self.warning(codes::CLOCK_SKEW, message, "timedatectl status");
     }
@@ -104,13 +106,13 @@ impl Reasons {
         let (code, message, remedy) = match starts_at {
             Some(at) => (
                 codes::INITIAL_COPY_SCHEDULED,
-                format!("the first copy starts at {}", Utc::from(at)),
+                format!("initial replication starts at {}", Utc::from(at)),
                 "wait until then",
             ),
             None => (
                 codes::INITIAL_COPY_INCOMPLETE,
-                "the first copy is not complete".to_owned(),
-                "wait for it; `landfall vm list` at the VM's own site shows how far it is",
+                "initial replication is not complete".to_owned(),
+                "wait for it to finish; progress is shown in `landfall vm list` at the VM's primary site",
             ),
         };
         self.warning(code, message, self.vm("show"));

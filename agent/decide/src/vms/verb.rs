@@ -58,7 +58,7 @@ impl Choice {
 pub fn no_failover(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no failover of VM {vm}"))
         .field("vm")
-        .remedy("`landfall failover status VM` shows its failover; run the command at the site that started it")
+        .remedy("check `landfall failover status VM`, and run the command at the site that started the failover")
 }
 
 /// The refusal of a verb that needs a replica.
@@ -75,12 +75,12 @@ pub fn runs_from_later(state: &State, vm: VmId, wanted: u64) -> Refusal {
         Some(promotion) if promotion.state == PromotionState::Running => {
             format!("run `landfall failover cancel {vm} --wait`, then {again}")
         }
-        _ => format!("{again} stops it and starts it from that time"),
+        _ => format!("run {again} to stop the VM and restart it from that time"),
     };
     Refusal::new(
         Class::Refused,
         codes::RUNS_FROM_LATER,
-        "it already runs at this site, and has the writes from after that time",
+        "the VM is already running at this site, with data newer than the requested time",
     )
     .remedy(remedy)
 }

@@ -76,7 +76,7 @@ pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
         let name = vm.spec().map_or("it", |spec| spec.name.as_str());
         reasons.critical(
             codes::RUNS_TWICE,
-            format!("{name} runs at both sites"),
+            format!("{name} is running at both sites (split brain)"),
             format!("landfall failover status {}", vm.id),
         );
         reasons.extend(verdict.details);
@@ -104,7 +104,7 @@ fn remedy(state: &State, vm: &VmRecord<'_>, next: &NextStep) -> String {
     let is_way_home = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
     match is_way_home && vm.is_failed_over() && state.level >= feature::RUNS {
         true => format!(
-            "once its home answers, `landfall site failback` brings it back; or step by step: {}",
+            "once the VM's primary site is reachable, run `landfall site failback`; or, step by step, {}",
             next.sentence
         ),
         false => next.sentence.clone(),
@@ -120,14 +120,14 @@ fn without_node(state: &State, vm: &VmRecord<'_>, mut replication: Verdict) -> V
         let mut reasons = Reasons::of(vm.id);
         reasons.warning(
             codes::TRANSIENT_OFF,
-            "it is transient and off: its last writes are sent at its next start",
+            "the VM is transient and shut off, so its last writes will be replicated when it next starts",
             reasons.vm("show"),
         );
-        reasons.mended_by(Some(format!("start it; if it was deleted: `{}`", reasons.vm("disable"))));
+        reasons.mended_by(Some(format!("start the VM; if it was deleted, run `{}`", reasons.vm("disable"))));
         return reasons.verdict(ReplicationState::Suspended);
     }
     if let Some(since) = state.gone_since(vm.id) {
-        detail.message = format!("every host answers, but none has had the VM since {}", Utc(since));
+        detail.message = format!("all hosts are reachable, but none has had the VM since {}", Utc(since));
     }
     replication
 }
@@ -180,7 +180,7 @@ fn with_stalled_run(state: &State, vm: VmId, verdict: Verdict) -> Verdict {
     let mut reasons = Reasons::of(vm);
     reasons.critical(
         codes::RUN_STALLED,
-        format!("it blocks a run, because {}", why.message),
+        format!("the VM is holding up a site operation, because {}", why.message),
         "landfall site status".to_owned(),
     );
     reasons.mended_by(why.remedy);
@@ -194,24 +194,24 @@ fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
     let peer = vm.peer().map(ToString::to_string).unwrap_or_default();
     let stands = match vm.phase() {
         Phase::RightUnknown if vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There)) => {
-            let message = "it was decided that the other site runs it, but that site does not confirm it";
+            let message = "the other site was chosen to run the VM, but has not confirmed this";
             reasons.critical(codes::RIGHT_GIVEN_UP, message, status);
             ReplicationState::Error
         }
         Phase::RightUnknown => {
-            let message = "since `cluster recover`, this site does not know whether it may run it";
+            let message = "after `cluster recover`, this site does not know whether it is allowed to run the VM";
             reasons.critical(codes::RIGHT_UNKNOWN, message, status);
             ReplicationState::Error
         }
         Phase::Branched { keep, .. } => {
             let choice = match keep {
                 None => "and you must choose which one to keep",
-                Some(Side::Here) => "which is being set aside",
-                Some(Side::There) => "which is kept",
+                Some(Side::Here) => "and that version is being set aside",
+                Some(Side::There) => "and that version will be kept",
             };
             reasons.critical(
                 codes::BRANCHED,
-                format!("{peer} has run its own version of the VM since a failover, {choice}"),
+                format!("{peer} has run its own version of the VM since a failover (split brain), {choice}"),
                 status,
             );
             ReplicationState::Error
@@ -224,7 +224,7 @@ fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
             let message = match departure {
                 DepartureState::Preparing => "a planned failover is under way",
                 DepartureState::Departed(_) => {
-                    "it is failed over to the other site, and its replication is not reversed yet"
+                    "the VM is failed over to the other site, and its replication is not reversed yet"
                 }
                 _ => "this site has handed the VM over to the other site",
             };
@@ -243,29 +243,43 @@ fn receiving(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: V
     let Some(replica) = vm.replica.filter(|replica| replica.stopped.is_none()) else { return replication };
     let (mut reasons, mut stands) = (Reasons::of(vm.id), replication.state);
     if let Some(left) = reports.seen.old_disks {
-        let message = format!("this site has only the disks with which the VM left at {}", Utc(left));
+        let message = format!("this site only has the VM's disks as of {}, when the VM moved away", Utc(left));
         reasons.warning(codes::OLD_DISKS, message, format!("landfall failover status {}", vm.id));
         stands = unprotected(stands);
     }
     if let Some(LastImages { branch, at, .. }) = last_images(state, vm.id) {
-        let message = format!("a failover would start from the images with which the VM left at {}", Utc(at));
+        let message =
+            format!("a failover would start the VM from its images as of {}, when it left this site", Utc(at));
         reasons.warning(codes::IMAGES_NEWER, message, format!("landfall failover status {}", vm.id));
-        reasons.mended_by(Some(format!("if its next recovery point does not fit, enlarge the storage, or delete those images with `landfall failover discard {} --branch {branch}`", vm.id)));
+        reasons.mended_by(Some(format!(
+            "if the VM's next recovery point does not fit, enlarge the storage, or delete those images with \
+             `landfall failover discard {} --branch {branch}`",
+            vm.id
+        )));
     }
     if let Some(since) = state.gone_since(vm.id) {
-        let message = format!("no host of {} has had the VM since {}; its points stay", replica.primary, Utc(since));
+        let message = format!(
+            "no host of {} has had the VM since {}; its recovery points are retained",
+            replica.primary,
+            Utc(since)
+        );
         reasons.critical(codes::VM_GONE, message, reasons.vm("show"));
     }
     if state.site.stuck.contains(&vm.id) {
-        let message = format!("{} cannot send it until you repair a fault there", replica.primary);
+        let message = format!("{} cannot replicate the VM until you fix a problem at that site", replica.primary);
         reasons.critical(codes::PRIMARY_STUCK, message, reasons.vm("show"));
-        reasons.mended_by(Some(format!("`{}` at {} says how", reasons.vm("show"), replica.primary)));
+        reasons.mended_by(Some(format!(
+            "run `{}` at {} to see the problem and how to fix it",
+            reasons.vm("show"),
+            replica.primary
+        )));
     }
     reasons.extend(replication.details);
     if let (Some(since), Some((age, if_died))) = (reports.silent_since, reports.lost) {
         let (site, since, loss) = (&replica.primary, Utc(since), loss::text(age, if_died, span));
         let action = if reports.seen.old_disks.is_some() { Action::Other } else { Action::Unplanned };
-        let message = format!("its site {site} has been silent since {since}; a failover loses {loss}");
+        let message =
+            format!("the VM's primary site {site} has been unreachable since {since}; a failover loses {loss}");
         reasons.critical(codes::PRIMARY_SILENT, message, command(state, vm, action));
     }
     reasons.verdict(stands)

@@ -134,15 +134,15 @@ fn failure(code: &str, message: impl Into<String>, remedy: impl Into<String>) ->
 }
 
 fn see_status(row: &RunVm) -> String {
-    format!("`landfall failover status {}` names the next step", row.vm)
+    format!("run `landfall failover status {}` to see the next step", row.vm)
 }
 
 fn node_silent(row: &RunVm) -> Refusal {
-    failure(codes::NODE_SILENT, "its host does not answer", format!("start that host; {}", see_status(row)))
+    failure(codes::NODE_SILENT, "the VM's host does not answer", format!("start that host; {}", see_status(row)))
 }
 
 fn ended_otherwise(row: &RunVm) -> Refusal {
-    failure(codes::TAKEN_BACK, "another command has ended its failover", see_status(row))
+    failure(codes::TAKEN_BACK, "another command ended the VM's failover", see_status(row))
 }
 
 impl Situation<'_> {
@@ -353,14 +353,17 @@ impl Situation<'_> {
         if has_command && !row.progress.stays_off && !self.state.stays_off(row.vm) {
             return self.has_stopped(row, signs);
         }
-        let note = (!has_command).then(|| "it has no start command: only its images are prepared".to_owned());
+        let note = (!has_command).then(|| "the VM has no start command, so only its images are prepared".to_owned());
         let note = signs.note.clone().or(note).or_else(|| row.progress.note.clone());
         advance(row, Progress { stays_off: true, note, ..self.at(row, RunStep::Booted) }, None)
     }
 
     fn has_stopped(&self, row: &RunVm, signs: &Signs) -> Option<Order> {
-        let stopped =
-            failure(codes::VM_STOPPED, "it has stopped", CHECK_LOG.replace("status VM", &format!("status {}", row.vm)));
+        let stopped = failure(
+            codes::VM_STOPPED,
+            "the VM has stopped",
+            CHECK_LOG.replace("status VM", &format!("status {}", row.vm)),
+        );
         self.held_up(row, signs.fault.as_ref().unwrap_or(&stopped), FAULT_MINUTES)
     }
 
@@ -385,8 +388,8 @@ impl Situation<'_> {
                 let is_port = row.boot.port.is_some_and(|port| signs.guest == GuestSigns::of_port(port, false));
                 let is_expected = is_port || (is_drill && proven.is_some());
                 let minutes = if is_expected || is_drill { SILENT_MINUTES } else { ORDER_MINUTES };
-                let silent = format!("{what} silent for {}", span(minutes * self.minute_ms / 1000));
-                let remedy = "look at its screen in the report: `landfall site report > report.html`";
+                let silent = format!("no response from {what} for {}", span(minutes * self.minute_ms / 1000));
+                let remedy = "run `landfall site report > report.html` and check the VM's screenshot in the report";
                 self.has_passed(since, minutes).then(|| match is_expected {
                     true => Progress { fault: Some(failure(codes::NOT_READY, silent, remedy)), ..booted },
                     false => Progress { note: booted.note.clone().or(Some(silent)), ..booted },

@@ -53,7 +53,7 @@ impl Situation<'_> {
     /// The other site's silence, once that has lasted for `minutes`.
     pub(super) fn silence(&self, minutes: u64) -> Option<Refusal> {
         let is_silent = matches!(self.other, Other::Silent(millis) if *millis >= minutes * self.minute_ms);
-        let remedy = "check that site and the line to it; `landfall site status` shows what is left to do";
+        let remedy = "check that site and the link to it, then run `landfall site status` to see what is left to do";
         is_silent.then(|| failure(codes::PEER_SILENT, format!("{} does not answer", self.run.peer), remedy))
     }
 
@@ -66,14 +66,14 @@ impl Situation<'_> {
         if !self.run.goal.has_two_halves() || self.run.moves_in() || self.state.refuse_released(self.run).is_err() {
             return None;
         }
-        let (peer, again) = (&self.run.peer, "the VMs run where they did; repeat the command");
+        let (peer, again) = (&self.run.peer, "the VMs were not moved; repeat the command");
         let is_late = self.run.options.start_at.is_some_and(|start| self.has_passed(start, ORDER_MINUTES));
         let why = match self.other {
             _ if self.run.taking_part().any(|row| self.is_handed_back(row)) => return None,
             _ if self.run.has_failed() => first_fault(self.run),
             Other::Half(half) if half.ended_at.is_some() => first_fault(half),
             Other::Missing if self.has_passed(self.run.begun_at, FAULT_MINUTES) => {
-                Some(failure(codes::NO_HALF, format!("{peer} has no record of this run"), again))
+                Some(failure(codes::NO_HALF, format!("{peer} has no record of this operation"), again))
             }
             _ if self.run.arrives => return None,
             _ if is_late && !self.has_begun_to_stop() => {
@@ -95,7 +95,14 @@ impl Situation<'_> {
             return self.refused_at_home(row).or_else(|| self.released(row));
         }
         if step < RunStep::Stopping && vm.rival.is_some() {
-            return self.fail(row, failure(codes::BRANCHED, "the other site runs a branch of it", see_status(row)));
+            return self.fail(
+                row,
+                failure(
+                    codes::BRANCHED,
+                    "the other site is running its own version of the VM (split brain)",
+                    see_status(row),
+                ),
+            );
         }
         if step < RunStep::Prepared && self.is_bound_elsewhere(row) {
             let protecting = advance(row, self.at(row, RunStep::Protecting), None);
@@ -199,10 +206,10 @@ impl Situation<'_> {
                 || (there.step == RunStep::Failed && there.point.is_some())
         });
         if vm.primary.is_some() && vm.departure.is_none() && !was_taken {
-            let message = format!("{} has not taken the VM over, so it runs here again", self.run.peer);
+            let message = format!("{} did not take over the VM, so the VM runs at this site again", self.run.peer);
             return self.fail(
                 row,
-                failure(codes::DECLINED, message, format!("`landfall event tail` at {} shows why", self.run.peer)),
+                failure(codes::DECLINED, message, format!("run `landfall event tail` at {} to see why", self.run.peer)),
             );
         }
         if let Some(there) = self.there(row).filter(|there| there.step > row.progress.step) {

@@ -44,5 +44,5 @@ impl Situation<'_> {
 
 /// What is said of a VM that does not get its own images.
 pub fn from_replica(why: &landfall_proto::Refusal) -> String {
-    format!("it runs from its replica's folder, not from its own images: {}", why.message)
+    format!("the VM runs from its replica's directory instead of its own images: {}", why.message)
 }

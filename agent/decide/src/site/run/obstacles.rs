@@ -45,7 +45,8 @@ pub fn stalled(state: &State, run: &SiteRun, row: &RunVm) -> Option<Refusal> {
         let leaving = state.cap().filter(|_| !run.arrives).unwrap_or(&run.peer);
         let verb = if run.goal == Goal::Move { format!("failover {leaving}") } else { "failback".to_owned() };
         let without = format!(
-            "to continue without it, run `landfall site cancel` and then `landfall site {verb} --except {}` at {leaving}",
+            "to continue without this VM, run `landfall site cancel` and then `landfall site {verb} --except {}` \
+             at {leaving}",
             row.vm
         );
         obstacle.remedy = Some(obstacle.remedy.into_iter().chain([without]).collect::<Vec<_>>().join("; "));

@@ -63,7 +63,7 @@ fn difference(state: &State, run: &SiteRun, asked: &Asked<'_>, now: UnixMillis) 
         let name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
         match (run.row(vm), asked.wants(vm)) {
             (Some(row), false) if row.progress.step != RunStep::LeftOut => Some(format!("includes {name}")),
-            (row, true) if row.is_none_or(|row| has_fault(row, EXCEPTED)) => Some(format!("leaves {name} out")),
+            (row, true) if row.is_none_or(|row| has_fault(row, EXCEPTED)) => Some(format!("excludes {name}")),
             _ => None,
         }
     });
@@ -80,10 +80,14 @@ pub fn refuse_other(
     let Some(why) = difference(state, run, asked, now).filter(|_| !planted::is(Bug::OtherOptionsWatched)) else {
         return Ok(());
     };
-    let message = format!("another {} is under way as run {number}, and it {why}", noun(run.goal));
+    let message =
+        format!("a {} with different options is already under way (run {number}, which {why})", noun(run.goal));
     let remedy = match state.refuse_released(run) {
-        Ok(()) => format!("let it end, or take it back: `landfall site cancel {number}`; then repeat this command"),
-        Err(_) => "it is too late for `landfall site cancel`: let that run end, then repeat this command".to_owned(),
+        Ok(()) => format!(
+            "wait for it to finish, or cancel it with `landfall site cancel {number}`; then repeat this command"
+        ),
+        Err(_) => "it is too late for `landfall site cancel`; wait for that run to finish, then repeat this command"
+            .to_owned(),
     };
     Err(Refusal::new(Class::Refused, codes::OTHER_OPTIONS, message).remedy(remedy))
 }
@@ -114,8 +118,10 @@ pub fn time_within_outage(state: &State, run: &SiteRun) -> Option<Refusal> {
     let ran_here = |row: &&RunVm| state.vm(row.vm).promotion.is_some_and(|one| one.started_at < before);
     let RunVm { vm, name, .. } = run.taking_part().find(ran_here)?;
     let before = Utc(before);
-    let message = format!("{name} was already failed over at {before}, and keeps what it has written since");
-    let remedy = format!("`landfall vm restore {vm} --before {before}` takes it back; --except leaves it out");
+    let message =
+        format!("{name} was already failed over at {before}, so this failover would not undo its later writes");
+    let remedy =
+        format!("run `landfall vm restore {vm} --before {before}` to roll the VM back, or skip the VM with --except");
     Some(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("before").remedy(remedy))
 }
 
@@ -145,14 +151,14 @@ pub fn to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRun), 
         let nothing = |message: String| Refusal::new(Class::NotFound, codes::NOTHING_TO_CANCEL, message);
         match (meant, runs().filter(|(_, run)| can(run)).last()) {
             (Some((meant, _)), Some((other, run))) => {
-                nothing(format!("run {meant} has done nothing that could be cancelled")).remedy(format!(
-                    "if you mean the {} of {}: `landfall site cancel {other}`",
+                nothing(format!("run {meant} made no changes that can be cancelled")).remedy(format!(
+                    "to cancel the {} of {}, run `landfall site cancel {other}`",
                     noun(run.goal),
                     Utc(run.begun_at)
                 ))
             }
-            _ => nothing("no run is under way, and no failover can be taken back".to_owned())
-                .remedy("`landfall site status` names the next step"),
+            _ => nothing("no site operation is under way, and there is no failover to cancel".to_owned())
+                .remedy("run `landfall site status` to see the next step"),
         }
     })
 }

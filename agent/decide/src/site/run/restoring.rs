@@ -70,12 +70,16 @@ impl Situation<'_> {
         let sender = vm.primary.and_then(|primary| self.state.members.get(&primary.sender?));
         let has_left = sender.map(|member| &member.node) != row.progress.node.as_ref() || vm.is_locked();
         if vm.primary.is_none() || (has_left && step < RestoreStep::Writing) {
-            let remedy = format!("`landfall vm show {}` names the next step", row.vm);
-            return self.fail(row, failure(codes::TAKEN_BACK, "it has left its host, or was failed over", remedy));
+            let remedy = format!("run `landfall vm show {}` to see the next step", row.vm);
+            return self.fail(
+                row,
+                failure(codes::TAKEN_BACK, "the VM left its host or was failed over during the restore", remedy),
+            );
         }
         // Its first point would never be sent, and a failback would wait for this run.
         if step > RestoreStep::Writing && vm.rival.is_some() {
-            let message = format!("its disks are restored, but {} has failed it over meanwhile", self.run.peer);
+            let message =
+                format!("the VM's disks were restored, but {} failed the VM over in the meantime", self.run.peer);
             return self.fail(row, failure(codes::BRANCHED, message, see_status(row)));
         }
         if let Some(overdue) = self.overdue(row) {
@@ -99,7 +103,11 @@ impl Situation<'_> {
                     RestoreStep::Preparing if row.progress.percent.is_some() => LOGGING_MINUTES,
                     _ => ORDER_MINUTES,
                 };
-                self.lasts(row, Refusal { message: format!("{}; nothing is written", fault.message), ..fault }, minutes)
+                self.lasts(
+                    row,
+                    Refusal { message: format!("{}; nothing was written", fault.message), ..fault },
+                    minutes,
+                )
             }
             (_, None) => {
                 let is_long = matches!(step, RestoreStep::Preparing | RestoreStep::Fetching | RestoreStep::Writing);
@@ -127,8 +135,9 @@ impl Situation<'_> {
     fn with_way_out(&self, row: &RunVm, fault: Refusal) -> Refusal {
         let (mend, point) = (fault.remedy.clone(), row.progress.point.map_or(0, |point| point.sequence));
         fault.remedy(format!(
-            "{}, and the restore goes on; otherwise, at {}: `landfall failover unplanned {} --point {point}`",
-            mend.as_deref().unwrap_or("mend that"),
+            "{}, and the restore continues; otherwise, start the VM at {} with `landfall failover unplanned {} \
+             --point {point}`",
+            mend.as_deref().unwrap_or("fix the cause"),
             self.run.peer,
             row.vm
         ))

@@ -138,9 +138,10 @@ impl Situation<'_> {
         let vm = self.state.vm(row.vm);
         let fault = self.there(row)?.fault.clone().filter(|fault| fault.code == codes::GIVEN_BACK)?;
         if row.progress.point?.sequence == UNSTORED && images_to_resume(self.state, row.vm, UNSTORED).is_none() {
-            let message = format!("{}, but the host of its images no longer holds its replica", fault.message);
+            let message =
+                format!("{}, but the host that has the VM's images no longer holds its replica", fault.message);
             let remedy = format!(
-                "fix that at {0}, and run `landfall site failover {1}` at {0}",
+                "fix the cause at {0}, then run `landfall site failover {1}` at {0}",
                 self.run.peer,
                 self.state.cap()?
             );

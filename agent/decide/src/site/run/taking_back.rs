@@ -20,14 +20,17 @@ impl Situation<'_> {
             let waits = self.run.taking_part().any(|later| later.boot.order > row.boot.order && is_going(later));
             match promotion(row) {
                 _ if row.progress.step == RunStep::Cancelled => {
-                    let fault = Some(failure(codes::STILL_STOPPING, "it has not stopped yet", see_status(row)));
+                    let fault = Some(failure(codes::STILL_STOPPING, "the VM has not stopped yet", see_status(row)));
                     let is_late = self.has_passed(row.progress.since, ORDER_MINUTES);
                     advance(row, Progress { fault, ..row.progress.clone() }, None).filter(|_| is_late)
                 }
                 // Its failover has yet to begin, and is taken back then.
                 _ if self.is_going_back(row) => {
-                    let fault =
-                        Some(failure(codes::STILL_STOPPING, "it will start from the older point", see_status(row)));
+                    let fault = Some(failure(
+                        codes::STILL_STOPPING,
+                        "the VM will still start from the older recovery point",
+                        see_status(row),
+                    ));
                     let is_late = self.has_passed(row.progress.since, SILENT_MINUTES);
                     advance(row, Progress { fault, ..cancelled }, None).filter(|_| is_late)
                 }
@@ -36,12 +39,14 @@ impl Situation<'_> {
                 }
                 Some(one) if !one.state.is_over() => {
                     let fault =
-                        failure(codes::COMPLETED, "its failover is final, so it keeps running", see_status(row));
+                        failure(codes::COMPLETED, "the VM's failover is final, so it keeps running", see_status(row));
                     advance(row, Progress { fault: Some(fault), ..cancelled }, None)
                 }
                 None if self.state.vm(row.vm).promotion.is_some_and(|one| !one.state.is_over()) => {
                     let command = repeating::cancel_command(self.state, row.vm);
-                    let note = Some(format!("this run did not fail it over, so it keeps running: {command} stops it"));
+                    let note = Some(format!(
+                        "the VM was failed over by another command, so it keeps running; run {command} to stop it"
+                    ));
                     advance(row, Progress { note, ..cancelled }, None)
                 }
                 _ => advance(row, cancelled, None),
