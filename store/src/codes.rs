@@ -12,8 +12,8 @@ landfall_proto::declare_codes! {
     CA_IN_USE = "ca_in_use", Stays, "That CA is pinned to another site.";
     CA_NOT_FOLLOWED = "ca_not_followed", Stays, "This host does not accept a new CA's key now.";
     CAP_IN_USE = "cap_in_use", Stays, "That CAP is pinned to another CA.";
-    COMPLETED = "completed", Stays, "The failover is final, and cannot be taken back.";
-    DEPARTED = "departed", Stays, "The other site has taken the right to run the VM already.";
+    COMPLETED = "completed", Stays, "The failover is final and cannot be cancelled.";
+    DEPARTED = "departed", Stays, "The other site has already taken over the VM.";
     DISKS_IN_USE = "disks_in_use", Stays, "The excluded disks of a VM cannot be changed during a failover, failback or restore.";
     DRAINED = "drained", Stays, "The host is drained.";
     FAILING_OVER = "failing_over", Stays, "The VM is in a planned failover.";

@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use crate::codes;
 use crate::decide::keep::placement;
 use crate::decide::send::disk_size::ORDINARY_BYTES;
+use crate::decide::site::estimate::preparation_minutes;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 
@@ -72,9 +73,10 @@ fn check_covered(host: &NodeName, covered: u64, disk: &DiskSpec) -> Result<(), R
         return Ok(());
     }
     let message = format!(
-        "{host} is precomputing checksums before it can replicate a disk as large as {}: {} %",
+        "{host} is preparing for the large disk {}: {} %, about {} min left",
         disk.target,
-        covered * 100 / disk.bytes
+        covered * 100 / disk.bytes,
+        preparation_minutes(disk.bytes - covered)
     );
     Err(Refusal::new(Class::Unreachable, codes::ZEROES_PENDING, message)
         .remedy("no action is needed; each host does this once, and replication then starts automatically"))

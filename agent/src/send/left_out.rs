@@ -49,9 +49,7 @@ pub(crate) fn obstacle(primary: &Primary, reason: &Refusal) -> Refusal {
         "{} would move without a disk, because that disk is not replicated: {}",
         primary.vm.name, reason.message
     );
-    Refusal::new(Class::Refused, codes::DISK_LEFT_OUT, message).field("vm").remedy(format!(
-        "repair or detach the disk; or, to exclude it, run `landfall vm disable {vm}`, then `landfall vm enable \
-         {vm} --to {} --exclude DISK`",
-        primary.to
-    ))
+    Refusal::new(Class::Refused, codes::DISK_LEFT_OUT, message)
+        .field("vm")
+        .remedy(format!("repair or detach the disk, or exclude it with `landfall vm set {vm} --exclude DISK`"))
 }

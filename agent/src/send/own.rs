@@ -134,8 +134,10 @@ impl Senders {
             let may_boot = state.fork_of(vm).is_some_and(|fork| now.0.saturating_sub(fork.at.0) < BOOT_GRACE_MS);
             let fault = figures.fault.filter(|fault| !may_boot || fault.code != codes::VM_BUSY);
             let (what, why) = match (fault, figures.reading.0.left_out) {
-                (Some(fault), _) => ("it is failed over, and gets no new recovery points", fault),
-                (None, left_out) => ("it is failed over, and its new recovery points lack a disk", left_out?),
+                (Some(fault), _) => ("the VM is failed over and is getting no new recovery points", fault),
+                (None, left_out) => {
+                    ("the VM is failed over, and its new recovery points are missing a disk", left_out?)
+                }
             };
             let remedy = why.remedy.unwrap_or_else(|| "run `landfall event tail --no-follow` for details".to_owned());
             Some(Note {

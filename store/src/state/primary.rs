@@ -63,7 +63,7 @@ impl State {
         {
             let message = format!("{} already replicates to {}", vm.name, primary.to);
             return Err(Refusal::new(Class::Refused, codes::ALREADY_ENABLED, message).field("to").remedy(format!(
-                "run `landfall vm disable {}` first; the VM then also loses its recovery points at that site",
+                "run `landfall vm disable {}` first; a failover to that site is then no longer possible",
                 vm.name
             )));
         }

@@ -111,7 +111,7 @@ impl ToText for Overview {
             .fact(&word(&first.level), format!("{}: {}", first.about, first.message))
             .fact("to do", &first.remedy)
             .each("all VMs", next.map(|next| &next.sentence))
-            .each("also", (!more.is_empty()).then(|| format!("{} more: `landfall doctor`", more.len())))
+            .each("also", (!more.is_empty()).then(|| format!("{} more; run `landfall doctor`", more.len())))
             .text(style)
     }
 }

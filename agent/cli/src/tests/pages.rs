@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use landfall_api::shapes::settings::SettingsEvent;
+use landfall_api::shapes::{Failure, samples};
 use serde::Serialize;
 
 use super::*;
-use landfall_api::shapes::settings::SettingsEvent;
-use landfall_api::shapes::{Failure, samples};
 
 /// Set to anything, makes these tests write their pages instead of comparing them.
 const WRITE: &str = "LANDFALL_WRITE_DOCS";
@@ -131,7 +131,12 @@ fn unknown_word<'a>(landfall: &clap::Command, line: &'a str) -> Option<&'a str> 
     let mut command = landfall;
     for word in line.split_whitespace().take_while(|word| !["--", "&&", ">"].contains(word)) {
         if let Some(flag) = word.strip_prefix("--") {
-            if !command.get_arguments().any(|argument| argument.get_long() == Some(flag)) {
+            if !command
+                .get_arguments()
+                .filter_map(clap::Arg::get_long_and_visible_aliases)
+                .flatten()
+                .any(|name| name == flag)
+            {
                 return Some(word);
             }
         } else if command.has_subcommands() && word.starts_with(|first: char| first.is_lowercase()) {

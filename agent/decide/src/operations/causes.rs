@@ -21,7 +21,7 @@ pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
         level: Level::Critical,
         code: codes::PEER_SILENT.to_owned(),
         about: cap.to_string(),
-        message: format!("the site is unreachable: none of its hosts has answered since {}", Utc(since)),
+        message: format!("all hosts of the site have been unreachable since {}", Utc(since)),
         remedy,
     }
 }

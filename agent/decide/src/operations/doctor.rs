@@ -5,23 +5,18 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::doctor::{Finding, Level, Line};
+use landfall_api::shapes::vm::Health;
 use landfall_proto::id::{Fqdn, UnixMillis};
 
-use crate::cluster::farewell;
-use crate::cluster::flapping;
-use crate::cluster::levels;
 use crate::cluster::peer_list::LIST_LIFETIME;
-use crate::cluster::rollback;
-use crate::cluster::twins;
+use crate::cluster::{farewell, flapping, levels, rollback, twins};
 use crate::codes;
 use crate::keep::leftover;
 use crate::keep::placement::RESERVE_BYTES;
-use crate::operations::cap_address_findings;
-use crate::operations::rotation_findings;
-use crate::operations::storage_name;
+use crate::keep::share::size;
+use crate::operations::{cap_address_findings, rotation_findings, storage_name};
 use crate::vms::health_rules::skewed;
-use landfall_api::shapes::doctor::{Finding, Level, Line};
-use landfall_api::shapes::vm::Health;
 
 mod facts;
 
@@ -189,15 +184,17 @@ fn of_node(node: &NodeFact, found: &mut Findings) {
         let wanted = u128::from(*held) * ROOM_PERCENT / 100;
         if *free < promised.saturating_add(RESERVE_BYTES) {
             let message = format!(
-                "the storage is nearly full: {free} bytes are free, and initial replications in progress may \
-                 need {promised}"
+                "the storage is nearly full: {} is free, and initial replications may need {}",
+                size(*free),
+                size(*promised)
             );
             let remedy = "free disk space, or move replicas with `landfall vm move VM --to HOST`";
             found.add(Level::Critical, codes::STORAGE_FULL, &about, message, remedy);
         } else if u128::from(left) < wanted {
             let message = format!(
-                "disk space is low: only {left} unreserved bytes remain for the recovery points of {held} bytes \
-                 of replicas"
+                "disk space is low: {} remains for the recovery points of {} of replicas",
+                size(left),
+                size(*held)
             );
             let remedy =
                 "free disk space, keep fewer recovery points, or move replicas with `landfall vm move VM --to HOST`";
@@ -265,13 +262,13 @@ fn of_peer(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, found: &mut Findi
 
 #[cfg(test)]
 mod tests {
+    use landfall_api::shapes::vm::HealthDetail;
     use landfall_proto::model::Family;
     use proptest::prelude::*;
 
     use super::*;
     use crate::cluster::rollback::Loss;
     use crate::cluster::twins::Twin;
-    use landfall_api::shapes::vm::HealthDetail;
 
     const DAY: u64 = 24 * 3_600_000;
     const NOW: UnixMillis = UnixMillis(1000 * DAY);

@@ -22,7 +22,7 @@ pub fn of(from: &Origin, news: News) -> Notice {
     let News { mut open, new, over } = news;
     let ended = |(name, seconds): &(String, u64)| {
         let (code, about) = name.split_once(' ').unwrap_or_default();
-        format!("{about}: {} is resolved after {}", code.replace('_', " "), span(*seconds))
+        format!("{about}: the alert {code} is resolved after {}", span(*seconds))
     };
     let more = |count: usize| if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
     let subject = match (open.first(), over.first()) {

@@ -1,10 +1,9 @@
 //! Why a VM is not well: each reason with its code for scripts, a sentence and the one command that is tried first.
 
-use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::Stop;
-
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState};
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::model::Stop;
 
 use crate::codes;
 
@@ -112,7 +111,7 @@ impl Reasons {
             None => (
                 codes::INITIAL_COPY_INCOMPLETE,
                 "initial replication is not complete".to_owned(),
-                "wait for it to finish; progress is shown in `landfall vm list` at the VM's primary site",
+                "wait for it to finish; the VM is not protected until then",
             ),
         };
         self.warning(code, message, self.vm("show"));

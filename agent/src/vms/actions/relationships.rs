@@ -3,6 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
+use landfall_api::shapes::disabled::VmDisabled;
+use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmSelector};
+use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::message::broker::Location;
@@ -10,6 +14,7 @@ use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::{Command, Frequency, Label, Outcome, Replica, SiteChange, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::state::{FormerOptions, check_start};
+use landfall_vm::faults::{fault_beside_encrypted, fault_beside_untracked, fault_without};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{old_copy, placing};
@@ -18,20 +23,11 @@ use crate::codes;
 use crate::decide::cluster::farewell::PeerNotice;
 use crate::decide::keep::placement;
 use crate::decide::send::disk_size::needs_a_person;
-use crate::node::Node;
 use crate::node::levels::check_frequency;
-use crate::node::peers;
-use crate::node::sight;
-use crate::node::{assignment, confirm};
+use crate::node::{Node, assignment, confirm, peers, sight};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{census, committed_names, resolve, resolve_unprotected};
-use crate::vms::status::places;
-use crate::vms::status::{primary_status, show};
-use landfall_api::events::Happening;
-use landfall_api::shapes::disabled::VmDisabled;
-use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmSelector};
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
-use landfall_vm::faults::{fault_beside_encrypted, fault_beside_untracked, fault_without};
+use crate::vms::status::{places, primary_status, show};
 
 /// How long `vm enable` waits for a node to claim the VM, and to begin, before it answers all the same.
 const CLAIM_WAIT: Duration = Duration::from_secs(3);
@@ -76,7 +72,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
         .field("vm")
         .remedy(
             "to change the options, run `landfall vm set`; to replicate to another site, first run `landfall vm \
-             disable`, which also deletes the VM's recovery points at the current replica site",
+             disable`, after which the VM can no longer fail over to the current replica site",
         ));
     }
     if let Some(replica) = state.replicas.get(&id).filter(|replica| replica.primary == request.to) {
@@ -162,8 +158,7 @@ fn not_as_before(former: &FormerOptions, request: &VmEnable) -> Option<String> {
         .then(|| format!("--recovery-points {}", former.recovery_points));
     let disks = former.excluded.iter().filter(|disk| !request.exclude.contains(disk));
     let options: Vec<String> = points.into_iter().chain(disks.map(|disk| format!("--exclude {disk}"))).collect();
-    let remedy = "run `landfall vm set` to change the number of recovery points; to exclude a disk, run `landfall vm \
-         disable` first";
+    let remedy = "run `landfall vm set` to apply these options";
     (!options.is_empty()).then(|| {
         format!("the VM was previously replicated with {}, which this command omitted; {remedy}", options.join(" "))
     })

@@ -358,7 +358,7 @@ fn refusal(disk: &Disk, code: &str, why: &str) -> Refusal {
 }
 
 fn exclude(disk: &Disk) -> String {
-    format!("exclude the disk with `landfall vm enable ... --exclude {}`", disk.target)
+    format!("exclude the disk by passing `--exclude {}` to `landfall vm enable` or `landfall vm set`", disk.target)
 }
 
 /// `path` as one word of a shell.
