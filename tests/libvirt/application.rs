@@ -108,6 +108,6 @@ fn a_guest_without_an_agent_gets_crash_consistent_points_and_the_reason_is_shown
     eventually(LONG, "the site's level", || p.first().try_cli(["settings", "set", "application_points=1"]));
     replicated(&r, &p);
     let shown =
-        shows(p.first(), "the reason", |shown| shown["reading"].to_string().contains("guest agent does not run"));
+        shows(p.first(), "the reason", |shown| shown["reading"].to_string().contains("guest agent is not running"));
     assert_eq!(shown["consistency"], "crash");
 }

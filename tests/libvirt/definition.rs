@@ -129,7 +129,7 @@ fn a_vm_arrives_with_its_boot_files_and_comes_home_to_another_node_as_it_was() {
     shows(r1, "the disk to go", |shown| !shown["disks"].to_string().contains("vdb"));
 
     r1.cli(["authorization", "add", P_CAP, "--networks", "br0"]);
-    doctor(r1, "may not join the network 'staff'", true);
+    doctor(r1, "are not authorized to use network 'staff'", true);
     hand_over(p1, home, away);
     let guests_on = |bridge| away.run("ip", &["-o", "link", "show", "master", bridge]).matches(": vnet").count();
     assert_eq!(["br0", "staff"].map(guests_on), [1, 0]);

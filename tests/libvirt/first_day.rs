@@ -105,7 +105,7 @@ fn a_vm_with_a_long_chain_outlives_a_restart_of_libvirt() {
     let snapshot = ["snapshot-create-as", MAIL, "more", "--disk-only", "--no-metadata", "--diskspec", &above];
     paused(p.first(), || home.virsh(&snapshot));
     if is_at_least_10_8(home) {
-        shows(p.first(), "the refusal", |shown| shown["fault"].to_string().contains("has 25 files"));
+        shows(p.first(), "the refusal", |shown| shown["fault"].to_string().contains("has a backing chain of 25 files"));
     } else {
         goes_on(r.first());
     }

@@ -163,7 +163,7 @@ fn windows_keeps_its_lease_gets_a_fixed_address_with_name_servers_and_is_named_w
     let uri = "http://libosinfo.org/xmlns/libvirt/domain/1.0";
     host.virsh(&["metadata", "web", uri, "--key", "libosinfo", "--set", system, "--live", "--config"]);
     protect(&r, &p, 1);
-    doctor_says(p.first(), "it has no <genid>");
+    doctor_says(p.first(), "the VM has no <genid>");
 
     let planned = json!({MAC: {"addresses": ["192.168.90.14/24"], "gateways": [], "dns": ["192.168.90.53"]}});
     let planned = format!("<addresses away='yes'>{planned}</addresses>");

@@ -380,7 +380,7 @@ impl History<'_> {
             // A disk is the same under another name, and another one after it was detached.
             let former = if (disk == "vda") == (is_swapped == self.is_swapped) { "vda" } else { "vdb" };
             let has_grown = sizes.get(former).is_some_and(|then| then < bytes);
-            match answer.stdout.contains(&format!("its disk {disk} was added after")) {
+            match answer.stdout.contains(&format!("disk {disk} was added after")) {
                 true => assert_eq!(*hash, before[disk], "{disk} was to stay as it is"),
                 false => assert!(has_grown || Some(hash) == then.get(former), "{disk} is not as in {point}"),
             }

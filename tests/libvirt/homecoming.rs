@@ -148,7 +148,7 @@ fn vms_that_were_failed_over_to_their_home_move_into_their_images_with_all_that_
     assert_eq!(source(home, "db", "vdb"), path(&vms[0].folder.join("vdb.qcow2")));
     assert!(home.virsh(&["dominfo", "db"]).contains("98304 KiB") && !Path::new(&former).exists());
     let notes = p1.cli(["site", "status", "last"])["vms"][1]["notes"].to_string();
-    assert!(notes.contains("was resized since the failover"), "{notes}");
+    assert!(notes.contains("has been resized since the failover"), "{notes}");
     home.run("qemu-io", &["-U", "-r", "-c", "read -P 2 8k 4k", &source(home, "grown", "vda")]);
     assert!(!r1.log().contains("failover_merged"), "an old copy was free to start while its VM moved in");
     are_sent(r1, 2);

@@ -198,7 +198,7 @@ fn a_vm_comes_home_to_ceph_and_encrypted_while_every_host_bars_its_volume() {
     eventually(LONG, "it to be off", || away.try_virsh(&["destroy", MAIL, "--graceful"]));
 
     let plan = eventually(LONG, "a way home", || r1.try_cli(["site", "failback", "--dry-run"])).to_string();
-    assert!(plan.contains("its disks return to rbd:vms/mail, luks:"), "{plan}");
+    assert!(plan.contains("the VM's disks will be written back to rbd:vms/mail, luks:"), "{plan}");
     let trap = Trap::set(home, "create");
     let done = std::thread::scope(|scope| {
         let run = scope.spawn(|| r1.call_within(LONG, ["site", "failback", "--yes"]));

@@ -195,7 +195,7 @@ fn the_plan_names_the_rest_of_a_group_and_a_volume_is_closed_before_pacemaker_st
     until(p1, "site protect", |done| done["replicated"] == 1);
     are_sent(r.first(), 1);
     for line in ["failover planned files --dry-run", "site failover Home --dry-run"] {
-        until(p1, line, |plan| plan.to_string().contains("together with it: proxy"));
+        until(p1, line, |plan| plan.to_string().contains("members of its resource group: proxy"));
     }
 
     typed(p1, "vm stop files");

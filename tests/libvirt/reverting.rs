@@ -58,7 +58,7 @@ fn bitmaps_give_way_to_the_first_snapshot_and_return_after_the_last() {
     });
     oracle.arrives(&r, "a backup by an external snapshot");
     assert_eq!(read_whole(), before);
-    shows(p1, "its cost", |shown| shown["notes"].to_string().contains("read whole after each start"));
+    shows(p1, "its cost", |shown| shown["notes"].to_string().contains("read in full after each start"));
 
     host.virsh(&["snapshot-revert", MAIL, "first"]);
     oracle.restored(at_snapshot);
@@ -206,7 +206,7 @@ fn a_pause_that_ends_before_the_vm_is_free_says_so() {
     let job = trap.sprung();
     let failure = p.first().try_cli(["vm", "pause", MAIL, "--for", "1s", "--timeout", "1h"]).unwrap_err();
     assert!(
-        failure.message.contains("the pause is over") && failure.message.contains("still reads the VM"),
+        failure.message.contains("the pause is over") && failure.message.contains("is still reading the VM's disks"),
         "{failure}"
     );
     drop(job);

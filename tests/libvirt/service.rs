@@ -112,7 +112,7 @@ impl<'a> Story<'a> {
         );
         assert_eq!(
             web["fault"]["message"],
-            "the step '60-web-page' ended with 1 at vm-ready: the page of web does not say Welcome"
+            "the hook script '60-web-page' exited with status 1 at vm-ready: the page of web does not say Welcome"
         );
         assert!(r1.call(["site", "report"]).stdout.contains("<pre>the page of web does not say Welcome</pre>"));
         self.is_reached_at(ADDRESSES[0]);

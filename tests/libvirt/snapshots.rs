@@ -82,7 +82,7 @@ fn plans_name_the_snapshots_of_a_failed_over_vm() {
     p.first().lose();
     home.kill_qemu(MAIL);
     typed(r1, "failover unplanned mail --yes --wait");
-    let warning = "ends the snapshots that were taken since its failover";
+    let warning = "snapshots taken since the VM's failover will be lost";
     assert!(!typed(r1, &restore).contains(warning));
 
     let warns = |line: &str| {

@@ -62,7 +62,7 @@ fn what_virt_install_writes_passes_its_trial_and_starts() {
         eventually(LONG, name, || p.first().try_cli(["vm", "enable", name, "--to", R_CAP, "--frequency", "30"]));
         eventually(LONG, name, || p.first().try_cli(["failover", "planned", name, "--yes", "--timeout", "2m"]));
         let said = r.first().call(["doctor"]).stdout;
-        assert!(!said.contains("could not try"), "{said}");
+        assert!(!said.contains("could not run the preflight check"), "{said}");
         site.hosts()[1].virsh(&["destroy", name]);
     }
 }

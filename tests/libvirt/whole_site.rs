@@ -172,7 +172,7 @@ fn a_scheduled_drill_on_two_nodes_tells_booted_guests_from_one_that_cannot_boot(
         drill["vms"][1]["proof"].as_str().unwrap().starts_with("guest agent") && drill["vms"][2]["proof"] == "port 80"
     );
 
-    assert!(r1.call(["doctor"]).stdout.contains("its last drill has failed for broken"));
+    assert!(r1.call(["doctor"]).stdout.contains("the last drill failed for broken"));
     assert!(r1.call(["metrics"]).stdout.contains(&format!("landfall_drill_failed{{peer=\"{P_CAP}\"}} 1")));
     until(p1, "vm show web", |shown| shown["proven_at"].is_string());
     let report = r.node("r2").call(["site", "report"]).stdout;
@@ -180,14 +180,14 @@ fn a_scheduled_drill_on_two_nodes_tells_booted_guests_from_one_that_cannot_boot(
         report.contains("Failed: broken.") && report.matches("data:image/png;base64,iVBOR").count() == 2,
         "{report}"
     );
-    assert!(report.contains("the target of 10 min 0 s for all is missed"), "{report}");
+    assert!(report.contains("the target of 10 min 0 s for all VMs was missed"), "{report}");
     fs::write(concat!(env!("CARGO_TARGET_TMPDIR"), "/libvirt/drill.html"), report).unwrap();
     eventually(LONG, "the copies to go", || {
         [first, second].iter().all(|host| host.virsh(&["list", "--name"]).is_empty())
     });
 
     let tested = r1.call_within(LONG, ["failover", "test", "dns", "--wait"]).stdout;
-    assert!(tested.contains("It has booted (guest agent") && tested.contains("virsh console"), "{tested}");
+    assert!(tested.contains("The test copy has booted (guest agent") && tested.contains("virsh console"), "{tested}");
 }
 
 /// Checks the last run, which is a failback of `vms`.
@@ -197,7 +197,12 @@ fn each_branch_is_named_once(home: &Node, vms: &[&str]) {
     assert_eq!(column(&failback["vms"], "name"), json!(vms));
     for vm in failback["vms"].as_array().unwrap() {
         let branch = vm["branch"].as_str().unwrap();
-        assert_eq!(vm["notes"], json!([format!("what its old copy had written stays at {R_CAP} as branch {branch}")]));
+        assert_eq!(
+            vm["notes"],
+            json!([format!(
+                "the data that the VM's old copy wrote at the home site is kept at {R_CAP} as branch {branch}"
+            )])
+        );
         assert_eq!(said.matches(branch).count(), 1, "{said}");
     }
 }
@@ -254,7 +259,7 @@ fn a_lost_site_comes_up_elsewhere_and_home_to_its_own_definitions() {
     let plan = until(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
     assert_eq!(
         plan["vms"][2]["notes"],
-        json!([format!("its disks return to {}/vda.qcow2 on p1", path(&files.folder))])
+        json!([format!("the VM's disks will be written back to {}/vda.qcow2 on p1", path(&files.folder))])
     );
     typed(p1, "site failback --dry-run");
     typed(p1, "site failback --yes");

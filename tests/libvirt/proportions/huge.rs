@@ -120,7 +120,7 @@ fn a_disk_past_the_limit_is_refused_and_the_wait_for_a_huge_one_is_shown() {
     };
     until_said(
         &format!("vm enable {VM} --to {R_CAP}"),
-        "disk vdb has 65 TiB, but a replicated disk has 64 KiB to 64 TiB",
+        "disk vdb is 65 TiB, but a replicated disk must be 64 KiB to 64 TiB",
     );
     assert_eq!(r.first().cli(["vm", "list"]), serde_json::json!([]));
     eventually(LONG, "a replica", || p.first().try_cli(["vm", "enable", VM, "--to", R_CAP, "--exclude", "vdb"]));
@@ -128,7 +128,7 @@ fn a_disk_past_the_limit_is_refused_and_the_wait_for_a_huge_one_is_shown() {
     // libvirt refuses these while the job of a cycle is open.
     let virsh = |words: &[&str]| eventually(LONG, words[0], || home.try_virsh(words));
     virsh(&["attach-disk", VM, path(&machine.image("vdc", "65T")), "vdc", "--subdriver", "qcow2", "--persistent"]);
-    until_said("vm list", "a new disk is not in the recovery points: disk vdc has 65 TiB");
+    until_said("vm list", "a new disk is not in the recovery points: disk vdc is 65 TiB");
     virsh(&["blockresize", VM, "vda", "128M"]);
     let manifest = Metered { host: away, node: r.first() }.folders()[1].join(uuid(VM)).join("manifest");
     eventually(LONG, "a point of the grown disk", || {
@@ -137,5 +137,5 @@ fn a_disk_past_the_limit_is_refused_and_the_wait_for_a_huge_one_is_shown() {
     });
 
     virsh(&["blockresize", VM, "vda", "64T"]);
-    until_said("vm list", "r1 is hashing empty space for disk vda: ");
+    until_said("vm list", "r1 is precomputing checksums before it can replicate a disk as large as vda: ");
 }
