@@ -196,7 +196,7 @@ mod tests {
         assert_eq!(note(&launch(&["qemu", "file=disk.raw,format=raw", "/srv/data.raw"])), None);
         assert_eq!(note(&launch(&[])), None);
         let one = note(&launch(&["qemu", "disk.raw", "/other/srv/data.raw", "/srv/data.raw.old"])).unwrap();
-        assert!(one.contains("disk vdb:"), "{one}");
-        assert!(note(&launch(&["./start"])).unwrap().contains("disks vda, vdb:"));
+        assert!(one.contains("disk vdb, so"), "{one}");
+        assert!(note(&launch(&["./start"])).unwrap().contains("disks vda, vdb, so"));
     }
 }

@@ -231,7 +231,7 @@ mod tests {
                 && chatty.output.len() == StepOutcome::OUTPUT_MAX
         );
         let hung = run("sleep 600 & echo $!; wait", 1).await;
-        assert!(hung.code.is_none() && hung.output.ends_with("it was ended after 1 s"), "{hung:?}");
+        assert!(hung.code.is_none() && hung.output.ends_with("the script timed out after 1 s"), "{hung:?}");
         let state = format!("/proc/{}/stat", hung.output.lines().next().unwrap());
         while fs::read_to_string(&state).is_ok_and(|state| state.contains("(sleep) S")) {
             tokio::task::yield_now().await;
@@ -246,7 +246,7 @@ mod tests {
             ("20-b", "#!/bin/sh\n", 0o755, Some("")),
             ("10-a", "#!/bin/sh\n", 0o644, Some("not executable")),
             ("30-c", "#!/bin/sh\r\n", 0o755, Some("Windows")),
-            ("40-d", "#!/bin/sh\n", 0o775, Some("another user")),
+            ("40-d", "#!/bin/sh\n", 0o775, Some("a user other than root")),
             ("20-b~", "#!/bin/sh\n", 0o755, None),
             ("README", "Steps\n", 0o644, None),
         ];

@@ -114,7 +114,7 @@ fn a_base_is_followed_by_whatever_plain_name_it_has_and_another_is_refused_with_
         );
         tools.img(&["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", &options, "json"]);
         let refusal = qcow2::chain(&tools.1.join("json")).unwrap_err();
-        assert!(refusal.message.contains("not a file's name"), "{refusal}");
+        assert!(refusal.message.contains("not a file path"), "{refusal}");
         assert!(refusal.remedy.unwrap().contains("qemu-img convert -f qcow2 -O qcow2 '"));
     });
 }

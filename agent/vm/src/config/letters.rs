@@ -54,8 +54,8 @@ mod tests {
     #[test]
     fn a_letter_that_looks_right_is_named() {
         for (line, told) in [
-            ("node = “r1”", "“ is not a quote"),
-            ("node = \"r1”", "” is not a quote"),
+            ("node = “r1”", "“ is not a valid quotation mark"),
+            ("node = \"r1”", "” is not a valid quotation mark"),
             ("host\u{a0}= \"r1\"", "a no-break space (U+00A0)"),
             ("node = \u{2003}\"r1\"", "a special space (U+2003)"),
             ("data–dir = \"/x\"", "– is not a plain hyphen"),

@@ -240,6 +240,6 @@ mac = "52:54:00:aa:bb:01"
         let replica = format!("role = \"replica\"\nprimary = \"p.contoso.com\"\nepoch = 1\n{VM}[seed]\npath = \"a\"\n")
             .replace("path = \"disk.raw\"", "path = \"/srv/r\"\nbytes = 512");
         let (file, fault) = seed(&replica);
-        assert!(file.seed.is_none() && fault.unwrap().message.contains("not started"));
+        assert!(file.seed.is_none() && fault.unwrap().message.contains("not allowed for a replica"));
     }
 }

@@ -105,10 +105,10 @@ mod tests {
         for (missing, told, remedy) in [
             ("./gast", "there is no", folder.to_str().unwrap()),
             ("guest", "PATH of host r1", "full path"),
-            ("/opt/none/qemu", "'/opt/none/qemu' is not on host r1", "install it"),
+            ("/opt/none/qemu", "'/opt/none/qemu' does not exist on host r1", "install it"),
             ("data", "cannot be executed", "chmod"),
             ("./here", "is not a file", "execute"),
-            ("libvirt", "runs in libvirt, and host r1", "kind = \"libvirt\""),
+            ("libvirt", "runs in libvirt, but host r1", "kind = \"libvirt\""),
         ] {
             let refusal = ask(missing).unwrap_err();
             assert!(refusal.message.contains(told), "{refusal}");

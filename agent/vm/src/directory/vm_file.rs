@@ -380,7 +380,7 @@ mac = "52:54:00:aa:bb:01"
         std::fs::write(&file, EXAMPLE.replace("[\"./guest\", \"disk.raw\"]", "“./guest”").replace("vdb", "v/b"))
             .unwrap();
         let faults = check(&file).unwrap_err().refusals();
-        assert!(faults[0].message.ends_with("vm.toml:3: not TOML: “ is not a quote of TOML"), "{faults:?}");
+        assert!(faults[0].message.ends_with("vm.toml:3: invalid TOML: “ is not a valid quotation mark"), "{faults:?}");
         assert!(
             faults[1].message.contains("vm.toml:5: disk.target") && faults.iter().all(|fault| fault.remedy.is_some())
         );

@@ -35,7 +35,7 @@ fn lower_epochs_are_refused_even_after_a_restart_and_a_newer_session_ends_an_old
     ] {
         if let Err(refusal) = refused {
             let (found, seen) = (epochs().assignment.to_string(), newer.assignment.to_string());
-            let remedy = "check with `landfall vm locate` at the replica's site which host receives the replica";
+            let remedy = "run `landfall vm locate` at the replica site to see which host now receives the replica";
             is_told(&refusal, ("stale_epoch", "epoch"), (&found, &seen), remedy);
         } else {
             assert!(extents.is_empty());
@@ -45,7 +45,7 @@ fn lower_epochs_are_refused_even_after_a_restart_and_a_newer_session_ends_an_old
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     let stale = Epochs { sender: SenderEpoch::from_number(3), ..newer };
     let (found, seen) = (stale.sender.to_string(), newer.sender.to_string());
-    let remedy = "check with `landfall vm show` at the primary's site which host sends the VM";
+    let remedy = "run `landfall vm show` at the primary site to see which host now replicates the VM";
     let refusal = store.admit(&stale, &specs, &[]).unwrap_err();
     is_told(&refusal, ("stale_sender", "sender_epoch"), (&found, &seen), remedy);
     assert_eq!(

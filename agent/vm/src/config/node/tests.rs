@@ -102,7 +102,7 @@ fn a_witness_hosts_nothing() {
 #[test]
 fn folders_that_would_mix_are_told_with_both_values() {
     let inside = parse(&EXAMPLE.replace("/srv/replicas", "/var/lib/landfall/vms/x")).unwrap_err().to_string();
-    assert!(inside.contains("/var/lib/landfall/vms/x lies within vm_service.path /var/lib/landfall/vms"), "{inside}");
+    assert!(inside.contains("/var/lib/landfall/vms/x is inside vm_service.path /var/lib/landfall/vms"), "{inside}");
     let twice = EXAMPLE.replace("[testing]", "[[storage]]\nname = \"default\"\npath = \"/srv/replicas\"\n[testing]");
     let twice = parse(&twice).unwrap_err().to_string();
     assert!(twice.contains(":16: storage.name: 'default' is also the name of the storage on line 12"), "{twice}");
@@ -127,9 +127,12 @@ fn what_an_editor_made_of_the_text_is_taken_or_named() {
     let plain = parse(EXAMPLE).unwrap();
     assert_eq!(parse(&format!("\u{feff}{}", EXAMPLE.replace('\n', "\r\n"))).unwrap(), plain);
     let curly = parse(&EXAMPLE.replace("\"r1\"", "“r1”")).unwrap_err().to_string();
-    assert_eq!(curly, "node.toml:2: not TOML: “ is not a quote of TOML; write straight quotes, such as \"text\"");
+    assert_eq!(
+        curly,
+        "node.toml:2: invalid TOML: “ is not a valid quotation mark; write straight quotes, such as \"text\""
+    );
     let spaced = parse(&EXAMPLE.replace("node =", "node\u{a0}=")).unwrap_err().to_string();
-    assert!(spaced.starts_with("node.toml:2: not TOML: a no-break space (U+00A0)"), "{spaced}");
+    assert!(spaced.starts_with("node.toml:2: invalid TOML: a no-break space (U+00A0)"), "{spaced}");
 }
 
 #[test]

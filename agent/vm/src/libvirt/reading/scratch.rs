@@ -112,7 +112,7 @@ mod tests {
         fs::set_permissions(&closed, Permissions::from_mode(0o700)).unwrap();
         let qemu = (64055, 64055);
         let refusal = scratch.check_reachable(qemu).unwrap_err();
-        assert_eq!(refusal.remedy, Some(format!("give it access: `chmod o+x {}`", closed.display())));
+        assert_eq!(refusal.remedy, Some(format!("run `chmod o+x {}`", closed.display())));
         assert_eq!(scratch.check_reachable((0, 0)), Ok(()));
         fs::set_permissions(&closed, Permissions::from_mode(0o701)).unwrap();
         assert_eq!(scratch.check_reachable(qemu), Ok(()));

@@ -84,6 +84,16 @@ fn an_adapter_is_in_its_vlan_or_on_no_network() {
 }
 
 #[test]
+fn an_inactive_network_is_noted_with_the_command_that_starts_it() {
+    let mut case = Case::of(&vm("", "<interface type='network'><source network='lab'/></interface>"));
+    case.host.inactive_networks = set(&["lab"]);
+    let notes = case.derive().notes;
+    assert_eq!(Case::codes(&notes), ["adapter_unconnected"]);
+    assert!(notes[0].message.contains("'lab' is inactive"), "{notes:?}");
+    assert!(notes[0].remedy.contains("`virsh net-start 'lab'`"), "{notes:?}");
+}
+
+#[test]
 fn a_vm_does_not_come_home_by_plan_while_its_network_is_down() {
     let xml = vm("", "<interface type='network'><mac address='52:54:00:00:00:01'/><source network='lab'/></interface>");
     let mut case = Case::of(&xml);
