@@ -137,5 +137,5 @@ fn a_disk_past_the_limit_is_refused_and_the_wait_for_a_huge_one_is_shown() {
     });
 
     virsh(&["blockresize", VM, "vda", "64T"]);
-    until_said("vm list", "r1 is precomputing checksums before it can replicate a disk as large as vda: ");
+    until_said("vm list", "r1 is preparing for the large disk vda: ");
 }
