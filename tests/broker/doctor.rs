@@ -72,3 +72,17 @@ fn a_doctor_finds_nothing_where_all_is_well_and_what_is_broken_from_either_side(
         assert!(took < Duration::from_secs(most) + SLACK, "{took:?} of {most} s");
     }
 }
+
+#[test]
+fn doctor_checks_a_host_that_has_no_site_yet() {
+    let r = replicas().node("r1").create();
+    r.start_agents();
+    let r1 = r.first();
+    assert_eq!(finds(r1, &["no_cluster"])["level"], "warning");
+
+    r1.stop_vm_service();
+    let report = finds(r1, &["vm_service", "no_cluster"]);
+    r1.continue_vm_service();
+    assert_eq!((&report["level"], &report["findings"][0]["about"]), (&"critical".into(), &"r1".into()), "{report}");
+    assert!(report["findings"][0]["message"].as_str().unwrap().contains("VM service is stopped"), "{report}");
+}
