@@ -75,8 +75,8 @@ fn a_disk_that_grows_comes_or_goes_is_followed_and_old_points_keep_what_they_had
     std::fs::write(&file, before).unwrap();
     has_disks(&r, &folder, &[("vda", 2 << 20), ("vdb", (1 << 20) + 70_144)], "removed");
     let events = p.first().call(["event", "tail", "--recent", "1000", "--no-follow"]).stdout;
-    assert!(events.contains("vdb has grown from 1048576") && events.contains("vdc is added"), "{events}");
-    assert!(events.contains("vdc is removed"), "{events}");
+    assert!(events.contains("vdb has grown from 1048576") && events.contains("vdc was added"), "{events}");
+    assert!(events.contains("vdc was removed"), "{events}");
     // The oldest point that is still there restores with the disks of its time.
     if let Ok(exported) = export(r.first(), BRANCH, Some(first), &r.folder().join("old")) {
         assert_eq!(exported["files"][1]["bytes"], 1 << 20, "{exported}");
@@ -118,7 +118,7 @@ fn a_disk_that_has_grown_is_no_reason_to_worry_unless_it_cannot_be_followed() {
         (codes, told) if codes.get("cannot_send").is_some_and(|severity| severity == "critical") => Ok(told),
         (codes, told) => Err(format!("{codes:?}: {told}")),
     });
-    assert!(told.contains("no owner"), "{told}");
+    assert!(told.contains("no reachable leader"), "{told}");
     let events = p.first().events();
     assert_eq!(events.iter().filter(|event| event["kind"] == "disks_not_followed").count(), 1, "told once");
 

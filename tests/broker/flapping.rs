@@ -62,12 +62,12 @@ fn a_node_that_comes_and_goes_gets_nothing_new_until_an_operator_vouches_for_it(
         let seen = eventually(LONG, "the quarantine to be told", || held(asked));
         assert_eq!(seen["state"], "up", "{seen}");
         let reason = text(&seen["quarantine"]["reason"]);
-        assert!(reason.contains(&format!("was lost {LOSSES} times within 10 minutes")), "{reason}");
+        assert!(reason.contains(&format!("went down {LOSSES} times within 10 minutes")), "{reason}");
         let shown = asked.cli(["node", "show", it.name()]);
         assert_eq!(shown["quarantine"]["reason"], seen["quarantine"]["reason"], "{shown}");
         let table = asked.call(["node", "show", it.name()]);
         assert!(table.stdout.contains("quarantined") && table.stdout.contains("until"), "{table}");
-        assert!(asked.call(["node", "list"]).stdout.contains("quarantined: it was lost"), "{}", asked.name());
+        assert!(asked.call(["node", "list"]).stdout.contains("quarantined: it went down"), "{}", asked.name());
     }
     let found_there = findings(rw, &["node_quarantined"]).unwrap();
     assert!(found_there.len() == 1 && found_there[0]["about"] == it.name(), "{found_there:?}");
@@ -82,7 +82,7 @@ fn a_node_that_comes_and_goes_gets_nothing_new_until_an_operator_vouches_for_it(
         let shown = p1.cli(["vm", "enable", &name, "--to", R_CAP, "--frequency", "900"]);
         assert_eq!(holder(r1, &name), "r1");
         let reason = text(&entry(&shown["passed_over"], it.name())["reason"]);
-        assert!(reason.contains("is quarantined: it was lost"), "{reason}");
+        assert!(reason.contains("is quarantined because it went down"), "{reason}");
     }
 
     rw.cli(["node", "restore", it.name()]);

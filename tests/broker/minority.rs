@@ -37,7 +37,9 @@ fn a_sender_on_the_minority_side_of_its_cluster() {
     };
     let shown = eventually(LONG, "the other host to send", sends);
     assert!(number(&shown["sender_epoch"]) > epoch, "{shown}");
-    let told = |event: &&Value| event["message"].as_str().is_some_and(|told| told.starts_with("this host sends"));
+    let told = |event: &&Value| {
+        event["message"].as_str().is_some_and(|told| told.ends_with("is now replicated from this host"))
+    };
     let roles = p2.events().iter().filter(told).count();
     assert_eq!(roles, 1, "it asks again and again, and commits only what its owner agrees with");
     let before = goes_on(r1, WORK);

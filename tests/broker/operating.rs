@@ -116,7 +116,7 @@ fn what_would_stop_is_told_and_a_storage_location_must_be_there() {
 
     let refused = r1.try_cli(["authorization", "add", "q.contoso.test", "--storage", "defualt"]).unwrap_err();
     assert_eq!((refused.exit, refused.field.as_deref()), (2, Some("storage")), "{refused}");
-    assert!(refused.remedy.unwrap().ends_with("have: default"));
+    assert!(refused.remedy.unwrap().ends_with("storage locations: default"));
     // A script is not asked.
     assert_eq!(r1.cli(["authorization", "remove", P_CAP])["stopped"][0]["name"], WORK);
     drop(p);

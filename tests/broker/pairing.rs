@@ -22,7 +22,7 @@ fn two_commands_set_up_both_ways_and_doctor_names_a_missing_way_home() {
     assert_eq!((&report["advice"][0]["code"], &report["advice"][0]["about"]), (&"no_way_home".into(), &R_CAP.into()));
     assert!(!report["findings"].to_string().contains("no_way_home"), "the exit code stays: {report}");
     let text = p1.call(["doctor", "-o", "table"]);
-    assert!(text.stdout.contains("could not come home"), "{text}");
+    assert!(text.stdout.contains("would be unable to fail back"), "{text}");
 
     p1.cli(["peer", "accept", code, "--authorize"]);
     assert_eq!(doctor()["advice"], Value::Null);

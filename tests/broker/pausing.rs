@@ -35,13 +35,13 @@ fn a_timed_pause_ends_without_its_script_and_shortens_no_other() {
     let (p, r) = one_to_one();
     let p1 = p.first();
     let shown = p1.cli(["vm", "pause", WORK, "--for", "10s", "--wait"]);
-    assert!(shown["notes"].to_string().contains("its pause ends at"), "{shown}");
+    assert!(shown["notes"].to_string().contains("replication resumes automatically at"), "{shown}");
     p1.restart_agent();
     goes_on(r.first(), WORK);
 
     p1.cli(["vm", "pause", WORK]);
     let shown = p1.cli(["vm", "pause", WORK, "--for", "1s"]);
-    assert!(!shown["notes"].to_string().contains("its pause ends at"), "{shown}");
+    assert!(!shown["notes"].to_string().contains("replication resumes automatically at"), "{shown}");
     assert!(shown["notes"].to_string().contains("--for does not end the pause"), "{shown}");
     quiet(&r);
     assert_eq!(p1.cli(["vm", "show", WORK])["state"], "suspended");

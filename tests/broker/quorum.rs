@@ -78,7 +78,7 @@ fn two_lost_of_three_leave_no_quorum(r: &Cluster) {
     for write in [vec!["settings", "set", "apply_vm_limit=99"], vec!["authorization", "remove", P_CAP]] {
         let failure = left.try_cli(write).unwrap_err();
         assert_eq!((failure.exit, failure.code.as_str()), (5, "no_quorum"), "{failure}");
-        assert!(failure.remedy.unwrap().contains("voters"));
+        assert!(failure.remedy.unwrap().contains("voting hosts"));
     }
     assert_eq!(left.cli(["settings", "show"]), before);
     assert_eq!(left.cli(["authorization", "list"])[0]["primary"], P_CAP);

@@ -106,7 +106,7 @@ fn has(node: &Node, settings: &Value) {
 fn warning(node: &Node, about: &str) -> Option<String> {
     let status = node.cli(["cluster", "status"]);
     let warnings = status["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    warnings.map(str::to_owned).find(|text| text.contains(&format!("the data folder of {about} was rolled back")))
+    warnings.map(str::to_owned).find(|text| text.contains(&format!("the data directory of {about} was rolled back")))
 }
 
 fn says_so_everywhere(r: &Cluster, victim: &Node, first: bool) {

@@ -44,5 +44,5 @@ fn a_panic_of_the_lease_ends_the_agent() {
     let p = site("p", NodeSpec::new("p1"), "lease");
     p.first().call(["cluster", "init", "--name", "p", "--cap", p.cap()]);
     assert_eq!(eventually(LONG, "the agent to end", || p.first().exit_status()).code(), Some(1));
-    assert!(p.first().log().contains("its lease has failed"), "{}", p.first().log_tail());
+    assert!(p.first().log().contains("its lease failed"), "{}", p.first().log_tail());
 }

@@ -14,7 +14,7 @@ const LEASE_MS: i64 = 6000;
 const MOST_BYTES: usize = 35 << 20;
 
 /// What the node that copies writes to its log where its session breaks off and it has everything.
-const WAITS: &str = "waits for its holder's commit";
+const WAITS: &str = "waiting for the replica host to commit it";
 
 /// What it writes there where it begins again.
 const FAILED: &str = "copying a replica here failed";

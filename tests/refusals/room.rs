@@ -85,7 +85,10 @@ fn no_two_writers_get_the_same_room_and_none_gets_that_of_the_state() {
     });
     assert_eq!(granted.len(), 3);
     let refusal = room::reserve(path, "a fold", 3 * MIB).unwrap_err();
-    assert!(refusal.message.contains("has 130 MiB free, but a fold needs 3 MiB, and 128 MiB are kept"), "{refusal}");
+    assert!(
+        refusal.message.contains("has 130 MiB free, but a fold needs 3 MiB, and 128 MiB are reserved"),
+        "{refusal}"
+    );
     assert!(Allowance::new(path, "a copy").unwrap().take(3 * MIB).is_err());
     let spool = || {
         let mut writer = ChangeSetWriter::create(&path.join("spool"), None).unwrap().leaving(0);
@@ -159,7 +162,7 @@ fn the_points_of_an_outage_give_way_to_the_guest_and_resume_with_room() {
     let last = newest(host);
 
     storage.leave(0);
-    eventually(LONG, "the alert", || host.call(["doctor"]).stdout.contains("of recovery points there"));
+    eventually(LONG, "the alert", || host.call(["doctor"]).stdout.contains("of recovery points created since"));
     assert!(room::available(&host.storage_path()).unwrap() > 12 * MIB);
     assert!(format!("{:?}", host.events()).contains("points_gave_way"));
     arrives(host, "work", &labelled);
@@ -191,7 +194,10 @@ fn a_failback_that_does_not_fit_is_announced_by_day_and_refused_before_it_change
         if warnings.contains("cannot replicate back") && warnings.contains(&*storage_name) { Ok(()) } else { Err(plan) }
     });
     let doctor = p1.call(["doctor"]);
-    assert!(doctor.stdout.contains("could not come home") && doctor.stdout.contains(&*storage_name), "{doctor}");
+    assert!(
+        doctor.stdout.contains("would be unable to fail back") && doctor.stdout.contains(&*storage_name),
+        "{doctor}"
+    );
 
     let contents = ["db", "web"].map(|vm| write(&fail_over(r1, vm), 2));
     // Each has room for one VM.

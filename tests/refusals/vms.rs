@@ -94,7 +94,9 @@ fn images(node: &Node) {
     OpenOptions::new().write(true).open(truncated.join("vda.raw")).unwrap().set_len((1 << 20) + 100).unwrap();
     let overlay = add(&vm("overlay"), node);
     fs::write(overlay.join("vda.raw"), b"QFI\xfb\0\0\0\x03").unwrap();
-    for (name, why) in [("missing", "No such file"), ("truncated", "not whole sectors"), ("overlay", "truncated")] {
+    for (name, why) in
+        [("missing", "No such file"), ("truncated", "not a multiple of the sector size"), ("overlay", "truncated")]
+    {
         faulty(node, name);
         let failure =
             refused(node, ["vm", "enable", name, "--to", "r.contoso.test"], (1, "image_unusable", "disk.path"));
