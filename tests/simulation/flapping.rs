@@ -77,7 +77,9 @@ async fn comes_and_goes(seed: u64) -> String {
         for row in Box::pin(shown(at)).await {
             let wanted = row.id == it;
             assert_eq!(row.quarantine.is_some(), wanted, "{row:?}");
-            assert!(row.quarantine.is_none_or(|held| held.until.is_some() && held.reason.contains("lost 3 times")));
+            assert!(
+                row.quarantine.is_none_or(|held| held.until.is_some() && held.reason.contains("went down 3 times"))
+            );
         }
     }
     // Its vote counts as ever: it makes a majority with the owner.

@@ -14,6 +14,8 @@ use super::world::{SITES, cap};
 const TRIES: usize = 8;
 /// After how many refusals in a row a person in a hurry gives up.
 const REFUSALS: usize = 3;
+/// The words after a command that send the person to the VM's other site.
+const AT_PEER: [&str; 4] = ["there", "at that site", "at the other site,", "at the replica's site"];
 
 /// A command that Landfall suggests for a VM.
 #[derive(PartialEq)]
@@ -102,8 +104,9 @@ impl History {
         let quoted = sentence.split('`').skip(1).step_by(2).chain(sentence.strip_prefix("try first: "));
         let advice = |command: &str| {
             let is_followed_by = |words: &str| sentence.contains(&format!("{command}` {words}"));
-            let there =
-                self.peer(vm, site).filter(|_| is_followed_by("there") || sentence.starts_with("at that site:"));
+            let there = self
+                .peer(vm, site)
+                .filter(|_| AT_PEER.into_iter().any(is_followed_by) || sentence.starts_with("at that site:"));
             let is_named = |other: &usize| {
                 [cap(*other), SITES[*other].to_owned()].iter().any(|name| is_followed_by(&format!("at {name}")))
             };

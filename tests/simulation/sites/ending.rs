@@ -117,7 +117,8 @@ impl History {
                 let findings = status["doctor"]["findings"].as_array().into_iter().flatten().map(Value::to_string);
                 let is_named = findings
                     .into_iter()
-                    .any(|one| one.contains(&name) && one.contains(node.as_str().unwrap()) && one.contains(" runs "));
+                    .filter(|one| one.contains(" runs ") || one.contains(" is running "))
+                    .any(|one| one.contains(&name) && one.contains(node.as_str().unwrap()));
                 let is_told = row[place] == node || is_named || !self.hypervisors().hosts[host].runs(self.id(vm));
                 assert!(is_told, "status at {} does not say that {name} runs on {node}: {row}", SITES[site]);
             }

@@ -27,6 +27,17 @@ const LOGGING_IN: Duration = Duration::from_secs(2);
 const WRONG: &str = "WRONG: ";
 const TYPED: &str = "ROW: ";
 
+fn asks_to_wait(remedy: &str) -> bool {
+    remedy.starts_with("wait ") || remedy.starts_with("try again when ") || remedy.ends_with("wait for it to finish")
+}
+
+/// Whether the remedy only prepares for another try of `command`.
+fn asks_to_repeat(remedy: &str, command: &str) -> bool {
+    remedy.starts_with("first ")
+        || [" first", "repeat", "try again"].iter().any(|words| remedy.contains(words))
+        || remedy.contains(&format!("then `landfall {command} VM`"))
+}
+
 impl History {
     /// Types a row, and follows the advice of its refusals until it has its effect.
     async fn try_row(&mut self, row: &Row, situation: &Situation) -> Result<(), String> {
@@ -57,7 +68,7 @@ impl History {
                 self.pass(LOGGING_IN).await;
             } else if remedy.starts_with("add --") {
                 option = format!(" {}", remedy.split([' ', ':']).nth(1).unwrap());
-            } else if remedy.starts_with("wait ") && first.is_none() {
+            } else if asks_to_wait(&remedy) && first.is_none() {
                 self.pass(2 * INTERVAL).await;
             } else if let Some(same) =
                 first.as_ref().filter(|advice| advice.command == format!("landfall {}", row.command))
@@ -70,7 +81,7 @@ impl History {
                     .ok_or(format!("its advice fails: {}", answer.error()))?;
                 self.pass(2 * INTERVAL).await;
                 // Other advice names what to do instead.
-                if !remedy.contains(" first") && !remedy.contains("repeat") {
+                if !asks_to_repeat(&remedy, row.command) {
                     return Ok(());
                 }
             } else {

@@ -148,7 +148,7 @@ impl History {
                 typed.printed.contains("paused since")
             }
             "vm disable" if self.sends_db(1 - site) => {
-                typed.printed.contains("places the replica again")
+                typed.printed.contains("will set up the replica again")
                     && self.world.state(site).is_some_and(|state| state.vm(db).replica.is_none())
             }
             "vm pause" | "vm disable" => {

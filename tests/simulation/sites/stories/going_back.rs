@@ -70,7 +70,7 @@ fn a_restore_by_time_never_brings_an_abandoned_lineage_back() {
             history.expect(0, &format!("vm restore db --before {away} --yes --wait"), 0).await;
             history.pass(A_WHILE).await;
             let said = history.expect(0, "point list db", 0).await;
-            assert!(said.contains("abandoned") && said.contains("the trail"), "{said}");
+            assert!(said.contains("abandoned") && said.contains("the rewind journal"), "{said}");
             let arrivals = history.arrivals;
             history.expect(0, &format!("vm restore db --before {encrypted} --yes --wait"), 0).await;
             history.pass(A_WHILE).await;

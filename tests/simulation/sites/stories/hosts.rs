@@ -14,7 +14,7 @@ fn a_vm_that_has_left_its_definition_behind_is_sent_from_its_new_host_and_counts
             let to = history.other_host(from);
             history.hypervisors().migrate(from, to, history.id(DB), true).unwrap();
             let said = history.expect(1, &format!("site failover {} --yes", cap(0)), 3).await;
-            assert!(said.contains("it runs at"), "{said}");
+            assert!(said.contains("the VM is still running at"), "{said}");
             history.pass(A_WHILE).await;
             assert!(history.is_protected(DB, since));
         })
@@ -44,7 +44,7 @@ fn a_repaired_host_bars_the_definition_of_a_vm_that_has_left_and_doctor_names_it
             let started = history.hypervisors().start(dead, history.id(DB));
             assert!(started.is_err(), "the old definition starts");
             let doctor = history.world.call(neighbour, "doctor").await.stdout;
-            assert!(doctor.contains(&format!("{name} still had an old definition")), "{doctor}");
+            assert!(doctor.contains(&format!("an outdated definition of the VM on {name}")), "{doctor}");
         })
         .await
     });

@@ -68,7 +68,7 @@ fn a_vm_starts_from_its_newest_point_when_its_host_dies_and_comes_home_with_it()
             assert!(said.contains("The loss of a host would cost about"), "{said}");
             let (running, asked) = (history.host_of_db(), history.other_host(history.host_of_db()));
             let line = format!("site failover --lost-host {} --yes", history.world.nodes[running].name);
-            assert!(history.world.call(asked, &line).await.stderr.contains("answers"));
+            assert!(history.world.call(asked, &line).await.stderr.contains("node_answers"));
 
             let lost = history.lose_host_of_db().await;
             history.expect(1, &format!("site failover {} --yes", cap(0)), 0).await;

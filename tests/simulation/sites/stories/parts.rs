@@ -41,14 +41,14 @@ fn status_names_both_rates_and_with_more_room_the_rounds_are_closed_on_both_copi
     tell(1, |seed| {
         outrun(seed, 8 * A_WHILE, async |history| {
             let status = history.world.call(0, "status").await.stdout;
-            assert!(status.contains("the guest changes at least") && status.contains("the line carries"), "{status}");
+            assert!(status.contains("the guest changes at least") && status.contains("the link carries"), "{status}");
             let copies = history.hosts_with_parts();
             let since = history.now();
             // Too little for an ordinary cycle, which takes a quarter.
             history.world.ground.limit(&history.data_dirs()[0], Some(STATE_BYTES + (200 << 10)));
             assert!(history.wait_until(8 * A_WHILE, |history| history.is_protected(DB, since)).await);
             let events = history.expect(1, "event tail --no-follow", 0).await;
-            assert!(!events.contains("falls behind"), "{events}");
+            assert!(!events.contains("is out of sync"), "{events}");
             let newest = |history: &History, copy: usize| points_in(&history.replica_on(copies[copy])).pop();
             assert!(history.wait_until(A_WHILE, |history| newest(history, 0) == newest(history, 1)).await);
         })

@@ -17,7 +17,7 @@ fn a_vm_comes_home_in_rounds_and_its_old_copy_stays_at_the_other_site() {
             history.find_writes();
             history.pass(A_WHILE).await;
             assert_eq!(history.images_of_db(), own);
-            assert!(said.contains("stays at away.example.com as branch"), "{said}");
+            assert!(said.contains("is kept at away.example.com as branch"), "{said}");
             assert!(said.contains("The longest downtime was"), "{said}");
             let run = history.world.read(0, "site status last").await;
             assert!(run["downtime_seconds"].as_u64() > Some(0), "{run}");
@@ -126,7 +126,10 @@ fn a_vm_that_blocks_a_failback_is_named_at_both_sites_with_the_way_around_it() {
                 let run = history.expect(site, "site status last", 0).await;
                 assert!(run.contains("VM service"), "{run}");
                 let shown = history.expect(site, "vm show db", 0).await;
-                assert!(shown.contains("it blocks a run") && shown.contains("site failback --except"), "{shown}");
+                assert!(
+                    shown.contains("is holding up a site operation") && shown.contains("site failback --except"),
+                    "{shown}"
+                );
             }
             history.hypervisors().hosts[0].is_service_down = false;
             history.end().await;

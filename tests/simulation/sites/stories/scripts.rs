@@ -81,7 +81,7 @@ fn vm_enable_waits_for_a_host_that_has_just_restarted() {
 
             history.world.kill_agent(2).await;
             let answer = history.world.call(0, &enable("absent")).await;
-            assert!(answer.code == Some(4) && answer.error().contains("unless it is on h3"), "{answer:?}");
+            assert!(answer.code == Some(4) && answer.error().contains("the VM may be on h3"), "{answer:?}");
         })
         .await
     });

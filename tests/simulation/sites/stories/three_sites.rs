@@ -135,7 +135,7 @@ fn a_claim_does_not_forget_the_silent_host_that_runs_the_old_copy() {
             history.world.kill_agent(silent).await;
             history.pass(A_WHILE).await;
             let plan = history.expect(1, "site failback db --dry-run", 0).await;
-            assert!(plan.contains("Refused: db: the host that has VM"), "{plan}");
+            assert!(plan.contains("Refused: db: the host of VM"), "{plan}");
             history.lose_to(1, 2).await;
             history.type_at(history.world.hosts_of(2)[0], "site failback db --yes", false).await;
             history.pass(A_WHILE).await;
