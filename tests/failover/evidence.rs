@@ -78,7 +78,10 @@ fn a_cancel_takes_back_only_what_its_run_began_and_keeps_the_writes_for_a_week()
     assert!(again.remedy.as_ref().unwrap().contains("landfall failover cancel"), "{again}");
 
     let plan = away.cli(["site", "cancel", "--dry-run"]);
-    assert!(plan["warnings"][0].as_str().unwrap().starts_with("These VMs stop here: web."), "{plan}");
+    assert!(
+        plan["warnings"][0].as_str().unwrap().starts_with("These VMs will be stopped at this site: web."),
+        "{plan}"
+    );
     let cancelled = away.cli(["site", "cancel", "--yes", "--wait"]);
     let kept = run_images(away, "branch");
     assert!(kept.len() == 1 && kept[0].join("vda.raw").exists(), "{kept:?}");
@@ -121,7 +124,7 @@ fn a_failback_keeps_to_its_plan_and_leaves_bases_moved_disks_and_excluded_ones_a
     let plan = away.cli(["site", "failback", "--dry-run"]);
     assert!(notes(&plan).contains("excluded disk vdb") && notes(&plan).contains("db/vda.raw"), "{plan}");
     let planned = &plan["vms"][1]["notes"][0];
-    assert!(planned.as_str().unwrap().contains("clone.qcow2' is based on"), "{plan}");
+    assert!(planned.as_str().unwrap().contains("clone.qcow2' uses the image"), "{plan}");
     away.cli(["site", "failback", "template", "--start", "+2h", "--yes", "--no-wait"]);
     for (node, words) in [(away, &["db"][..]), (away, &["template"]), (home, &["--start", "+2h"])] {
         let other = node.try_cli(["site", "failback", "--yes"].into_iter().chain(words.iter().copied())).unwrap_err();

@@ -23,7 +23,7 @@ fn a_deleted_vm_is_reported_with_both_readings_and_left_out_only_if_that_looks_m
     let site =
         until(r1, &["site", "status"], "a verdict", |site| reasons(site) == json!(["vm_unprotected", "vm_unproven"]));
     assert_eq!(site["readiness"][0]["verdict"], "not_ready");
-    assert!(r1.call(["check"]).stdout.contains("could not take over all of Home: 1 VM of Home without a replica"));
+    assert!(r1.call(["check"]).stdout.contains("could not take over all of Home: there is no replica of 1 VM of Home"));
     assert!(r1.call(["metrics"]).stdout.contains("reason=\"vm_unprotected\"} 1"));
     p1.cli(["site", "protect", "--frequency", "30"]);
     until(r1, &["site", "status"], "a better verdict", |site| site["readiness"][0]["verdict"] == "unproven");
@@ -36,7 +36,7 @@ fn a_deleted_vm_is_reported_with_both_readings_and_left_out_only_if_that_looks_m
     }
     for node in [p1, r1] {
         eventually(LONG, "both readings", || {
-            findings(node).contains("if it was deleted on purpose, run `landfall vm disable old`")
+            findings(node).contains("if the VM was deleted on purpose, run `landfall vm disable old`")
         });
     }
     let second = "00000000-0000-4000-8000-000000000002";

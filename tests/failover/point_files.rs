@@ -34,7 +34,7 @@ fn a_file_comes_back_from_a_point_and_nothing_is_overwritten() {
         assert!(without_root.contains("apt install guestfish"), "{without_root}");
         return landfall_kit::say_skipped(test, "it needs guestfish");
     }
-    assert!(without_root.contains("--file-system: /dev/sda: ext4"), "{without_root}");
+    assert!(without_root.contains("--file-system (found /dev/sda: ext4"), "{without_root}");
     let listed = ask(&["C:\\POST", "--file-system", "/dev/sda"]);
     assert!(listed.stdout.contains("a \"b\" | c"), "{listed}");
     let copy = ["/mail/a \"b\" | c", back.to_str().unwrap(), "--file-system", "/dev/sda"];

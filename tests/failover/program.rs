@@ -75,7 +75,7 @@ fn a_vm_is_handed_over_only_to_a_site_that_can_start_it_there_and_back() {
 
     // It ends by itself.
     assert_eq!(p1.kill_with_argument("write"), 1);
-    critical(p1, "failed_over_stopped", "does not run");
+    critical(p1, "failed_over_stopped", "is not running");
     let shown = p1.cli(["vm", "show", WORK]);
     let told =
         |code: &str| shown["health_details"].as_array().unwrap().iter().filter(|one| one["code"] == code).count();
@@ -83,7 +83,7 @@ fn a_vm_is_handed_over_only_to_a_site_that_can_start_it_there_and_back() {
     eventually(LONG, "the other site to say so", || {
         let status = failover(r1, &["status", WORK]).map_err(|failure| failure.to_string())?;
         let told = status["fault"]["message"].as_str().unwrap_or_default();
-        if told.contains(P_CAP) && told.contains("does not run") { Ok(()) } else { Err(status.to_string()) }
+        if told.contains(P_CAP) && told.contains("is not running") { Ok(()) } else { Err(status.to_string()) }
     });
-    critical(r1, "not_running", "does not run");
+    critical(r1, "not_running", "is not running");
 }

@@ -149,7 +149,7 @@ fn a_vm_is_restored_in_its_own_images_and_that_is_undone() {
     let refused = r1.try_cli([&restore[..], &["--yes"]].concat()).unwrap_err();
     assert!(refused.code == "vm_is_replica" && refused.remedy.unwrap().contains(P_CAP));
     assert_eq!(p1.try_cli(restore).unwrap_err().code, "not_confirmed");
-    assert!(typed(p1, &format!("vm restore VM --before {good} --dry-run")).contains("vda.raw is written"));
+    assert!(typed(p1, &format!("vm restore VM --before {good} --dry-run")).contains("vda.raw will be overwritten"));
     story.runs_with(3);
 
     let said = typed(p1, &format!("vm restore VM --before {good} --yes"));
@@ -197,7 +197,7 @@ fn a_broken_line_or_a_cancel_leaves_the_vm_running_as_it_was() {
             typed(p1, "site cancel");
         }
         let run = story.last_run(|run| run["state"] == end);
-        assert!(run["summary"].as_str().unwrap().contains("as they were"), "{run}");
+        assert!(run["summary"].as_str().unwrap().contains("its images are unchanged"), "{run}");
         eventually(LONG, "the shell and its guest", || guests(p1) == 2);
         has_table(&story.folder, 2);
         r1.start();

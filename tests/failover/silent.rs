@@ -56,7 +56,7 @@ fn a_site_that_cannot_be_called_is_not_silent_until_it_dies_and_then_its_loss_ha
     let plan = vec!["failover", "unplanned", WORK, "--dry-run"];
     for command in [vec!["status"], vec!["vm", "show", WORK], plan] {
         let text = r1.call([command, vec!["-o", "table"]].concat()).stdout;
-        assert!(text.contains("if its site died at") && text.contains("if only the line is down"), "{text}");
+        assert!(text.contains("if the VM's site failed at") && text.contains("if only the link is down"), "{text}");
     }
     failover(r1, &["unplanned", WORK, "--yes", "--timeout", "50s"]).unwrap();
     let status = hub.node("r2").cli(["failover", "status", WORK]);

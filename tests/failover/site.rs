@@ -127,10 +127,7 @@ fn a_site_is_protected_drilled_lost_and_brought_home_to_its_own_images() {
     assert_eq!(column(&drill, "result"), json!(["unproven", "unproven", "off", "unproven"]));
     assert!(drill["vms"][0]["verify_seconds"].is_u64(), "{drill}");
     let report = r1.call(["site", "report"]).stdout;
-    assert!(
-        report.contains("these are unproven: dns, db, web") && report.contains("scratch: has no replica"),
-        "{report}"
-    );
+    assert!(report.contains("Unproven: dns, db, web") && report.contains("scratch: has no replica"), "{report}");
     eventually(LONG, "the copies to end", || VMS.iter().all(|(_, pause)| running(&r, pause) == 0));
 
     assert_eq!(r1.try_cli(["site", "failover", "home", "--yes"]).unwrap_err().code, "primary_runs");

@@ -49,13 +49,13 @@ fn a_failing_step_refuses_a_move_but_holds_up_no_failover_and_runs_again_after_a
     p1.cli(["site", "protect"]);
     are_sent(r1, 1);
     install(r1, folder);
-    assert!(findings(r1).contains("its steps differ from those of r1: '10-record'"));
+    assert!(findings(r1).contains("hook scripts differ from those on r1: '10-record'"));
     install(r.node("r2"), folder);
     assert!(!findings(r1).contains("steps_differ"));
 
     at("begin", "echo 'the <gate> is shut' >&2; exit 7");
     let refused = p1.call_within(LONG, ["site", "failover", "Home", "--yes"]);
-    let says = "the step '10-record' ended with 7 at begin: the <gate> is shut";
+    let says = "the hook script '10-record' exited with status 7 at begin: the <gate> is shut";
     assert!(refused.code == Some(1) && format!("{refused}").contains(says), "{refused}");
     assert_eq!((running(&p, GUEST), running(&r, GUEST)), (1, 0));
     let report = eventually(LONG, "the end of its steps", || {
@@ -90,7 +90,7 @@ fn a_failing_step_refuses_a_move_but_holds_up_no_failover_and_runs_again_after_a
     p1.wait_ready();
     until(p1, &["site", "failback", "--dry-run"], "a way home", |plan| plan["blockers"] == json!([]));
     let home = p1.call_within(2 * LONG, ["site", "failback", "--yes"]);
-    assert!(home.code == Some(1) && format!("{home}").contains("ended with 3 at end"), "{home}");
+    assert!(home.code == Some(1) && format!("{home}").contains("exited with status 3 at end"), "{home}");
     assert_eq!(calls(folder).0, ["begin failback", "vm-ready failback", "end failback"]);
     assert_eq!((running(&p, GUEST), running(&r, GUEST)), (1, 0));
 }

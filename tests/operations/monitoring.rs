@@ -70,7 +70,7 @@ fn the_checks_exit_with_what_they_find() {
     exits("cluster upgrade --check", 0);
     assert!(exits("check --wrong", 3).starts_with("LANDFALL UNKNOWN"));
     r.node("r3").lose();
-    assert!(exits("cluster upgrade --check", 3).contains("r3 does not answer"));
+    assert!(exits("cluster upgrade --check", 3).contains("r3 is unreachable"));
     exits("check --accept node_down", 0);
     let said = exits("check", 2);
     assert!(said.starts_with("LANDFALL CRITICAL: r3") && said.lines().count() == 2, "one cause: {said}");

@@ -27,7 +27,10 @@ fn a_silent_site_is_reported_once_with_its_command_and_again_when_it_is_back() {
     assert_eq!([trial("/none"), trial("/bin/false"), trial("/bin/true")], [false, false, true]);
     assert_eq!(r1.try_cli(["settings", "set", "notify_mail=-oQ/tmp"]).unwrap_err().exit, 2);
     r1.cli(["settings", "set", "notify_mail=a@example.com; b@example.com", "notify_after=2s", "--wait"]);
-    assert!(trial("/none") && mails("To: a@example.com, b@example.com\nSubject: [Cluster-R] a test from r1\n") == 1);
+    assert!(
+        trial("/none")
+            && mails("To: a@example.com, b@example.com\nSubject: [Cluster-R] test notification from r1\n") == 1
+    );
 
     p.first().lose();
     for node in r.nodes() {
@@ -42,9 +45,9 @@ fn a_silent_site_is_reported_once_with_its_command_and_again_when_it_is_back() {
     eventually(LONG, "the record", || r.node(&owner).events().iter().any(|event| event["kind"] == "notified"));
     r1.cli(["broker", "move", if owner == "r1" { "r2" } else { "r1" }]);
     p.first().start();
-    eventually(LONG, "word that it is over", || mails("primary silent is over") > 0);
+    eventually(LONG, "word that it is over", || mails("the alert primary_silent is resolved") > 0);
     assert_eq!(mails(&command), 1);
 
     ["r2", "r3"].iter().for_each(|node| r.node(node).lose());
-    eventually(LONG, "the last host to speak for itself", || mails("1 of 3 voters answer") > 0);
+    eventually(LONG, "the last host to speak for itself", || mails("1 of 3 voting hosts are reachable") > 0);
 }

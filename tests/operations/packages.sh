@@ -54,11 +54,11 @@ eventually counts_past 0
 at p1 landfall vm enable web --to r1-cap.example.com --frequency 30 --wait >/dev/null
 process=$(qemu p1)
 says 'machine.slice/landfall-vm-' at p1 cat "/proc/$process/cgroup"
-eventually says 'owner p1, worst RPO' at p1 systemctl status landfall
+eventually says 'leader p1, worst RPO' at p1 systemctl status landfall
 says '^web$' at p1 bash -c '. /usr/share/bash-completion/completions/landfall
   COMP_WORDS=(landfall vm show w) COMP_CWORD=3; _landfall_with_names landfall w show; echo "${COMPREPLY[@]}"'
 says 'skip.-verify' zcat "$work/p1/usr/share/man/man1/landfall-failover-unplanned.1.gz"
-says 'no permission' at p1 setpriv --reuid nobody --regid nogroup --clear-groups landfall vm list
+says 'do not have permission' at p1 setpriv --reuid nobody --regid nogroup --clear-groups landfall vm list
 says replicating at p1 setpriv --reuid nobody --regid nogroup --groups landfall landfall vm list
 
 survives() {
@@ -94,7 +94,7 @@ printf '#!/bin/sh\ncat >>/opt/notices\n' | install /dev/stdin "$work/r1/etc/land
 at r1 landfall settings set notify_after=2s >/dev/null
 cut_power p1
 eventually says 'landfall failover unplanned web --wait' cat "$work/r1/opt/notices"
-says 'no host of p1-cap' at r1 journalctl --unit landfall --priority warning
+says 'site p1-cap.example.com is unreachable; check' at r1 journalctl --unit landfall --priority warning
 at r1 script -qec 'landfall status' /dev/null </dev/null
 at r1 script -qec 'landfall failover unplanned web --wait' /dev/null <<<web
 process=$(qemu r1)

@@ -95,18 +95,20 @@ fn at_night_every_message_names_the_command_and_its_site() {
     assert_eq!((&p2.cli(["vm", "start", WORK])[0]["vm_state"], guests(p1)), (&"running".into(), 1));
 
     let command = format!("failover unplanned {WORK} --wait");
-    let all_name_it = |node: &Node, wrong: &[&str]| {
-        for line in ["vm list", "vm show VM", "doctor", "status"].iter().chain(wrong) {
+    let all_name_it = |node: &Node, more: &[&str]| {
+        for line in ["vm list", "vm show VM", "doctor"].iter().chain(more) {
             eventually(LONG, line, || {
                 has(shows(node, &line.replace("VM", WORK)), &[&format!("`landfall {command}`"), &format!("({R_CAP})")])
             });
         }
     };
     p1.lose();
-    all_name_it(p2, &["failover unplanned VM", "failover planned VM --dry-run", "failover planned VM --yes"]);
+    all_name_it(p2, &["status", "failover unplanned VM", "failover planned VM --dry-run", "failover planned VM --yes"]);
     p2.lose();
     eventually(LONG, "the silence", || r1.cli(["vm", "show", WORK])["health"] == "critical");
     all_name_it(r1, &["failover planned VM", "vm start VM"]);
+    let whole_site = format!("`landfall site failover {P_CAP}`");
+    eventually(LONG, "status", || has(shows(r1, "status"), &[&whole_site, &format!("({R_CAP})")]));
     assert!(typed(r1, &command, "): ", "yes\n").contains("not 'yes'") && guests(r1) == 0);
     assert!(typed(r1, &command, "): ", &format!("{WORK}\n")).contains("has written after") && guests(r1) == 1);
 }

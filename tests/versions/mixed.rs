@@ -90,7 +90,7 @@ fn a_frequency_of_seconds_is_refused_until_the_peer_is_upgraded() {
     let is_refused = |command: &[&str]| {
         let refused = p1.try_cli(command.iter().copied()).unwrap_err();
         assert_eq!((refused.exit, refused.code.as_str()), (3, "older_version"), "{refused}");
-        assert!(refused.message.starts_with("r.example.test uses level"), "{refused}");
+        assert!(refused.message.starts_with("r.example.test uses compatibility level"), "{refused}");
     };
     is_refused(&set);
     p1.cli(["vm", "disable", WORK]);
