@@ -227,7 +227,7 @@ mod tests {
         assert_eq!(long.message, "a frame of 70000 bytes is longer than the 65536 allowed here");
         assert_eq!((long.field.as_deref(), long.remedy.as_deref()), (Some("length"), Some(Refusal::UPGRADE)));
         let other = refusal(CodecError::UnknownFormat(9).into());
-        assert!(other.message.starts_with("the message has level 9"), "{other}");
+        assert!(other.message.starts_with("the message has format level 9"), "{other}");
         assert_eq!((other.field.as_deref(), other.remedy.as_deref()), (Some("format"), Some(Refusal::UPGRADE)));
         let late = refusal(FrameError::Late(Duration::from_secs(3)));
         assert!(late.remedy.is_some_and(|remedy| remedy.contains("network between the two hosts")));

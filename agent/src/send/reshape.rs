@@ -172,7 +172,7 @@ mod tests {
         let now = vm(&[("vda", 200), ("vdc", 10)]);
         assert_eq!(
             changes(&before, &now).unwrap(),
-            "vda has grown from 100 to 200 bytes, vdc is added, vdb is removed"
+            "vda has grown from 100 to 200 bytes, vdc was added, vdb was removed"
         );
         assert!(!shrank(&before, &now) && shrank(&before, &vm(&[("vda", 99)])));
         assert_eq!(now.without(&["vda".parse().unwrap()]), vm(&[("vdc", 10)]));

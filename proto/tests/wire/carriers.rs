@@ -128,7 +128,7 @@ async fn a_node_that_listens_on_all_of_ipv4_dials_ipv6_and_is_called_back() {
 
     let from_one_address = sites.branch.control.dial(&Target { address, ..sites.to_hub }, Alpn::Control).await;
     let refusal = Refusal::from(from_one_address.unwrap_err());
-    assert!(refusal.message.contains("127.0.0.1 alone"), "{refusal}");
+    assert!(refusal.message.contains("only on 127.0.0.1"), "{refusal}");
     assert_ne!(refusal.remedy.as_deref(), Some(Refusal::UPGRADE));
 }
 

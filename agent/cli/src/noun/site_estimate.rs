@@ -159,6 +159,27 @@ mod tests {
     }
 
     #[test]
+    fn the_verdict_names_each_shortage() {
+        let result = |free_bytes, line_kbit| {
+            let host = HostEstimate {
+                is_here: false,
+                node: Some("r1".parse().unwrap()),
+                needed_bytes: 3 << 30,
+                rewind_day_bytes: 0,
+                outage_week_bytes: 0,
+                free_bytes,
+            };
+            verdict(&SiteEstimate { hosts: vec![host], needed_kbit: 1000, line_kbit, ..SiteEstimate::default() })
+        };
+        assert_eq!(result(Some(3 << 30), Some(1001)), "Result: replication fits.");
+        assert_eq!(
+            result(Some(1 << 30), Some(1000)),
+            "Result: r1 needs 2.0 GiB more disk space; the VMs write more than the link can carry."
+        );
+        assert!(result(None, None).ends_with("The free space at the other site is not known."));
+    }
+
+    #[test]
     fn a_line_is_read_as_people_write_it() {
         assert_eq!(
             ["50", "50M", " 50 Mbit/s", "2,5", "2.5mbps"].map(|text| line_kbit(text).ok()),

@@ -17,7 +17,7 @@ fn a_person_sees_what_stops_and_must_agree() {
     for no in ["", "\n", "n\n", "yess\n"] {
         let (done, asked) = answered(&agent, no, &REMOVE);
         assert_eq!((done.code, asked), (3, vec!["authorization_preview"]), "{no:?}: {}", done.err);
-        assert!(done.err.contains("Replication stops for VirtualMachine_Workload"), "{}", done.err);
+        assert!(done.err.contains("Replication will stop for VirtualMachine_Workload"), "{}", done.err);
         assert!(done.err.contains("nothing was changed") && done.err.contains("--yes"), "{}", done.err);
     }
     for yes in ["y\n", "YES\n"] {
@@ -55,11 +55,11 @@ fn a_peer_goes_once_the_person_has_seen_which_vms_are_replicated_with_it() {
     let remove = ["peer", "remove", cap.as_str()];
     let (done, asked) = answered(&agent, "n\n", &remove);
     assert_eq!((done.code, asked), (3, vec!["vm_list"]), "{}", done.err);
-    assert!(done.err.contains("Replication stops for VirtualMachine_Workload"), "{}", done.err);
+    assert!(done.err.contains("Replication will stop for VirtualMachine_Workload"), "{}", done.err);
     let (done, asked) = answered(&agent, "y\n", &remove);
     assert_eq!((done.code, asked), (0, vec!["vm_list", "peer_remove"]), "{}", done.err);
     let (done, asked) = answered(&agent, "n\n", &["peer", "remove", "other.contoso.com"]);
-    assert!(done.code == 3 && done.err.contains("No VM is replicated with it"), "{asked:?} {}", done.err);
+    assert!(done.code == 3 && done.err.contains("No VM is replicated to or from this peer"), "{asked:?} {}", done.err);
     let (done, asked) = answered(&agent, "", &[&remove[..], &["--yes"]].concat());
     assert_eq!((done.code, asked), (0, vec!["peer_remove"]), "{}", done.err);
     assert_eq!((agent.ask(&remove).code, agent.calls().len()), (0, 1), "a script is not asked");

@@ -102,7 +102,7 @@ fn a_line_that_does_not_parse_is_exit_2_and_names_the_argument() {
     let lines: [(&[&str], &str, &str); 13] = [
         (&["vm", "enable", "web"], "required", "--to <CAP>"),
         (&["vm", "enable", "web", "--to", "r.x.com", "--frequency", "31"], "5, 15, 30, 300 or 900", "--frequency"),
-        (&["vm", "enable", "web", "--to", "10.0.0.1"], "CAP's name", "--to"),
+        (&["vm", "enable", "web", "--to", "10.0.0.1"], "DNS name (CAP)", "--to"),
         (&["vm", "enable", "web", "--to", "r.x.com", "--recovery-points", "25"], "0 to 24", "--recovery-points"),
         (&["vm", "move", "web", "--to", "r2", "--timeout", "5"], "30s, 15m", "--timeout"),
         (&["settings", "set", "novalue"], "KEY=VALUE", "KEY=VALUE"),

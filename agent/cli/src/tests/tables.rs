@@ -71,7 +71,7 @@ rw    9   witness  suspect  0.1.0    2      10.0.0.13:7443
 fn the_places_of_files_are_shown() {
     let agent = Agent::start();
     let vm = agent.ask(&["vm", "show", "web"]).out;
-    assert!(vm.contains("/srv/replicas/6f1c2a52") && vm.contains("/vms/old/disk.raw on r1: nothing uses it"), "{vm}");
+    assert!(vm.contains("/srv/replicas/6f1c2a52") && vm.contains("/vms/old/disk.raw on r1: no longer in use"), "{vm}");
     assert!(vm.lines().any(|line| line == "files unknown at  r2 (does not answer)"), "{vm}");
     let exported = agent.ask(&["point", "export", "web", "/tmp/out"]).out;
     assert!(exported.ends_with("\nThe files are on r2.\n"), "{exported}");

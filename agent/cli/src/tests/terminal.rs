@@ -12,28 +12,29 @@ use crate::table::ToText;
 
 /// Every command that changes something, with words of its summary.
 const CHANGES: &str = "
-    cluster init --name C: is created | cluster join T: has joined | cluster connect 10.1.0.2:7443: is connected
-    cluster leave: has left | cluster recover --yes: works again | cluster rotate-ca: has a new CA
-    node drain r2: gets no new replicas | node restore r2: r2 can get new replicas | node remove r2: is removed
-    broker move r2: owns | token revoke 000000000000001f: is revoked
+    cluster init --name C: Created site | cluster join T: has joined | cluster connect 10.1.0.2:7443: is connected
+    cluster leave: has left | cluster recover --yes: Recovered site | cluster rotate-ca: has a new CA
+    node drain r2: no longer accepts new replicas | node restore r2: r2 accepts new replicas
+    node remove r2: was removed | broker move r2: is now the leader | token revoke 000000000000001f: is revoked
     settings set node_down_after=5s: node_down_after = 5s
     authorization add Cluster-P: may replicate | authorization remove Cluster-P --yes: has stopped for
-    authorization add new.contoso.com: no paired site has this CAP
+    authorization add new.contoso.com: this primary is not paired yet
     peer accept C: `landfall authorization add Cluster-P` | peer remove Cluster-P --yes: no longer a peer
     peer connect Cluster-P 10.1.0.2:7443: is connected
     vm enable web --to Cluster-P: `landfall failover test web --wait` | vm set web --frequency 30: every 30s
     vm disable web: `landfall storage remove web` | vm pause web: `landfall vm resume web` | vm resume web: resumed
     vm pause a;b: `landfall vm resume 6f1c2a52-
-    vm resync web: compared | vm reset-statistics web: are reset | vm stop --all: No VM runs
-    vm move web --to r2: is on r2 now | vm move web --to r1: has started
+    vm resync web: resync started | vm reset-statistics web: statistics reset | vm stop --all: No VMs are running
+    vm move web --to r2: is now on r2 | vm move web --to r1: has started
     vm seed export web /tmp/out: vm seed import web | vm seed import web /tmp/out: vm resume web
-    point export web /tmp/out: exported and verified on r2 | point verify web: r1: verified
-    failover unplanned web --yes: after point 41 (12s) | failover complete web: runs at this site
+    point export web /tmp/out: Exported and verified | point export web /tmp/out: on r2:
+    point verify web: r1: verified
+    failover unplanned web --yes: after recovery point 41 (12s) | failover complete web: is running at this site
     failover resolve web --keep here --yes: This site keeps
-    failover discard web --branch 0d --yes: is removed
+    failover discard web --branch 0d --yes: Deleted the branch
     network set web --adapter net0 --ipv4 10.9.0.5/24: 10.9.0.5/ | network clear web --adapter net0: these addresses
     network map add 10.1.0.0/16 10.9.0.0/16: become | network map remove 10.1.0.0/16: no longer become
-    storage remove web --yes: has freed
+    storage remove web --yes: and freed
 ";
 
 fn words(line: &str) -> Vec<&str> {
@@ -105,7 +106,7 @@ fn a_failover_shows_the_agents_next_step_and_none_of_its_own() {
     let mut status = samples::failover_status();
     status.next = None;
     let shown = status.text(&terminal());
-    assert!(shown.starts_with("VirtualMachine_Workload runs at this site, on r1.\n"), "{shown}");
+    assert!(shown.starts_with("VirtualMachine_Workload is running at this site, on r1.\n"), "{shown}");
     assert!(!["right to run", "next", "now"].iter().any(|noise| shown.contains(noise)), "{shown}");
     status.next = next(Need::Waiting, "the guest is shutting down");
     assert!(status.text(&terminal()).ends_with("now         the guest is shutting down\n"));

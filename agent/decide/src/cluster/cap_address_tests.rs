@@ -179,6 +179,6 @@ fn a_node_that_listens_elsewhere_does_not_answer_at_the_address() {
     assert_eq!(told("0.0.0.0:7443", four), None);
     assert_eq!(told("[::]:7443", both), None);
     assert!(told("10.0.0.11:7443", four).unwrap().contains("use listen = \"0.0.0.0:7443\""));
-    assert!(told("0.0.0.0:7443", both).unwrap().contains("fd00::50: use listen = \"[::]:7443\""));
+    assert!(told("0.0.0.0:7443", both).unwrap().contains("fd00::50; use listen = \"[::]:7443\""));
     assert!(told("0.0.0.0:9000", four).unwrap().contains("port 7443"));
 }

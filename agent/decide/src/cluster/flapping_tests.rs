@@ -134,7 +134,7 @@ fn people_are_told_why_and_what_to_do() {
     let held = Quarantined { member: id(3), losses: 4, steady_seconds: 600, until: None };
     let found = findings(&[("r3".parse().unwrap(), held)]);
     assert_eq!((found[0].code.as_str(), found[0].about.as_str()), (codes::NODE_QUARANTINED, "r3"));
-    assert!(found[0].message.contains("lost 4 times within 10 minutes") && found[0].message.contains("10 minutes"));
+    assert!(found[0].message.contains("down 4 times within 10 minutes") && found[0].message.contains("10 minutes"));
     assert!(found[0].remedy.contains("node restore r3"));
 }
 

@@ -180,7 +180,7 @@ mod tests {
         let mut verdict = Verdict::default();
         verdict.notes.push(landfall_vm::admission::untried(Note::HOST, "old"));
         let admission = together.admit("r1", verdict);
-        assert!(warnings(&admission)[0].contains("could not try") && require(admission).is_ok());
+        assert!(warnings(&admission)[0].contains("could not run the preflight check") && require(admission).is_ok());
     }
 
     #[test]

@@ -60,7 +60,7 @@ fn a_restore_writes_only_disks_that_the_point_has_and_names_the_others() {
     let excluded = changed("vdc", |disk, _| disk.is_excluded = true);
     let plan = planned(restore(), &[disk("vda", 9), added.clone(), excluded, gone.clone()]).unwrap();
     assert_eq!(plan.written().map(|image| image.target.as_str()).collect::<Vec<_>>(), ["vda"]);
-    assert_eq!(plan.notes()[0], "/vda is written: up to 0.1 MiB differ; it grows by up to 0.1 MiB");
+    assert_eq!(plan.notes()[0], "/vda will be overwritten: up to 0.1 MiB differ; the file grows by up to 0.1 MiB");
     assert_eq!(plan.left_alone().len(), 2);
     assert_eq!(planned(restore(), &[added, gone]), Err("disks_changed".to_owned()));
 }
@@ -71,7 +71,10 @@ fn only_a_vm_that_is_defined_here_gets_a_new_image_for_one_that_cannot_be_writte
     let plan = planned(Purpose::Homecoming, &[used.clone(), disk("vdb", 0)]).unwrap();
     assert_eq!(
         plan.notes(),
-        ["its disks return to /vdb on h1", "its disk vda gets the new image /pool/new, because it is in use"]
+        [
+            "the VM's disks will be written back to /vdb on h1",
+            "disk vda gets the new image /pool/new, because it is in use"
+        ]
     );
     for purpose in [restore(), Purpose::HomecomingOfCommand] {
         assert_eq!(planned(purpose, std::slice::from_ref(&used)), Err("old_image_unusable".to_owned()));

@@ -111,7 +111,7 @@ fn a_quarantined_node_is_taken_for_what_is_there_already_where_no_other_will_do_
         for wish in [wish(), even.clone()] {
             let (chosen, report) = choose(&both, &wish, seed(request));
             assert_eq!(chosen, Some(both[1].member));
-            assert!(report[0].reason.contains("is quarantined: it was lost 3 times"), "{report:?}");
+            assert!(report[0].reason.contains("is quarantined because it was lost 3 times"), "{report:?}");
         }
     }
     let alone = std::slice::from_ref(&held);
@@ -121,7 +121,7 @@ fn a_quarantined_node_is_taken_for_what_is_there_already_where_no_other_will_do_
     assert_eq!(choose(&full, &even, seed(1)).0, Some(held.member));
     // One that has stopped answering too is not free once it answers.
     let (_, report) = choose(&[Candidate { state: NodeState::Suspect, ..held }], &even, seed(1));
-    assert_eq!(report[0].reason, "has stopped answering, and is quarantined: it was lost 3 times");
+    assert_eq!(report[0].reason, "has stopped answering, and is quarantined because it was lost 3 times");
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_disk_goes_only_where_one_file_can_hold_it() {
     check_storable_somewhere(&[ext4.clone(), candidate(9)], &huge).unwrap();
     let against = |largest_disk| objection(&ext4, &PlacementRequest { largest_disk, ..wish() });
     assert_eq!(against(15 << 40), None);
-    assert!(against(16 << 40).unwrap().contains("up to 16 TiB, but a disk needs one of 16.01 TiB"));
+    assert!(against(16 << 40).unwrap().contains("up to 16 TiB, but a disk needs a file of 16.01 TiB"));
 }
 
 /// Pearson's statistic for 3,000 placements on four nodes; 16.27 is the 0.1 % point for three degrees of freedom.

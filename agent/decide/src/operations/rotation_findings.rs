@@ -77,7 +77,7 @@ mod tests {
         let found = findings(&fact, UnixMillis(61_000));
         let codes: Vec<&str> = found.iter().map(|finding| finding.code.as_str()).collect();
         assert_eq!(codes, ["ca_rotation_node", "ca_rotation_node", "ca_rotation_peer"]);
-        assert!(found[0].remedy.contains("node remove r3") && found[1].remedy.contains("its log"));
+        assert!(found[0].remedy.contains("node remove r3") && found[1].remedy.contains("the host's log"));
         assert!(
             found.iter().all(|finding| finding.remedy.contains("--finish") && finding.message.contains("2026-12-07"))
         );

@@ -88,7 +88,7 @@ mod tests {
         assert_eq!(absent(&name("ssd"), &told), None);
         let there = absent(&name("defualt"), &told).unwrap();
         let refusal = refusal(&name("defualt"), &there);
-        assert!(refusal.message.contains("defualt") && refusal.remedy.unwrap().ends_with("have: default, ssd"));
+        assert!(refusal.message.contains("defualt") && refusal.remedy.unwrap().ends_with("locations: default, ssd"));
         let silent = [host("r1", Some(&["default"])), host("r2", None)];
         assert_eq!(absent(&name("ssd"), &silent), None, "it may be on the host that has not said");
         assert_eq!(absent(&name("ssd"), &[]), None);

@@ -78,7 +78,7 @@ mod tests {
         );
         assert_eq!((shrunk.code.as_str(), shrunk.class), (codes::DISK_RESIZED, Class::Refused));
         assert!(shrunk.message.contains("4095") && shrunk.message.contains("4096"), "{shrunk}");
-        assert!(shrunk.remedy.unwrap().contains("vda 4096B` or the like, restore the disk's old size"));
+        assert!(shrunk.remedy.unwrap().contains("vda 4096B` or similar to restore the disk's old size"));
     }
 
     proptest! {
@@ -105,7 +105,7 @@ mod tests {
             check_limits(&disks, &"dr.example.com".parse().unwrap(), Level(level)).err().map(|refusal| refusal.message)
         };
         assert_eq!([refused(4 << 40, 6), refused(64 << 40, 7)], [None, None]);
-        assert!(refused(8 << 40, 6).unwrap().starts_with("disk vda has 8 TiB, but a host of dr.example.com"));
-        assert!(refused((64 << 40) + 512, 7).unwrap().starts_with("disk vda has 64.01 TiB, but a replicated disk"));
+        assert!(refused(8 << 40, 6).unwrap().starts_with("disk vda is 8 TiB, but a host of dr.example.com"));
+        assert!(refused((64 << 40) + 512, 7).unwrap().starts_with("disk vda is 64.01 TiB, but a replicated disk"));
     }
 }

@@ -62,7 +62,10 @@ mod tests {
     fn a_wait_that_lasts_names_what_to_look_at() {
         let remedy = |code| lasting(Refusal::new(Class::Failed, code, "why").remedy("see the job")).remedy.unwrap();
         for passing in [codes::VM_BUSY, codes::INDEX_LOST, codes::VM_FROZEN] {
-            assert!(remedy(passing).starts_with("no recovery point is made meanwhile; see the job; `landfall doctor`"));
+            assert!(
+                remedy(passing)
+                    .starts_with("no recovery points are created while this lasts; see the job; run `landfall doctor`")
+            );
         }
         assert_eq!(remedy(codes::DISK_FULL), "see the job");
         assert_eq!(remedy("of_a_later_version"), "see the job");
@@ -75,7 +78,7 @@ mod tests {
         let first = patience.hold(&[]);
         assert_eq!(patience.explain(closed(), first, first / 2), closed());
         assert_eq!(patience.hold(&[]), first);
-        assert_eq!(patience.explain(closed(), first, first).message, "its disks were not read within 5 s");
+        assert_eq!(patience.explain(closed(), first, first).message, "reading the VM's disks timed out after 5 s");
         assert_eq!(patience.hold(&[]), first * 2);
         patience.explain(closed(), HOLD_MOST, HOLD_MOST);
         assert_eq!(patience.hold(&[]), HOLD_MOST);

@@ -182,6 +182,6 @@ mod tests {
     #[test]
     fn a_guest_that_outruns_the_line_is_named_with_both_rates() {
         let fault = after(&[50, 100]).fault(VM, 40 * GIB).unwrap();
-        assert!(fault.message.contains("least 100.0 Mbit/s") && fault.message.contains("carries 50.0"), "{fault}");
+        assert!(fault.message.contains("least 100.0 Mbit/s") && fault.message.contains("carries only 50.0"), "{fault}");
     }
 }

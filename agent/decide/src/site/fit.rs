@@ -137,7 +137,9 @@ mod tests {
         needs.push(need("p1", 1, 1));
         assert_eq!(
             shortages(&site, needs),
-            ["the file system of /pool on p1 at home.example.com needs up to 41.0 GiB, and has 40.0 GiB to spare"]
+            [
+                "the file system of /pool on p1 at home.example.com needs up to 41.0 GiB, but has only 40.0 GiB available"
+            ]
         );
     }
 }

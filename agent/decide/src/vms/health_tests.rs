@@ -93,7 +93,7 @@ fn a_fresh_point_is_normal_a_late_one_a_warning_and_a_fault_critical() {
     let rivals = Primary { rivals: BTreeSet::from([MemberId::from_number(2)]), ..primary() };
     let verdict = of_primary(&rivals, Some(&sender(1)), NOW);
     assert_eq!((verdict.state, verdict.health), (ReplicationState::Error, Health::Critical));
-    let told = "the VM is on more than one host, p1 and p2: nothing is sent until only one of them has it";
+    let told = "the VM is on more than one host (p1 and p2), so replication is suspended";
     assert_eq!(verdict.reasons(), [told]);
 }
 
@@ -249,7 +249,7 @@ fn what_is_only_on_a_silent_node_is_not_counted_as_the_newest() {
     let holder = holding(vec![point(5, PointState::Unreachable)]);
     let verdict = of_replica(&replica(), &told(holder.clone(), 1), NOW);
     assert_eq!((verdict.state, verdict.health), (ReplicationState::Seeding, Health::Warning));
-    assert!(verdict.reasons().iter().any(|reason| reason.contains("first copy")), "{verdict:?}");
+    assert!(verdict.reasons().iter().any(|reason| reason.contains("initial replication")), "{verdict:?}");
 }
 
 #[test]

@@ -172,7 +172,8 @@ fn a_site_that_knows_runs_names_the_failback_before_its_single_steps() {
     away.level = feature::RUNS;
     let shown = view(&away, &away.vm(VM), &Reports::default(), well());
     let step = shown.next.unwrap().sentence;
-    let expected = format!("once its home answers, `landfall site failback` brings it back; or step by step: {step}");
+    let expected =
+        format!("once the VM's primary site is reachable, run `landfall site failback`; or, step by step, {step}");
     assert_eq!(shown.verdict.details[0].remedy, Some(expected));
 }
 
@@ -188,9 +189,9 @@ fn both_sites_name_the_way_home_in_one_order() {
     assert_eq!((alone.need, alone.action), (Need::Waiting, None), "home is still down");
     let resolved = completed.after(home, Action::KeepThere);
     assert!(resolved.sentence(away).ends_with("`landfall failover reverse web --wait`"));
-    assert!(resolved.sentence(home).contains("(away.test), where `landfall failover status web`"));
+    assert!(resolved.sentence(home).contains("run `landfall failover status web` at the other site (away.test)"));
     let reversed = resolved.after(away, Action::Reverse);
-    assert!(reversed.sentence(away).ends_with("home to home.test: `landfall failover planned web --wait`"));
+    assert!(reversed.sentence(away).ends_with("back to home.test: `landfall failover planned web --wait`"));
     let back = reversed.after(away, Action::Planned);
     assert!(
         [home, away]
@@ -215,7 +216,7 @@ fn a_planned_failover_says_what_it_waits_for() {
     let leaving = Sites::new().given(0, Action::Planned).unwrap();
     let at = |step| leaving.next(0, &Observed { step: Some(step), ..Observed::default() }).unwrap().sentence;
     assert_eq!(at(Step::Stopping), "the guest is shutting down");
-    assert_eq!(at(Step::Sending), "its last changes are being sent to away.test");
+    assert_eq!(at(Step::Sending), "the VM's final changes are being sent to away.test");
 }
 
 #[test]

@@ -158,7 +158,7 @@ fn a_command_watches_a_run_only_if_it_asks_for_the_same() {
     assert_eq!(answer(same), Ok(()), "a start that has passed is now");
     assert_eq!(answer(Asked { except: &[two, three], ..same }), Ok(()), "it takes no part either way");
     for (asked, says) in [
-        (Asked { except: &[], ..same }, "leaves"),
+        (Asked { except: &[], ..same }, "excludes"),
         (Asked { except: &[one, two], ..same }, "includes"),
         (Asked { only: &[one], ..same }, "includes"),
         (Asked { overcommit: true, ..same }, "has no --overcommit"),
