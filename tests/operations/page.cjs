@@ -21,7 +21,7 @@ const sees = (page, text) => page.getByText(text).locator("visible=true").first(
 const press = (page, name) => page.getByRole("button", { name, exact: true }).last().press("Enter");
 
 async function confirm(page, label, name) {
-  const input = page.getByLabel("To go on, type");
+  const input = page.getByLabel("To confirm, type");
   await input.fill("another");
   assert(await page.getByRole("button", { name: label, exact: true }).isDisabled());
   await input.fill(name);
@@ -94,10 +94,10 @@ async function oneVm(home, away) {
   await home.getByRole("button", { name: "Pause" }).waitFor();
   await home.locator(".tick").first().click();
   await press(home, "Restore…");
-  await sees(home, "db would go back to point");
+  await sees(home, "db would be restored to point");
   await inspect(home, "restore");
   await confirm(home, "Restore", "db");
-  await sees(home, "undoes this");
+  await sees(home, "to undo the restore");
   await press(home, "Close");
   await follow(home, "Overview");
 
@@ -105,19 +105,20 @@ async function oneVm(home, away) {
   await away.getByLabel("Addresses", { exact: true }).fill("10.9.0.5/24");
   await press(away, "Save the addresses of eth0");
   await sees(away, "Saved");
-  await sees(away, "Lag, at most");
-  await sees(away, /Sent, at most [1-9][\d.]* [KM]iB/);
-  await away.getByRole("combobox", { name: "Point", exact: true }).selectOption({ index: 0 });
+  await sees(away, "Lag, peak");
+  await sees(away, /Sent, peak [1-9][\d.]* [KM]iB/);
+  await away.getByRole("combobox", { name: "Recovery point", exact: true }).selectOption({ index: 0 });
   await away.getByRole("combobox", { name: "Rewind point" }).selectOption({ index: 1 });
   await inspect(away, "vm");
   // This guest has no file system.
-  for (const label of ["Take a file…", "List or copy", "Back", "Close", "Try it here from this rewind point…"]) await press(away, label);
-  await sees(away, "A copy starts without a network");
+  for (const label of ["Recover files…", "List or copy", "Back", "Close", "Test failover from this rewind point…"])
+    await press(away, label);
+  await sees(away, "A copy of the VM starts without a network");
   await press(away, "Close");
-  await press(away, "Bring up here from this point…");
-  await sees(away, "which answers");
-  for (const label of ["Close", "Try it here from this point…", "Try it here", "End the test…", "End the test"]) await press(away, label);
-  await sees(away, "Done: End the test");
+  await press(away, "Fail over here from this point…");
+  await sees(away, "which is reachable");
+  for (const label of ["Close", "Test failover from this point…", "Test failover", "Stop test…", "Stop test"]) await press(away, label);
+  await sees(away, "Done: Stop test");
   await away.keyboard.press("Escape");
   await follow(away, "Overview");
 }
@@ -131,36 +132,36 @@ async function aQuietDay(home, away) {
   await sees(home, "1 VM of this site without a replica");
   await inspect(home, "unprotected");
   for (const label of ["Protect all…", "Protect all"]) await press(home, label);
-  await sees(home, "The first copies have begun");
+  await sees(home, "Initial replication has started");
   await press(home, "Close");
   await away.getByLabel("Order of mail").fill("3");
   await away.keyboard.press("Tab");
   await home.locator("#vms li:nth-child(3)", { hasText: "mail" }).waitFor();
-  await away.getByText("Events of this host").press("Enter");
+  await away.getByText("Events on this host").press("Enter");
   await sees(away, "paired with");
   await theSettings(away);
   await oneVm(home, away);
 
-  for (const label of ["Drill now…", "Drill now"]) await press(away, label);
-  const [report] = await Promise.all([away.waitForEvent("download"), press(away, "Report of the drill")]);
-  assert.match(readFileSync(await report.path(), "utf8"), /No VM has booted, so these are unproven/);
+  for (const label of ["Run drill…", "Run drill"]) await press(away, label);
+  const [report] = await Promise.all([away.waitForEvent("download"), press(away, "Download drill report")]);
+  assert.match(readFileSync(await report.path(), "utf8"), /No VM was confirmed to boot\. Unproven/);
   await sees(away, "0 of 4 VMs booted, 4 unproven");
-  await away.getByRole("button", { name: "End the test" }).first().waitFor({ state: "hidden" });
+  await away.getByRole("button", { name: "Stop test" }).first().waitFor({ state: "hidden" });
   await inspect(away, "healthy");
 }
 
 async function theNight(home, away, switchPower) {
   const before = await rows(away);
   switchPower();
-  await sees(home, "What you see below is from");
-  await sees(away, "Cluster-P is down since");
+  await sees(home, "This page was last updated");
+  await sees(away, "Cluster-P has been unreachable since");
   await away.locator("#vms li.critical").nth(3).waitFor();
   assert.deepEqual([await rows(away), await away.getByRole("button").count(), await away.locator("meter:visible").count()], [before, 1, 0]);
   await inspect(away, "site-lost");
-  await press(away, "Bring the site up here…");
-  await sees(away, "You lose");
+  await press(away, "Fail over to this site…");
+  await sees(away, "Data loss");
   await inspect(away, "failover");
-  await confirm(away, "Bring the site up here", HOME);
+  await confirm(away, "Fail over to this site", HOME);
   await away.locator("#now table").waitFor();
   await away.reload();
   await sees(away, "4 of 4 VMs came up here");
@@ -177,8 +178,8 @@ async function theNight(home, away, switchPower) {
       );
     for (const end = Date.now() + 90_000; Date.now() < end && !(await isFree()); ) await pause(0.2);
   });
-  await press(away, "Bring it home…");
-  await confirm(away, "Bring it home", HOME);
+  await press(away, "Fail back…");
+  await confirm(away, "Fail back", HOME);
   await sees(home, "The failback of 4 VMs is under way");
   await inspect(home, "failback");
   await sees(home, "Every VM is protected at Cluster-R, but that is not proven");
@@ -203,7 +204,7 @@ async function main() {
     execFileSync("pkill", ["-KILL", "--parent", String(demo.pid), "--full", "/r2/node.toml"]);
     await pages[1].reload();
     await pages[1].locator("#sites li", { hasText: /r2.*down/ }).waitFor();
-    await pages[1].locator("#now .card.critical", { hasText: "does not answer the other hosts" }).waitFor();
+    await pages[1].locator("#now .card.critical", { hasText: "unreachable from the other hosts" }).waitFor();
     await inspect(pages[1], "node-lost");
   } catch (fault) {
     faults.push(fault);

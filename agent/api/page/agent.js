@@ -25,14 +25,17 @@ function refusal(body, cause) {
     // It is not the agent that has answered.
   }
   const problem = cause instanceof Object && "problem" in cause && cause.problem;
-  const access = "press “Limited access” at the top, or join the group `landfall`";
-  if (problem === "access-denied") return { message: "you may not use the agent", remedy: access };
+  const access = "click “Limited access” at the top, or join the group `landfall`";
+  if (problem === "access-denied") return { message: "you do not have permission to access the agent", remedy: access };
   // Cockpit's newer bridge says this of a socket that is denied, too.
   if (problem === "not-found") {
-    return { message: "the agent does not run, or you may not use it", remedy: `${access}; otherwise see \`systemctl status landfall\`` };
+    return {
+      message: "the agent is not running, or you do not have permission to access it",
+      remedy: `${access}; otherwise run \`systemctl status landfall\``,
+    };
   }
-  const remedy = channel ? "see `systemctl status landfall`" : "see whether `landfall web` still runs";
-  return { message: "the agent does not answer", remedy };
+  const remedy = channel ? "run `systemctl status landfall` to check the agent" : "check that `landfall web` is still running";
+  return { message: "the agent is not responding", remedy };
 }
 
 /**

@@ -25,7 +25,7 @@ const axis = times =>
 
 /** @param {string} title @param {Sample[]} samples @param {"lag_seconds" | "bytes"} key @param {(value: number) => string} words */
 export function chart(title, samples, key, words) {
-  if (samples.length < 2) return make("figure", {}, make("figcaption", {}, `${title}: nothing is recorded yet`));
+  if (samples.length < 2) return make("figure", {}, make("figcaption", {}, `${title}: no data yet`));
   const [times, most] = [samples.map(sample => sample.at), Math.max(...samples.map(sample => sample[key]))];
   const width = Math.min(2, 70 / samples.length);
   const bars = places(times).map((place, at) => {
@@ -36,7 +36,7 @@ export function chart(title, samples, key, words) {
   return make(
     "figure",
     {},
-    make("figcaption", {}, `${title}, at most ${words(most)}`),
+    make("figcaption", {}, `${title}, peak ${words(most)}`),
     shape("svg", { class: "chart", "aria-hidden": "true" }, ...bars),
     axis(times),
   );
@@ -77,6 +77,6 @@ export function changes(rows, chosen, choose) {
     bar.addEventListener("click", () => choose(point));
     return bar;
   });
-  const caption = `Changed by ${rows[0].ticks > 1 ? `${rows[0].ticks} points` : "one point"}, at most ${size(most)}`;
+  const caption = `Data changed per ${rows[0].ticks > 1 ? `${rows[0].ticks} rewind points` : "rewind point"}, peak ${size(most)}`;
   return make("figure", {}, make("figcaption", {}, caption), shape("svg", { class: "chart", "aria-hidden": "true" }, ...bars), axis(times));
 }

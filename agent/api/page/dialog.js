@@ -32,7 +32,7 @@ export async function work(name, doing, task, again) {
   };
   if (!dialog.open) dialog.showModal();
   show(view(`${name}: ${doing}`, []));
-  const result = await task().catch(refusal => view(`${name}: not done`, [refused(refusal)], again));
+  const result = await task().catch(refusal => view(`${name}: not completed`, [refused(refusal)], again));
   if (turn !== shown) return;
   if (result) show(result);
   else close();

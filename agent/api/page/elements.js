@@ -61,7 +61,7 @@ export function span(seconds) {
 
 /** A loss: the age of the recovery point, and the loss if a silent site is dead. @param {number} age @param {LossIfDied?} dead */
 export const lossText = (age, dead) =>
-  dead ? `${span(dead.seconds)} if its site died at ${time(dead.at)}; ${span(age)} if only the line is down` : span(age);
+  dead ? `${span(dead.seconds)} if the VM's site failed at ${time(dead.at)}; ${span(age)} if only the link is down` : span(age);
 
 /** @param {number} bytes */
 export function size(bytes) {

@@ -12,54 +12,54 @@ import { choice, lossText, make, refused, sentence, sign, time } from "./element
 /** The agent's actions. @type {Record<string, Step>} */
 const STEPS = {
   unplanned: {
-    label: "Bring up here",
+    label: "Fail over here",
     request: { action: "unplanned" },
     typed: true,
-    says: "Do this only if the VM is down at its own site. If only the line is down, it would run twice.",
+    says: "Fail over only if the VM is down at its primary site. If only the link is down, the VM will run at both sites (split brain).",
   },
   test: {
-    label: "Try it here",
+    label: "Test failover",
     request: { action: "test" },
-    says: "A copy starts without a network. Replication goes on, and nothing is lost.",
+    says: "A copy of the VM starts without a network. Replication continues, and no data is lost.",
   },
   stop_test: {
-    label: "End the test",
+    label: "Stop test",
     request: { action: "stop_test" },
-    says: "A test of this VM exists here. Ending it discards what the test has written.",
+    says: "This VM has a test failover at this site. Stopping the test discards the test VM's changes.",
   },
   complete: {
-    label: "Make it final",
+    label: "Complete failover",
     request: { action: "complete" },
-    says: "The VM is failed over to this site. Check that it works first: afterwards you cannot choose an older recovery point.",
+    says: "The VM is failed over to this site. Check that the VM works first. Afterwards you cannot choose an older recovery point.",
   },
   cancel: {
-    label: "Take it back",
+    label: "Cancel failover",
     request: { action: "cancel" },
     typed: true,
-    says: "This undoes the failover. If the VM has run at the replica's site, all that it has written there is lost.",
+    says: "This undoes the failover. If the VM has run at the replica site, all changes made since the failover are lost.",
   },
   reverse: {
-    label: "Replicate back",
+    label: "Reverse replication",
     request: { action: "reverse" },
-    says: "The VM is here and has no replica. Once the other site answers, this sends it what differs.",
+    says: "The VM is at this site and has no replica. Its changes will be replicated to the other site once that site is reachable.",
   },
   keep_here: {
     label: "Keep this site's VM",
     request: { action: "resolve", keep: "here" },
     typed: true,
-    says: "Both sites have a version of the VM. The other site's is stopped; its disks stay readable.",
+    says: "Each site has its own version of the VM (split brain). The VM at the other site will be stopped. Its disks remain readable.",
   },
   keep_there: {
     label: "Keep the other site's VM",
     request: { action: "resolve", keep: "there" },
     typed: true,
-    says: "Both sites have a version of the VM. This site's is stopped; its disks stay readable.",
+    says: "Each site has its own version of the VM (split brain). The VM at this site will be stopped. Its disks remain readable.",
   },
   planned: {
     label: "Move to other site",
     request: { action: "planned" },
     typed: true,
-    says: "The VM shuts down here and starts at the other site. Nothing is lost. After a failover, this brings it home.",
+    says: "The VM shuts down here and starts at the other site. No data is lost. After a failover, use this to fail back.",
   },
 };
 const WAIT_SECONDS = 3600;
@@ -97,7 +97,7 @@ async function next(before, done) {
   const choices = [action, ...(step?.alternatives ?? [])].filter(name => STEPS[name]);
   // After a step, one that nobody needs is not pressed upon anybody.
   if (STEPS[action] && !(done && step?.need === "optional")) return offer(vm, action, choices, lead);
-  const says = step ? `${step.need === "waiting" ? "Now" : "Next"}: ${step.sentence}` : "Nothing can be done now.";
+  const says = step ? `${step.need === "waiting" ? "Now" : "Next"}: ${step.sentence}` : "No action is available right now.";
   return view(vm.name, [...lead, make("p", {}, ...sentence(says))], again(vm), ...choices.map(name => detour(vm, name, choices)));
 }
 
@@ -114,8 +114,8 @@ async function offer(vm, name, choices, lead, point) {
   const send = (/** @type {object} */ more) => ask(`vms/${vm.uuid}/failover`, "POST", { ...request, point, ...more });
   const plan = /** @type {FailoverPlan} */ (await send({ dry_run: true }));
   const isBlocked = plan.blockers.length > 0;
-  const { go, field } = confirmation(label, typed ? vm.name : null, "To go on, type the VM's name", confirmed =>
-    work(vm, "working… It goes on if you close this.", async () => {
+  const { go, field } = confirmation(label, typed ? vm.name : null, "To confirm, type the VM's name", confirmed =>
+    work(vm, "Working… This continues if you close the dialog.", async () => {
       await send({ name: confirmed, wait_seconds: WAIT_SECONDS });
       return next(vm, label);
     }),
@@ -124,7 +124,7 @@ async function offer(vm, name, choices, lead, point) {
     name === "unplanned" &&
     plan.taken_at &&
     plan.loss_seconds !== null &&
-    `You lose all that the VM has written after ${time(plan.taken_at)}: ${lossText(plan.loss_seconds, plan.loss_if_died)}.`;
+    `All changes to the VM after ${time(plan.taken_at)} will be lost. Data loss: ${lossText(plan.loss_seconds, plan.loss_if_died)}.`;
   return view(
     `${label}: ${vm.name}`,
     [
@@ -146,18 +146,18 @@ async function protect(vm) {
   /** @type {Peer[]} */
   const peers = vm.fault ? [] : await ask("peers");
   const enable = (/** @type {Peer} */ peer) =>
-    work(vm, "working…", async () => {
+    work(vm, "Working…", async () => {
       /** @type {VmDetail} */
       const { notes } = await ask(`vms/${vm.uuid}/replication`, "PUT", { to: peer.cap, frequency_seconds: 300, recovery_points: 4 });
       return view(
         vm.name,
-        ["The first copy has begun.", ...notes].map(note => make("p", {}, ...sentence(note))),
+        ["Initial replication has started.", ...notes].map(note => make("p", {}, ...sentence(note))),
       );
     });
   const says =
     peers.length > 0
-      ? "Its changes are sent every 5 minutes, and 4 older recovery points stay. `landfall vm set` changes that."
-      : "Pair the sites first: `landfall peer invite` there, `landfall peer accept CODE` here.";
+      ? "The VM will replicate every 5 minutes and keep 4 older recovery points. Run `landfall vm set` to change this."
+      : "Pair the sites first. Run `landfall peer invite` at the other site, then `landfall peer accept CODE` here.";
   return view(
     `Protect: ${vm.name}`,
     [vm.fault ? refused(vm.fault) : make("p", {}, ...sentence(says))],

@@ -16,12 +16,12 @@ const TONES = { critical: "critical", down: "critical", warning: "warning", susp
 /** The phases in which nothing is being replicated. @type {Record<string, string>} */
 const APART = {
   unprotected: "Not protected",
-  leaving: "On its way to the other site",
-  left: "Given to the other site",
-  branched: "At both sites",
+  leaving: "Moving to the other site",
+  left: "Handed over to the other site",
+  branched: "At both sites (split brain)",
   failed_over: "Failed over, not protected",
   reversing: "Failed over, not protected",
-  cancelling: "Its failover is being taken back",
+  cancelling: "Cancelling failover",
   returning: "Not protected yet",
 };
 
@@ -36,7 +36,7 @@ const isTold = peer => Boolean(peer.silent_since) || (peer.run?.state === "runni
 
 /** @param {Known} known */
 export function drawNow({ doctor, vms, site, peers: paired = [] }) {
-  if (!vms || !site) return draw("now", make("p", { className: "card" }, "Not known yet."));
+  if (!vms || !site) return draw("now", make("p", { className: "card" }, "The status is not available yet."));
   const unprotected = site.unprotected.filter(vm => !vm.is_exempt && !vm.fault).length;
   const peers = [...site.peers].sort((a, b) => Number(!a.silent_since) - Number(!b.silent_since));
   // The VMs of a site that is down or in a run have their findings from that.
@@ -53,7 +53,7 @@ export function drawNow({ doctor, vms, site, peers: paired = [] }) {
   draw("spoken", cards[0]?.firstChild?.textContent, first && ` ${first.level}: ${first.about}, ${first.code.replaceAll("_", " ")}`);
   const alone =
     peers.length === 0 &&
-    make("p", { className: "card idle" }, ...sentence("Pair this site with another one: `landfall peer invite --authorize`."));
+    make("p", { className: "card idle" }, ...sentence("Run `landfall peer invite --authorize` to pair this site with another."));
   if (!first) return draw("now", alone, ...cards);
   const named = vms.filter(vm => vm.name === first.about);
   const acts = named.length === 1 && named[0].next?.need === "due" && named[0].next.site === "here";
@@ -81,14 +81,19 @@ export function drawSites({ cluster, peers = [], vms = [], doctor }) {
   const site = (title, cap, nodes, ...more) =>
     make("div", { className: "card" }, make("h3", {}, title), make("small", {}, cap), make("ul", {}, ...nodes), ...more);
   const own = cluster.members.map(({ node, state, role }) => {
-    const duty = node === cluster.owner ? " owns the broker" : role === "witness" && " witness";
+    const duty = node === cluster.owner ? " leader" : role === "witness" && " witness";
     return make("li", {}, `${node} `, sign(TONES[state] ?? "idle", state), make("small", {}, duty));
   });
   const others = peers.map(peer => {
     const nodes = peer.members.map(({ node, fqdn }) => {
       const misses = (/** @type {Finding} */ one) => one.code === "unreachable_control" && one.about === `${cluster.node} -> ${fqdn}`;
       const silent = peer.silent_since || doctor?.findings.some(misses);
-      return make("li", {}, `${node} `, silent ? sign("critical", "silent") : doctor ? sign("good", "answers") : sign("idle", "unknown"));
+      return make(
+        "li",
+        {},
+        `${node} `,
+        silent ? sign("critical", "unreachable") : doctor ? sign("good", "reachable") : sign("idle", "unknown"),
+      );
     });
     const count = (/** @type {string} */ role) => machines(vms.filter(vm => vm.connection_point === peer.cap && vm.role === role).length);
     return site(
@@ -96,7 +101,7 @@ export function drawSites({ cluster, peers = [], vms = [], doctor }) {
       peer.cap,
       nodes,
       make("p", {}, `Sends ${count("replica")} here, receives ${count("primary")}`),
-      make("small", {}, peer.silent_since ? `silent since ${time(peer.silent_since)}` : doctor && `checked ${time(doctor.at)}`),
+      make("small", {}, peer.silent_since ? `unreachable since ${time(peer.silent_since)}` : doctor && `checked ${time(doctor.at)}`),
     );
   });
   draw("sites", site(`${cluster.cluster} (this site)`, cluster.cap, own, !cluster.quorate && sign("critical", "no quorum")), ...others);
@@ -107,13 +112,13 @@ export function loss({ phase, state, copy, health, recoverable_rpo_seconds: age,
   if (phase && APART[phase]) return [APART[phase]];
   if (copy) {
     const left = copy.bytes_per_second ? `, about ${span((copy.total_bytes - copy.done_bytes) / copy.bytes_per_second)} left` : "";
-    return [`${state === "resynchronizing" ? "Comparing" : "Copying"}: ${size(copy.done_bytes)} of ${size(copy.total_bytes)}${left}`];
+    return [`${state === "resynchronizing" ? "Resyncing" : "Copying"}: ${size(copy.done_bytes)} of ${size(copy.total_bytes)}${left}`];
   }
-  if (age === null) return ["No recovery point is known here"];
-  if (dead) return [`You would lose ${span(dead.seconds)}`, make("small", {}, `${span(age)} if only the line is down`)];
+  if (age === null) return ["No known recovery point"];
+  if (dead) return [`Data at risk: ${span(dead.seconds)}`, make("small", {}, `${span(age)} if only the link is down`)];
   const interval = seconds ?? 300;
   const scale = { max: 6 * interval, low: 2 * interval, high: 5 * interval, optimum: 0, value: age, ariaHidden: "true" };
-  return [`You would lose ${span(age)}`, health === "normal" && make("meter", scale)];
+  return [`Data at risk: ${span(age)}`, health === "normal" && make("meter", scale)];
 }
 
 /** The field for a VM's order or port. @param {Vm} vm @param {"order" | "port"} key @param {string} place */
@@ -147,7 +152,7 @@ function row(vm, isQuiet) {
   const here =
     vm.role === "primary" ? vm.phase !== "left" && (vm.primary_host ?? "no host") : isApart && vm.phase !== "returning" && vm.replica_host;
   const copies = vm.in_sync.length > 0 && !isApart && `, replica on ${vm.in_sync.join(" and ")}`;
-  const proof = vm.order !== null && (vm.proven_at ? `booted in a drill ${clock(vm.proven_at)}` : "not proven to boot");
+  const proof = vm.order !== null && (vm.proven_at ? `booted in a drill ${clock(vm.proven_at)}` : "boot not verified");
   return make(
     "li",
     { id: `vm-${vm.uuid}`, className: `card ${tone}` },
@@ -178,6 +183,6 @@ export function drawVms({ vms, site }) {
   const found = vms.filter(vm => vm.phase !== "test" && vm.name.toLowerCase().includes(wanted));
   found.sort((a, b) => (a.order ?? 0) - (b.order ?? 0));
   const isQuiet = (/** @type {Vm} */ vm) => Boolean(site?.peers.some(peer => peer.cap === vm.connection_point && isTold(peer)));
-  const rest = found.length > ROWS_MAX ? `And ${found.length - ROWS_MAX} more.` : found.length === 0 && "No VM.";
+  const rest = found.length > ROWS_MAX ? `And ${found.length - ROWS_MAX} more.` : found.length === 0 && "No VMs found.";
   draw("vms", ...found.slice(0, ROWS_MAX).map(vm => row(vm, isQuiet(vm))), rest && make("li", { className: "card" }, rest));
 }

@@ -20,7 +20,7 @@ function drawAll() {
   const [failure] = failures.values();
   if (!failure) current = new Date().toISOString();
   document.body.classList.toggle("stale", Boolean(failure));
-  draw("trouble", failure && refused(failure, current && make("p", {}, `What you see below is from ${time(current)}.`)));
+  draw("trouble", failure && refused(failure, current && make("p", {}, `This page was last updated ${time(current)}.`)));
   drawNow(failure ? {} : known);
   drawSites(known);
   drawVms(known);
@@ -30,7 +30,7 @@ function drawAll() {
 async function poll(name, seconds) {
   for (; ; await pause(seconds)) {
     const late = setTimeout(() => {
-      failures.set(name, { message: "the agent does not answer" });
+      failures.set(name, { message: "the agent is not responding" });
       drawAll();
     }, PATIENCE * 1000);
     try {

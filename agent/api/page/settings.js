@@ -9,43 +9,53 @@ import { make, part, refused, sign, time } from "./elements.js";
 /** @type {Record<string, Record<string, About>>} */
 const GROUPS = {
   "Drills and history": {
-    drill: ["Drill", "When all replicas are started on a test network. Empty means never.", "sun 03:00"],
-    recovery_target: ["Recovery target", "How long a site may take to come up here. Reports compare with it.", "30m"],
-    keep_days: ["Kept days", "For so many days, points stay that the other site cannot remove. 0 removes them."],
-    rewind: ["Rewind", "For so long, a VM can go back to each of its change sets. Empty means off.", "24h"],
-    failover_reserve: ["Reserve for failovers", "GiB that replication leaves free. Empty means 5 %, up to 20 GiB.", "20"],
-    point_interval: ["Older points", "How far apart the older recovery points are."],
-    application_points: ["Application-consistent points", "The hours between points with frozen file systems. 0 means none."],
+    drill: ["Drill schedule", "When to start all replicas on a test network. Leave empty for no scheduled drills.", "sun 03:00"],
+    recovery_target: ["Recovery target", "Recovery time objective (RTO) for a failover to this site, used in reports.", "30m"],
+    keep_days: ["Retention in days", "How long to keep recovery points that the other site cannot remove. 0 deletes these points."],
+    rewind: ["Rewind", "How long to keep a rewind point for every replication cycle. Leave empty to disable.", "24h"],
+    failover_reserve: ["Reserve for failovers", "Disk space in GiB that replication leaves free. The default is 5 %, up to 20 GiB.", "20"],
+    point_interval: ["Recovery point interval", "Time between older recovery points."],
+    application_points: [
+      "Application-consistent points",
+      "Hours between recovery points taken with the guest's file systems frozen. 0 disables them.",
+    ],
   },
   Alerts: {
-    notify_mail: ["Mail to", "Who is told when something needs attention.", "ops@example.com"],
-    notify_after: ["Alert after", "How long a condition lasts before it is reported."],
-    time_zone: ["Time zone", "The zone of all schedules.", "Europe/Berlin"],
-    monitoring_interval: ["Statistics span", "After so long the statistics start from zero."],
-    monitoring_start_time: ["Statistics begin", "The time of day, in UTC, at which a span begins."],
+    notify_mail: ["Email recipients", "Where to send alerts.", "ops@example.com"],
+    notify_after: ["Alert after", "How long a problem must last before an alert is sent."],
+    time_zone: ["Time zone", "The time zone for all schedules.", "Europe/Berlin"],
+    monitoring_interval: ["Statistics period", "How often the statistics are reset."],
+    monitoring_start_time: ["Statistics start time", "The time of day, in UTC, at which a period starts."],
   },
   Sending: {
-    bandwidth_limit: ["Bandwidth limit", "Mbit/s for all VMs together, or a calendar such as 08:00-18:00=5, else=50."],
-    compression: ["Compression", "With auto, data is compressed if it shrinks.", ["auto", "off"]],
-    maximum_active_transfers: ["Transfers at a time", "How many change sets a host sends at once."],
-    maximum_initial_copies: ["First copies at a time", "How many first copies a host sends at once."],
-    auto_resync: ["Comparison window", "When both sides may be compared in full without being asked."],
+    bandwidth_limit: ["Bandwidth limit", "Total Mbit/s for all VMs, or a schedule such as 08:00-18:00=5, else=50."],
+    compression: ["Compression", "With auto, data is compressed when that reduces its size.", ["auto", "off"]],
+    maximum_active_transfers: ["Concurrent transfers", "How many change sets a host sends at once."],
+    maximum_initial_copies: ["Concurrent initial replications", "How many initial replications a host runs at once."],
+    auto_resync: ["Resync window", "When a full resync may start automatically."],
   },
   Receiving: {
     replication_enabled: ["Accept replicas", "Whether authorized sites may replicate to this one."],
-    allowed_from_any_server: ["Accept every paired site", "Also those without an entry of their own."],
-    default_storage_location: ["Storage for those", "The storage location of sites without an entry.", "default"],
-    authentication: ["Authentication", "How other sites prove who they are.", ["certificate"]],
-    apply_disk_limit: ["Disks at a time", "How many disks of one VM are written at once."],
-    apply_vm_limit: ["VMs at a time", "How many VMs of one site are written at once. 0 means any number."],
+    allowed_from_any_server: ["Accept every paired site", "Also accept replicas from paired sites that have no authorization entry."],
+    default_storage_location: [
+      "Default storage location",
+      "Where to store replicas from sites that have no authorization entry.",
+      "default",
+    ],
+    authentication: ["Authentication", "How other sites authenticate.", ["certificate"]],
+    apply_disk_limit: ["Concurrent disks", "How many disks of one VM are written at once."],
+    apply_vm_limit: ["Concurrent VMs", "How many VMs of one site are written at once. 0 means unlimited."],
   },
-  "Safety of replicas": {
-    copies: ["Copies", "On how many hosts each replica is kept.", ["1", "2"]],
+  "Redundancy and verification": {
+    copies: ["Copies", "How many hosts store each replica.", ["1", "2"]],
     placement: ["Placement", "How the host of a new replica is chosen.", ["random"]],
-    node_down_after: ["Host counts as down after", "Then its replicas get another holder."],
-    rehome_without_copy_after: ["Copy anew after", "How long a replica without a second copy waits for its host."],
-    scrub_interval: ["Read back every", "How often every byte is compared with its hashes."],
-    scrub_rate: ["Read back at", "MiB/s for that. 0 turns it off."],
+    node_down_after: ["Mark host as down after", "How long a host can be unreachable before other hosts take over its replicas."],
+    rehome_without_copy_after: [
+      "Rebuild replica after",
+      "How long to wait for a failed host before rebuilding a replica that has no second copy.",
+    ],
+    scrub_interval: ["Verification interval", "How often all replica data is verified against its checksums."],
+    scrub_rate: ["Verification rate", "Read rate in MiB/s. 0 disables periodic verification."],
   },
 };
 
@@ -58,7 +68,7 @@ function control(id, value, hint) {
     type: typeof value === "number" ? "number" : "text",
     min: "0",
     value: `${value ?? ""}`,
-    placeholder: hint ? `such as ${hint}` : "",
+    placeholder: hint ? `e.g. ${hint}` : "",
   });
 }
 
@@ -100,7 +110,7 @@ function form({ settings, revision }, history) {
     const changed = [...inputs]
       .filter(([key, input]) => valueOf(input) !== `${settings[key] ?? ""}`)
       .map(([key, input]) => [key, valueOf(input) || null]);
-    if (changed.length === 0) return part("saved").replaceChildren("Nothing has changed.");
+    if (changed.length === 0) return part("saved").replaceChildren("No changes to save.");
     const saved = ask("settings", "PATCH", { settings: Object.fromEntries(changed), expect: revision });
     const outcome = await saved.then(drawSettings).then(() => sign("good", "Saved"), refused);
     part("saved").replaceChildren(outcome);

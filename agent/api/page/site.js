@@ -8,7 +8,7 @@ import { choice, clock, machines, make, refused, sentence, sign, size, span, tim
 /** @import {NodeMemory, Protected, Readiness, Run, RunVm, SitePeer, UnprotectedVm, Vm} from "./shapes.js" */
 
 /** @type {Record<string, string>} */
-const LABELS = { drill: "Drill now", failover: "Bring the site up here", failback: "Bring it home" };
+const LABELS = { drill: "Run drill", failover: "Fail over to this site", failback: "Fail back" };
 /** @type {Record<string, string>} */
 const TONES = { booted: "good", succeeded: "good", unproven: "warning", failed: "critical" };
 
@@ -41,16 +41,16 @@ const withNotes = (vm, words) =>
 /** @param {Run} run */
 const progress = run =>
   table(
-    ["Order", "VM", "Now"],
+    ["Order", "VM", "Status"],
     run.vms.map(vm => [`${vm.order}`, vm.name, withNotes(vm, vm.words)]),
   );
 
 /** @param {Run} run */
 function plan(run) {
-  const lost = (/** @type {RunVm} */ vm) => (vm.loss_seconds === null ? "nothing" : span(vm.loss_if_died?.seconds ?? vm.loss_seconds));
+  const lost = (/** @type {RunVm} */ vm) => (vm.loss_seconds === null ? "none" : span(vm.loss_if_died?.seconds ?? vm.loss_seconds));
   const rows = run.vms.map(vm => [`${vm.order}`, vm.name, withNotes(vm, lost(vm)), vm.node, vm.proven_at ? clock(vm.proven_at) : "never"]);
   const absent = run.unprotected.map(name => ["", name, sign("warning", "has no replica"), "", ""]);
-  return table(["Order", "VM", run.goal === "drill" ? "Point's age" : "You lose", "Node", "Proven"], [...rows, ...absent]);
+  return table(["Order", "VM", run.goal === "drill" ? "Point age" : "Data loss", "Host", "Verified"], [...rows, ...absent]);
 }
 
 /**
@@ -61,8 +61,8 @@ function offer(label, path, request) {
   work(label, "Checking…", async () => {
     /** @type {Run} */
     const run = await ask(path, "POST", { ...request, dry_run: true });
-    const { go, field } = confirmation(label, run.confirm_with, `To go on, type ${run.confirm_with}`, name =>
-      work(label, "working…", async () => void (await ask(path, "POST", { ...request, name }))),
+    const { go, field } = confirmation(label, run.confirm_with, `To confirm, type ${run.confirm_with}`, name =>
+      work(label, "Working…", async () => void (await ask(path, "POST", { ...request, name }))),
     );
     const isBlocked = run.blockers.length > 0;
     return view(
@@ -80,7 +80,8 @@ function offer(label, path, request) {
 }
 
 /** @param {UnprotectedVm} vm */
-const why = ({ name, fault }) => make("p", {}, sign("warning", `${name}: `), ...sentence(fault?.message ?? "it is exempt"));
+const why = ({ name, fault }) =>
+  make("p", {}, sign("warning", `${name}: `), ...sentence(fault?.message ?? "the VM is exempt from protection"));
 
 /** @param {SitePeer} peer @param {string} className */
 function protectAll(peer, className) {
@@ -88,14 +89,14 @@ function protectAll(peer, className) {
     /** @type {Promise<Protected>} */ (ask("site/protection", "PUT", { to: peer.cap, dry_run: dry }));
   const finish = async () => {
     const { unprotected } = await send(false);
-    return view("The first copies have begun", unprotected.map(why));
+    return view("Initial replication has started", unprotected.map(why));
   };
   return choice(
     "Protect all…",
     () =>
       work("Protect all", "Checking…", async () => {
         const { protection, enabled, unprotected, warnings } = await send(true);
-        const how = `every ${span(protection.frequency_seconds)}, with ${protection.recovery_points} hourly points`;
+        const how = `every ${span(protection.frequency_seconds)}, with ${protection.recovery_points} hourly recovery points`;
         return view(
           "Protect all",
           [
@@ -103,7 +104,7 @@ function protectAll(peer, className) {
             ...unprotected.map(why),
             ...warnings.map(warning => make("p", {}, sign("warning", "Note: "), ...sentence(warning))),
           ],
-          confirmation("Protect all", null, "", () => work("Protect all", "working…", finish)).go,
+          confirmation("Protect all", null, "", () => work("Protect all", "Working…", finish)).go,
         );
       }),
     { id: `protect-${peer.cap}`, className },
@@ -113,9 +114,9 @@ function protectAll(peer, className) {
 /** @param {Run} run */
 const report = run =>
   choice(
-    `Report of the ${run.goal}`,
+    `Download ${run.goal} report`,
     () =>
-      work("Report", "Writing…", async () => {
+      work("Report", "Generating…", async () => {
         /** @type {{html: string}} */
         const { html } = await ask(`site/runs/${run.id}/report`);
         make("a", { href: URL.createObjectURL(new Blob([html], { type: "text/html" })), download: `${run.goal}-${run.id}.html` }).click();
@@ -127,7 +128,7 @@ const report = run =>
 function proven({ state, vms }) {
   const started = vms.filter(vm => vm.result !== "off" && vm.result !== "left_out");
   const booted = started.filter(vm => vm.result === "booted").length;
-  return sign(state === "succeeded" && booted < started.length ? "warning" : TONES[state], `${booted} of ${started.length} proven`);
+  return sign(state === "succeeded" && booted < started.length ? "warning" : TONES[state], `${booted} of ${started.length} booted`);
 }
 
 /** @param {SitePeer} peer @param {Vm[]} vms those that are replicated with it @param {number} unprotected @returns {Child[]} */
@@ -142,7 +143,7 @@ function facts(peer, vms, unprotected) {
   /** @type {[string, Child][]} */
   const rows = [
     ["Protected", `${vms.length} of ${machines(vms.length + without)}`],
-    ["Worst loss", worst && `${span(worst.loss_if_died?.seconds ?? Number(worst.recoverable_rpo_seconds))} (${worst.name})`],
+    ["Worst RPO", worst && `${span(worst.loss_if_died?.seconds ?? Number(worst.recoverable_rpo_seconds))} (${worst.name})`],
     ["Memory", tooSmall || memory(peer.memory)],
     ["Last drill", peer.received > 0 && (drill ?? make("span", {}, "none yet; ", make("a", { href: "#settings" }, "schedule one")))],
   ];
@@ -152,10 +153,13 @@ function facts(peer, vms, unprotected) {
 /** @param {SitePeer} peer @param {Readiness | undefined} verdict @returns {[string, string]} the tone and the headline */
 function headline({ cluster, silent_since: since, failed_over: failedOver, run, next }, verdict) {
   if (run?.state === "running") return ["idle", run.summary];
-  if (since) return ["critical", `${cluster} is down since ${clock(since)}`];
+  if (since) return ["critical", `${cluster} has been unreachable since ${clock(since)}`];
   if (next?.action === "failback")
-    return ["warning", failedOver > 0 ? `${cluster} is back, and its VMs still run here` : "The VMs do not run at their own site"];
-  return verdict ? [VERDICTS[verdict.verdict] ?? "warning", verdict.sentence] : ["idle", `No VM is replicated with ${cluster}`];
+    return [
+      "warning",
+      failedOver > 0 ? `${cluster} is reachable again, but its VMs are still running here` : "The VMs are not running at their home site",
+    ];
+  return verdict ? [VERDICTS[verdict.verdict] ?? "warning", verdict.sentence] : ["idle", `No VMs replicate to or from ${cluster}`];
 }
 
 /**
@@ -194,7 +198,7 @@ export function card(peer, all, unprotected, readiness, hostLoss) {
     ...(hostLoss && peer.failed_over > 0 ? told(hostLoss, 1) : []),
     since &&
       action === "failover" &&
-      make("p", {}, `None of its hosts has answered since ${time(since)}. If only the line is down, its VMs still run.`),
+      make("p", {}, `No host at that site has responded since ${time(since)}. If only the link is down, the site's VMs are still running.`),
     isTold && run.state !== "running" && make("p", {}, ...sentence(run.summary)),
     isTold
       ? progress(run)

@@ -20,8 +20,8 @@ async function restore(vm, point) {
   const send = (/** @type {object} */ more) => /** @type {Promise<Run>} */ (ask(`vms/${vm.uuid}/restore`, "POST", { point, ...more }));
   const lines = (/** @type {Run} */ run) => [run.summary, ...run.vms[0].notes].map(line => make("p", {}, ...sentence(line)));
   const plan = await send({ dry_run: true });
-  const { go, field } = confirmation("Restore", vm.name, "To go on, type the VM's name", name =>
-    work(vm.name, "restoring… It goes on if you close this.", async () => {
+  const { go, field } = confirmation("Restore", vm.name, "To confirm, type the VM's name", name =>
+    work(vm.name, "Restoring… This continues if you close the dialog.", async () => {
       let run = await send({ name });
       for (; run.state === "running"; run = await ask(`site/runs/${run.id}`)) await pause(1);
       const { fault } = run.vms[0];
@@ -29,7 +29,11 @@ async function restore(vm, point) {
       return view(vm.name, lines(run));
     }),
   );
-  return view(`Restore: ${vm.name}`, [make("p", {}, sign("warning", "The VM is shut down for this.")), ...lines(plan), field], go);
+  return view(
+    `Restore: ${vm.name}`,
+    [make("p", {}, sign("warning", "The VM will be shut down for the restore.")), ...lines(plan), field],
+    go,
+  );
 }
 
 /** @param {VmDetail} vm @param {number} point @param {string} typed @param {GuestFiles} [found] @returns {HTMLElement} */
@@ -39,14 +43,14 @@ function files(vm, point, typed, found) {
   const read = async () =>
     files(vm, point, path.value, await ask(`vms/${vm.uuid}/points/files`, "POST", { point, path: path.value, dir: dir.value || null }));
   return view(
-    `Take a file: ${vm.name}`,
+    `Recover files: ${vm.name}`,
     [
       found?.file && make("p", {}, sign("good", `Copied to ${found.file} on ${found.node}`)),
       found && make("pre", { tabIndex: 0 }, [...found.lines, found.left_out ? `and ${found.left_out} more` : ""].join("\n")),
       make("p", {}, make("label", {}, "Path in the guest", path)),
-      make("p", {}, make("label", {}, "Folder on the replica's host to copy it into; leave it empty to list it", dir)),
+      make("p", {}, make("label", {}, "Destination directory on the replica host (leave empty to only list the files)", dir)),
     ],
-    choice("List or copy", () => work(vm.name, "reading…", read, back), { className: "main" }),
+    choice("List or copy", () => work(vm.name, "Reading…", read, back), { className: "main" }),
   );
 }
 
@@ -56,7 +60,7 @@ const actions = (vm, { site }) =>
     ? [choice("Restore…", () => work(vm.name, "Checking…", () => restore(vm, chosen())))]
     : [
         fromPoint(vm, "test", chosen, "rewind point"),
-        choice("Take a file…", () => work(vm.name, "", async () => files(vm, chosen(), "/"))),
+        choice("Recover files…", () => work(vm.name, "", async () => files(vm, chosen(), "/"))),
       ];
 
 const select = () => /** @type {HTMLSelectElement} */ (part("vm-tick"));
@@ -64,8 +68,10 @@ const chosen = () => Number(select().value);
 
 /** @param {Trail} trail */
 function reach({ first_at: first, last_at: last, stored_bytes: bytes, rewind_seconds: rewind, site }) {
-  if (first && last) return `It reaches from ${time(first)} to ${time(last)}, and takes ${size(bytes)}${site ? ` at ${site}` : ""}.`;
-  return rewind ? "It begins with the next change set." : `It is off. The setting “Rewind”${site ? ` at ${site}` : ""} turns it on.`;
+  if (first && last) return `The journal covers ${time(first)} to ${time(last)} and uses ${size(bytes)}${site ? ` at ${site}` : ""}.`;
+  return rewind
+    ? "The journal starts with the next replication cycle."
+    : `The journal is disabled. Set “Rewind” in the settings${site ? ` at ${site}` : ""} to enable it.`;
 }
 
 /** @param {VmDetail} vm @param {Trail} trail */
@@ -99,7 +105,7 @@ function show(vm, trail) {
     make(
       "div",
       { className: "buttons" },
-      rows[place]?.ticks > 1 && choice("Look closer", () => look(rows[place - 2]?.at ?? shown.from, (rows[place + 1] ?? rows[place]).at)),
+      rows[place]?.ticks > 1 && choice("Zoom in", () => look(rows[place - 2]?.at ?? shown.from, (rows[place + 1] ?? rows[place]).at)),
       shown.to && choice("Show all", () => look(null, null)),
       ...(options.length > 0 ? actions(vm, trail) : []),
     ),

@@ -29,8 +29,8 @@ function drawPoints(vm, points) {
         "p",
         {},
         vm.role === "primary" && vm.connection_point
-          ? `They are at ${vm.connection_point}: choose one on the page there.`
-          : "There is none.",
+          ? `The recovery points are stored at ${vm.connection_point}. Open that site's page to choose one.`
+          : "This VM has no recovery points.",
       ),
     );
   }
@@ -50,7 +50,7 @@ function drawPoints(vm, points) {
   draw(
     "vm-points",
     timeLine(points, chosen, choose),
-    make("label", {}, make("small", {}, "Point"), select),
+    make("label", {}, make("small", {}, "Recovery point"), select),
     vm.phase === "receiving" &&
       make(
         "div",
@@ -64,7 +64,7 @@ function drawPoints(vm, points) {
 
 /** @param {VmDetail} vm */
 function drawOptions(vm) {
-  if (!vm.connection_point) return draw("vm-options", make("p", {}, "It is not replicated."));
+  if (!vm.connection_point) return draw("vm-options", make("p", {}, "This VM is not replicated."));
   const options = FREQUENCIES.map(seconds =>
     make("option", { value: `${seconds}`, defaultSelected: seconds === vm.interval_seconds }, `every ${span(seconds)}`),
   );
@@ -76,7 +76,7 @@ function drawOptions(vm) {
     make(
       "label",
       {},
-      make("small", {}, isOwn ? "Frequency" : "Frequency, set at its own site"),
+      make("small", {}, isOwn ? "Frequency" : "Frequency (set at the primary site)"),
       make("select", { id: "vm-frequency", disabled: !isOwn, onchange }, ...options),
     ),
     bootField(vm, "order", "vm"),
@@ -89,7 +89,7 @@ function drawOptions(vm) {
 
 /** @param {string} uuid @param {Network["adapters"][number]} adapter */
 function addresses(uuid, { adapter, mac, set }) {
-  const fields = Object.entries({ addresses: "Addresses", gateways: "Gateways", dns: "Name servers" }).map(([key, label]) => ({
+  const fields = Object.entries({ addresses: "Addresses", gateways: "Gateways", dns: "DNS servers" }).map(([key, label]) => ({
     key,
     label,
     input: make("input", {
@@ -126,13 +126,21 @@ function open(uuid) {
     shown.uuid === uuid && part(id).replaceChildren(...content);
   /** @type {Promise<Network>} */ (ask(`vms/${uuid}/network`)).then(
     ({ adapters }) =>
-      fill("vm-addresses", ...adapters.map(adapter => addresses(uuid, adapter)), adapters.length === 0 ? "It has no adapter." : ""),
+      fill(
+        "vm-addresses",
+        ...adapters.map(adapter => addresses(uuid, adapter)),
+        adapters.length === 0 ? "This VM has no network adapter." : "",
+      ),
     refusal => fill("vm-addresses", refusal.message),
   );
   /** @type {Promise<Screenshot>} */ (ask(`vms/${uuid}/screenshot`)).then(
     ({ png, started_at: at }) =>
-      fill("vm-screen", make("img", { alt: "Its screen", src: `data:image/png;base64,${png}` }), make("small", {}, `Started ${time(at)}`)),
-    () => fill("vm-screen", "There is none at this site. A drill takes one if the VM has a screen."),
+      fill(
+        "vm-screen",
+        make("img", { alt: "Screenshot of the VM's console", src: `data:image/png;base64,${png}` }),
+        make("small", {}, `Started ${time(at)}`),
+      ),
+    () => fill("vm-screen", "No screenshot is available at this site. A drill takes one if the VM has a display."),
   );
 }
 
@@ -155,7 +163,7 @@ export async function drawVm(uuid) {
         "div",
         { className: "card lines" },
         ...loss(vm),
-        make("small", {}, vm.proven_at ? `It booted in a drill ${time(vm.proven_at)}.` : "No drill has proven that it boots."),
+        make("small", {}, vm.proven_at ? `Last booted in a drill on ${time(vm.proven_at)}.` : "No drill has verified that this VM boots."),
         ...vm.health_details.map(({ message }) => make("p", {}, ...sentence(message))),
         make("p", {}, button(vm, "vm", "")),
       ),
