@@ -125,11 +125,11 @@ async function oneVm(home, away) {
 
 async function aQuietDay(home, away) {
   await sees(away, "This site could not take over all of Cluster-P");
-  await sees(away, "1 VM of Cluster-P without a replica");
+  await sees(away, "there is no replica of 1 VM of Cluster-P");
   assert(!away.url().includes("token"));
   await home.getByRole("button", { name: "Protect: mail" }).waitFor();
   assert.deepEqual(await rows(home), ["mail", "dns", "db", VM]);
-  await sees(home, "1 VM of this site without a replica");
+  await sees(home, "there is no replica of 1 VM of this site");
   await inspect(home, "unprotected");
   for (const label of ["Protect all…", "Protect all"]) await press(home, label);
   await sees(home, "Initial replication has started");
@@ -182,7 +182,7 @@ async function theNight(home, away, switchPower) {
   await confirm(away, "Fail back", HOME);
   await sees(home, "The failback of 4 VMs is under way");
   await inspect(home, "failback");
-  await sees(home, "Every VM is protected at Cluster-R, but that is not proven");
+  await sees(home, "Cluster-R could take over from this site, but that is not proven");
 }
 
 async function main() {
