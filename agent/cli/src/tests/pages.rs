@@ -103,7 +103,7 @@ fn the_description_of_the_api_is_current_and_names_commands_that_exist() {
 fn every_command_and_flag_that_the_manual_names_exists() {
     let mut landfall = super::super::command(&Recorded::default());
     landfall.build();
-    let folders = ["..", ".", "tutorial", "tasks", "reference", "how-it-works"];
+    let folders = ["..", ".", "tutorial", "planning", "operation", "disaster", "reference", "internals"];
     let files = folders.iter().flat_map(|folder| std::fs::read_dir(path(folder)).unwrap());
     let mut count = 0;
     for file in files.map(|entry| entry.unwrap().path()).filter(|file| file.extension().is_some_and(|end| end == "md"))

@@ -13,7 +13,7 @@ const LOOK_EVERY: u64 = 4 << 20;
 /// What the writer holds in memory, and writes after a look.
 const BUFFERED: u64 = super::BUFFER_BYTES as u64;
 
-const WHAT: &str = "a set of replicated changes";
+const WHAT: &str = "a change set";
 
 /// The room of one change set. By default its caller has reserved that.
 #[derive(Debug, Default)]
