@@ -25,13 +25,13 @@ pub mod failover;
 #[doc(hidden)]
 pub mod gossip;
 #[doc(hidden)]
-pub mod keep;
-#[doc(hidden)]
 pub mod member;
 #[doc(hidden)]
 pub mod node;
 #[doc(hidden)]
 pub mod operations;
+#[doc(hidden)]
+pub mod replica_host;
 #[doc(hidden)]
 pub mod send;
 #[doc(hidden)]

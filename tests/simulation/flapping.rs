@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_agent::cluster::owner;
 use landfall_agent::decide::cluster::succession;
-use landfall_agent::node::sight;
+use landfall_agent::node::member_view;
 use landfall_api::shapes::broker::BrokerMove;
 use landfall_api::shapes::operations::Operations;
 use landfall_kit::sim::Weather;
@@ -60,7 +60,7 @@ async fn comes_and_goes(seed: u64) -> String {
     flap(&world, victim, 1).await;
     world.until("quarantine", SETTLED, |world| holds(world, owner, it) && holds(world, third, it)).await;
     assert_eq!((heir(&world, it).unwrap_err().as_str(), heir(&world, other)), ("quarantined", Ok(())));
-    let candidates = sight::candidates(&world.node(owner), VmId(uuid::Uuid::nil()));
+    let candidates = member_view::candidates(&world.node(owner), VmId(uuid::Uuid::nil()));
     let held: Vec<MemberId> = candidates.iter().filter(|one| one.quarantine.is_some()).map(|one| one.member).collect();
     assert_eq!(held, [it], "nobody else");
     for at in [victim, third] {

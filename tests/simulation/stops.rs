@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use landfall_agent::decide::keep::placement::NodeState;
-use landfall_agent::node::sight;
+use landfall_agent::decide::replica_host::placement::NodeState;
+use landfall_agent::node::member_view;
 use landfall_kit::sim::Weather;
 use landfall_proto::id::VmId;
 
@@ -22,7 +22,7 @@ async fn all_in_turn(seed: u64) -> String {
     for at in (0..NODES).map(|turn| (turn + seed as usize) % NODES) {
         let (name, other) = (world.node(at).name.clone(), (at + 1) % NODES);
         let standing = |world: &World| {
-            let candidates = sight::candidates(&world.node(other), VmId(uuid::Uuid::nil()));
+            let candidates = member_view::candidates(&world.node(other), VmId(uuid::Uuid::nil()));
             candidates.into_iter().find(|one| one.node == name).expect("it is a member").state
         };
         world.until("host that can be given replicas", KNOWN_WITHIN, |world| standing(world) == NodeState::Up).await;

@@ -46,9 +46,9 @@ fn the_folders_of_the_agent_import_only_those_below_them() {
         "fn f() { crate::Agent::new() }",
         "use super::super::serve;",
     ] {
-        assert_eq!(breaches("agent/src/keep/a.rs", text), 1, "{text}");
+        assert_eq!(breaches("agent/src/replica_host/a.rs", text), 1, "{text}");
     }
-    assert_eq!(breaches("agent/src/keep/a.rs", "use crate::node::{send, Node}; use super::send; // crate::send"), 0);
+    assert_eq!(breaches("agent/src/replica_host/a.rs", "use crate::node::{send, Node}; use super::send; // crate::send"), 0);
     assert_eq!(breaches("agent/src/unlisted/a.rs", ""), 1);
 }
 
@@ -56,7 +56,7 @@ fn the_folders_of_the_agent_import_only_those_below_them() {
 fn only_the_programs_that_start_a_vm_service_name_it() {
     hold(&rules::vm_services(&Tree::here()));
     let breaches = |path, text| rules::vm_services(&planted(path, text)).len();
-    assert_eq!(breaches("agent/src/keep/a.rs", "use landfall_vm::libvirt::has_disk;"), 1);
+    assert_eq!(breaches("agent/src/replica_host/a.rs", "use landfall_vm::libvirt::has_disk;"), 1);
     assert_eq!(breaches("agent/vm/src/libvirt/a.rs", "use crate::directory::HOLD_MAX;"), 1);
     assert_eq!(breaches("agent/vm/src/directory/a.rs", "use super::super::libvirt;"), 1);
     assert_eq!(breaches("agent/vm/src/libvirt/a.rs", "use crate::libvirt::virsh;"), 0);

@@ -51,7 +51,7 @@ const AGENT_ORDER: [&str; 19] = [
     "vms",
     "failover",
     "send",
-    "keep",
+    "replica_host",
     "cluster",
     "node",
     "cap_address",

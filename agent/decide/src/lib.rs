@@ -12,8 +12,8 @@
 pub mod cluster;
 pub mod codes;
 pub mod failover;
-pub mod keep;
 pub mod operations;
+pub mod replica_host;
 pub mod send;
 pub mod site;
 pub mod vms;

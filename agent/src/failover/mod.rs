@@ -37,31 +37,30 @@ pub mod leaving;
 mod own_disks;
 mod reversal;
 pub mod running;
+pub mod split_brain;
 mod tasks;
-pub mod two_versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-
-pub(crate) use own_disks::pending_starts::settle as end_pending_start;
-pub(crate) use reversal::where_it_ran::last_written;
-pub(crate) use reversal::where_it_runs::ask_to_keep;
-pub use running::runs::test_vm;
-pub(crate) use running::staying_off::set_stays_off;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{Command, FailoverStep, Outcome, PromotionId};
+pub(crate) use own_disks::pending_starts::settle as end_pending_start;
 use parking_lot::Mutex;
+pub(crate) use reversal::where_it_ran::last_written;
+pub(crate) use reversal::where_it_runs::ask_to_keep;
+pub use running::runs::test_vm;
+pub(crate) use running::staying_off::set_stays_off;
 use tokio::sync::Semaphore;
 
 use crate::decide::failover::next_task::Task;
-use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::workers::Wake;
+use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
 
 /// How often work is checked although no change was reported.
@@ -97,10 +96,10 @@ pub struct Failover {
     verdicts: admission::host::Verdicts,
     locks: hosts::locks::Locks,
     strays: hosts::strays::Strays,
-    telling: two_versions::divergence::Telling,
+    telling: split_brain::divergence::Telling,
     homecomings: own_disks::failback::Homecomings,
     asked_to_stop: own_disks::pending_starts::AskedToStop,
-    guards: running::guarding::Guards,
+    guards: running::blockcommit_guard::Guards,
     first_starts: running::giving_back::FirstStarts,
     /// The test networks of drills.
     pub test_networks: running::drill_network::TestNetworks,
@@ -145,7 +144,7 @@ impl Failover {
         self.start_watching_points();
         self.start_barring_replicas();
         self.start_forking();
-        two_versions::old_copies::start(&self.node);
+        split_brain::old_copies::start(&self.node);
         self.node
             .start_worker("failovers", Wake::on_commit(CHECK_INTERVAL), self, |this, ()| Box::pin(this.reconcile()));
     }

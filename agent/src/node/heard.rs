@@ -11,12 +11,10 @@ use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::seam::Time;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep_until};
 
 use crate::decide::operations::silence;
-use crate::node::Node;
-use crate::node::question;
-use crate::node::sight;
-use tokio::time::{Instant, sleep_until};
+use crate::node::{Node, member_view, question};
 
 /// How long another member may take to say when it heard a peer.
 const DEADLINE: Duration = Duration::from_secs(1);
@@ -50,7 +48,7 @@ fn here(node: &Node, peer: &Fqdn) -> Option<Duration> {
 /// How long ago any node of this cluster last received something from `peer`, which talks to the first that answers.
 pub async fn anywhere(node: &Node, peer: &Fqdn) -> Option<Duration> {
     let (state, question) = (&node.state(), &question::heard(peer.clone()));
-    let live = sight::live(node);
+    let live = member_view::live(node);
     let others =
         live.iter().filter(|(member, live)| **live && **member != node.me && state.level >= feature::LAST_HEARD);
     let asked = others.map(|(member, _)| *member).map(|member| async move {

@@ -16,6 +16,7 @@ pub mod heard;
 pub mod largest_files;
 pub mod lease;
 pub mod levels;
+pub mod member_view;
 pub mod no_quorum;
 pub mod notes;
 pub mod peers;
@@ -25,12 +26,11 @@ pub mod quarantines;
 pub mod question;
 pub mod reach;
 pub(crate) mod rewind;
-pub mod sight;
-pub mod sightings;
 pub mod storage;
 pub mod targets;
 pub mod tasks;
 pub mod vm_list;
+pub mod vm_locations;
 pub mod vm_side;
 pub mod watched;
 pub(crate) mod work_dir;
@@ -42,6 +42,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use landfall_api::events::Events;
 use landfall_proto::Refusal;
 use landfall_proto::calls::Calls;
 use landfall_proto::endpoint::Target;
@@ -52,6 +53,7 @@ use landfall_proto::seam::Outside;
 use landfall_proto::trust::Trust;
 use landfall_store::State;
 use landfall_store::consensus::Consensus;
+use landfall_vm::config::NodeConfig;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
@@ -70,8 +72,6 @@ use crate::node::quarantines::Quarantines;
 use crate::node::targets::control_target;
 use crate::node::tasks::Tasks;
 use crate::node::vm_side::VmSide;
-use landfall_api::events::Events;
-use landfall_vm::config::NodeConfig;
 
 /// This node as a member of its cluster. Nearly every task and request clones it, so it is one pointer.
 #[derive(Clone)]
@@ -136,7 +136,7 @@ pub struct Handles {
     /// The members that flap, as this node sees them.
     pub quarantines: Quarantines,
     /// What the hosts last said of their VMs.
-    pub sightings: sightings::Sightings,
+    pub sightings: vm_locations::Sightings,
     /// When each peer last sent something.
     pub heard: heard::Heard,
     /// The step and fault of each failover that this node has a part in.

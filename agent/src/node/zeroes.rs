@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::codes;
-use crate::decide::keep::placement;
+use crate::decide::replica_host::placement;
 use crate::decide::send::disk_size::ORDINARY_BYTES;
 use crate::decide::site::estimate::preparation_minutes;
 use crate::node::Node;

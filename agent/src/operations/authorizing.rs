@@ -1,16 +1,5 @@
 //! `authorization`: which primaries may replicate here, into which storage location.
 
-use landfall_proto::Refusal;
-use landfall_proto::feature;
-use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName};
-use landfall_proto::level::Form;
-use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
-use landfall_store::State;
-
-use crate::decide::keep::share::size;
-use crate::decide::operations::storage_name::{self, Host, Named};
-use crate::node::Node;
-use crate::node::no_quorum::no_quorum;
 use landfall_api::events::Happening;
 use landfall_api::shapes::Caller;
 use landfall_api::shapes::authorization::{
@@ -18,6 +7,16 @@ use landfall_api::shapes::authorization::{
 };
 use landfall_api::shapes::settings::SettingsSet;
 use landfall_api::shapes::vm::NamedVm;
+use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName};
+use landfall_proto::level::Form;
+use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
+use landfall_proto::{Refusal, feature};
+use landfall_store::State;
+
+use crate::decide::operations::storage_name::{self, Host, Named};
+use crate::decide::replica_host::share::size;
+use crate::node::Node;
+use crate::node::no_quorum::no_quorum;
 
 /// The authorization table, by primary.
 pub fn list(node: &Node) -> Vec<AuthorizationStatus> {

@@ -2,8 +2,14 @@
 
 use std::time::Duration;
 
-use landfall_proto::id::Fqdn;
-use landfall_proto::id::{MemberId, NodeName};
+use landfall_api::events::Happening;
+use landfall_api::shapes::broker::BrokerStatus;
+use landfall_api::shapes::cluster::{ClusterStatus, MemberStatus};
+use landfall_api::shapes::node::{
+    MemberRole, NodeDetail, NodeQuarantine, NodeRemoved, NodeState, NodeStatus, StorageRoom, VmServiceState,
+};
+use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenKind, TokenRevoked, TokenStatus, ttl};
+use landfall_proto::id::{Fqdn, MemberId, NodeName};
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::model::{CapAddress, Command, HostAddress, IpAddr, Member, TicketKind};
 use landfall_proto::{Class, Refusal};
@@ -18,17 +24,9 @@ use crate::codes;
 use crate::decide::cluster::rollback as decided;
 use crate::decide::vms::next_step::without_host;
 use crate::gossip::{Facts, programs};
-use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
-use crate::node::sight;
+use crate::node::{Node, member_view};
 use crate::vms::context::AgentContext;
-use landfall_api::events::Happening;
-use landfall_api::shapes::broker::BrokerStatus;
-use landfall_api::shapes::cluster::{ClusterStatus, MemberStatus};
-use landfall_api::shapes::node::{
-    MemberRole, NodeDetail, NodeQuarantine, NodeRemoved, NodeState, NodeStatus, StorageRoom, VmServiceState,
-};
-use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenKind, TokenRevoked, TokenStatus, ttl};
 
 /// The cluster as this agent sees it.
 pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
@@ -288,7 +286,7 @@ fn refuse_failed_over(node: &Node, member: &Member) -> Result<(), Refusal> {
     let state = node.state();
     let mut there = state.failovers().filter(|vm| vm.promotion.is_some_and(|one| one.holder == member.id));
     let Some(spec) = there.find_map(|vm| vm.spec()) else { return Ok(()) };
-    let first = match sight::live(node).get(&member.id) {
+    let first = match member_view::live(node).get(&member.id) {
         Some(true) => {
             format!("run `landfall node drain {} --restart --wait` to move the VM without data loss", member.node)
         }

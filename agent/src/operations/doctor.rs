@@ -15,20 +15,23 @@ use landfall_vm::config::VmServiceKind;
 use tokio::time::{Instant, timeout_at};
 
 use super::lines::try_all;
-use super::{authorizing, cap_address, clusters, storing};
+use super::{authorizing, cap_address, clusters, storage};
 use crate::cluster::membership::rollback;
 use crate::cluster::owner::flapping;
 use crate::codes;
 use crate::decide::failover::network::planned;
-use crate::decide::keep::placement::Candidate;
 use crate::decide::operations::doctor::{ClusterFact, Facts, LineFact, NodeFact, RoomFact, findings};
 use crate::decide::operations::rotation_findings::RotationFact;
 use crate::decide::operations::{forgotten, silence};
+use crate::decide::replica_host::placement::Candidate;
 use crate::decide::site;
 use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::programs;
-use crate::node::{Node, sight};
-use crate::site::{estimating, fitting, overview, room, steps};
+use crate::node::{Node, member_view};
+use crate::site::plan::space_check;
+use crate::site::protection::estimate;
+use crate::site::report::{free_space, overview};
+use crate::site::run::hook_scripts;
 use crate::vms::context::AgentContext;
 use crate::vms::status;
 use crate::vms::status::notes;
@@ -46,19 +49,19 @@ pub async fn examine(context: &AgentContext, wait: Option<WaitSeconds>) -> Resul
     let state = node.state();
     let mut facts = committed(node, &state)?;
     // Before the VMs are listed, so that a site that returns meanwhile still explains what is found.
-    let watched = super::watching::findings(context);
+    let watched = super::alerts::findings(context);
     let dialled = cap_address::dial(node, &state, end);
     let (estimated, of_steps, short, unfit, site, noted, others, listed, dialled, left) = tokio::join!(
-        timeout_at(end, Box::pin(estimating::advice(context))),
-        timeout_at(end, Box::pin(steps::findings(context))),
-        timeout_at(end, Box::pin(room::findings(context))),
-        timeout_at(end, Box::pin(fitting::findings(context))),
+        timeout_at(end, Box::pin(estimate::advice(context))),
+        timeout_at(end, Box::pin(hook_scripts::findings(context))),
+        timeout_at(end, Box::pin(free_space::findings(context))),
+        timeout_at(end, Box::pin(space_check::findings(context))),
         timeout_at(end, overview::status(context)),
         timeout_at(end, notes::findings(node)),
         try_all(node, &state, end),
         timeout_at(end, status::list(context)),
         dialled,
-        timeout_at(end, storing::ended(context))
+        timeout_at(end, storage::ended(context))
     );
     facts.noted =
         [noted.unwrap_or_default(), watched, short.unwrap_or_default(), of_steps.unwrap_or_default()].concat();
@@ -163,10 +166,10 @@ fn one_way(context: &AgentContext, state: &State, peer: &Fqdn, lines: &mut Vec<L
 /// What is committed, and what gossip says.
 fn committed(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let status = clusters::status(node)?;
-    let live = sight::live(node);
+    let live = member_view::live(node);
     let is_live = |member: &MemberId| live.get(member).copied().unwrap_or_default();
     let voters = node.consensus.status().voters;
-    let candidates = sight::candidates(node, VmId(uuid::Uuid::nil()));
+    let candidates = member_view::candidates(node, VmId(uuid::Uuid::nil()));
     let own = certificate_expiry(node);
     let facts_of = |member: MemberId| node.view.borrow().get(&member).and_then(|seen| seen.facts.clone());
     let now = node.outside.clock.wall();
@@ -252,7 +255,7 @@ fn node_fact(
             .values()
             .filter(|replica| replica.storage == room.name)
             .filter(|replica| replica.receiver() == member || replica.in_sync.contains(&member))
-            .map(crate::decide::keep::placement::held_bytes)
+            .map(crate::decide::replica_host::placement::held_bytes)
             .fold(0, u64::saturating_add),
         name: room.name,
         free: room.free_bytes,

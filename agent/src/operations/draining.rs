@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+use landfall_api::events::Happening;
+use landfall_api::shapes::node::{NodeDrained, RemainingReplica};
+use landfall_api::shapes::vm::NamedVm;
+use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::model::{Command, Member};
 use landfall_proto::{Class, Refusal};
@@ -11,13 +15,8 @@ use super::clusters::{find, standing};
 use crate::cluster::owner::draining;
 use crate::codes;
 use crate::decide::cluster::drain::{self, Tie};
-use crate::node::Node;
-use crate::node::sight;
+use crate::node::{Node, member_view};
 use crate::vms::status::census;
-use landfall_api::events::Happening;
-use landfall_api::shapes::node::{NodeDrained, RemainingReplica};
-use landfall_api::shapes::vm::NamedVm;
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 
 /// How often a waiting caller polls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -84,7 +83,7 @@ fn answer(node: &Node, member: &Member) -> NodeDrained {
     let state = node.state();
     let drained = state.drained.contains(&member.id);
     let ties = if drained { draining::ties(node, &state, member.id) } else { Vec::new() };
-    let (candidates, down) = (sight::candidates(node, VmId(uuid::Uuid::nil())), node.down.borrow().clone());
+    let (candidates, down) = (member_view::candidates(node, VmId(uuid::Uuid::nil())), node.down.borrow().clone());
     let down = down.keys().copied().collect();
     let remaining = ties.into_iter().map(|(replica, tie)| RemainingReplica {
         uuid: replica.vm.id,
@@ -117,7 +116,7 @@ async fn complete(node: &Node, member: &Member) -> NodeDrained {
 }
 
 fn decides_without(node: &Node, member: MemberId) -> bool {
-    let live = sight::live(node);
+    let live = member_view::live(node);
     let voters = node.consensus.status().voters;
     let voters: Vec<_> = voters.iter().map(|voter| (*voter, live.get(voter) == Some(&true))).collect();
     drain::decides_without(member, &voters)

@@ -6,6 +6,9 @@
 
 use std::time::Duration;
 
+use landfall_api::events::Happening;
+use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::cluster::{ClusterLeave, ClusterLeft};
 use landfall_proto::calls::CallError;
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::DialError;
@@ -15,15 +18,10 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
-use super::{clusters, draining, steering};
-use crate::Agent;
-use crate::codes;
+use super::{broker_move, clusters, draining};
 use crate::decide::cluster::drain::Tie;
-use crate::node::Node;
-use crate::node::question;
-use landfall_api::events::Happening;
-use landfall_api::shapes::WaitSeconds;
-use landfall_api::shapes::cluster::{ClusterLeave, ClusterLeft};
+use crate::node::{Node, question};
+use crate::{Agent, codes};
 
 /// How long the removal may take: an election fits.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(15);
@@ -54,7 +52,7 @@ pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, 
         (true, _) => {
             // Best effort: an operator who forces this knows that the rest may have to do without this node.
             if node.owner.acting().is_some()
-                && let Err(refusal) = steering::change_owner(node, None).await
+                && let Err(refusal) = broker_move::change_owner(node, None).await
             {
                 warnings.push(format!("could not transfer the leader role to another host: {refusal}"));
             }

@@ -1,6 +1,8 @@
 //! The local API's [`Operations`], carried out on the running agent.
 
+mod alerts;
 mod authorizing;
+mod broker_move;
 mod cap_address;
 mod clusters;
 mod doctor;
@@ -14,13 +16,12 @@ mod reachable;
 mod recovering;
 mod rotating;
 mod site;
-mod steering;
-mod storing;
+mod storage;
 mod time_zone;
-mod watching;
 
 use std::sync::Arc;
 
+use alerts::watch_peers;
 use async_trait::async_trait;
 use futures_util::stream::{self, StreamExt};
 use landfall_api::shapes::authorization::{
@@ -61,11 +62,10 @@ use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
 use reachable::stay_reachable;
 use site::record_findings;
 use tokio::sync::broadcast::error::RecvError;
-use watching::watch_peers;
 
 use crate::Agent;
-use crate::keep::replicas::{files, stored};
 use crate::node::disk_formats;
+use crate::replica_host::replicas::inventory::{files, stored};
 use crate::vms::actions::{
     adjusting, failover, network, pausing, points, power, proofs, reaching, relationships, seeds,
 };
@@ -169,7 +169,7 @@ impl Operations for Agent {
     }
 
     async fn broker_move(&self, request: BrokerMove) -> Result<BrokerMoved, Refusal> {
-        steering::broker_move(&self.context()?.node, request).await
+        broker_move::broker_move(&self.context()?.node, request).await
     }
 
     async fn settings_show(&self) -> Result<Settings, Refusal> {
@@ -263,7 +263,7 @@ impl Operations for Agent {
     }
 
     async fn vm_disable(&self, vm: VmSelector, wait: Option<WaitSeconds>) -> Result<VmDisabled, Refusal> {
-        crate::site::pauses::disable(&self.context()?, &vm, wait).await
+        crate::site::protection::pauses::disable(&self.context()?, &vm, wait).await
     }
 
     async fn vm_move(&self, vm: VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
@@ -283,7 +283,7 @@ impl Operations for Agent {
     }
 
     async fn notice_poll(&self, request: NoticePoll) -> Result<NoticeDue, Refusal> {
-        watching::poll(&self.context()?, request).await
+        alerts::poll(&self.context()?, request).await
     }
 
     fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
@@ -295,7 +295,7 @@ impl Operations for Agent {
     }
 
     async fn vm_pause(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        crate::site::pauses::pause(&self.context()?, &vm, Default::default()).await
+        crate::site::protection::pauses::pause(&self.context()?, &vm, Default::default()).await
     }
 
     async fn vm_resume(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
@@ -343,11 +343,11 @@ impl Operations for Agent {
     }
 
     async fn storage_list(&self) -> Result<StorageList, Refusal> {
-        storing::list(&self.context()?).await
+        storage::list(&self.context()?).await
     }
 
     async fn storage_remove(&self, vm: VmSelector) -> Result<StorageRemoved, Refusal> {
-        storing::remove(&self.context()?, &vm).await
+        storage::remove(&self.context()?, &vm).await
     }
 
     async fn network_show(&self, vm: VmSelector) -> Result<NetworkStatus, Refusal> {

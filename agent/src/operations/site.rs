@@ -39,13 +39,16 @@ use crate::decide::site::run_view::{self, state_of};
 use crate::decide::vms::verb::no_failover;
 use crate::failover::test_vm;
 use crate::node::answers::mismatched;
-use crate::site::{self, ask_node, commands, overview, plans, protecting, screens};
+use crate::site::protection::{rule, vm_profiles};
+use crate::site::report::overview;
+use crate::site::run::screenshots;
+use crate::site::{ask_node, commands};
 use crate::vms::actions::points::with_point;
 use crate::vms::actions::{adjusting, rewinding};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{name, resolve};
 use crate::vms::status::history;
-use crate::{Agent, codes};
+use crate::{Agent, codes, site};
 
 /// How long another node may take for a question.
 const DEADLINE: Duration = Duration::from_secs(15);
@@ -96,19 +99,19 @@ impl SiteOperations for Agent {
     }
 
     async fn site_adopt(&self, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
-        site::adopting::adopt(&self.context()?, request).await
+        site::protection::adoption::adopt(&self.context()?, request).await
     }
 
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {
-        protecting::protect(&self.context()?, request).await
+        rule::protect(&self.context()?, request).await
     }
 
     async fn site_estimate(&self, request: EstimateRequest) -> Result<SiteEstimate, Refusal> {
-        site::estimating::of_site(&self.context()?, request).await
+        site::protection::estimate::of_site(&self.context()?, request).await
     }
 
     async fn vm_pause_with(&self, vm: VmSelector, request: VmPause) -> Result<VmDetail, Refusal> {
-        site::pauses::pause(&self.context()?, &vm, request).await
+        site::protection::pauses::pause(&self.context()?, &vm, request).await
     }
 
     async fn site_unprotect(&self) -> Result<SiteStatus, Refusal> {
@@ -127,12 +130,12 @@ impl SiteOperations for Agent {
 
     async fn failback_start(&self, request: FailbackStart, caller: Caller) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
-        site::choices::begin_failback(&context, request, format!("{caller} at {}", context.node.name)).await
+        site::plan::options::begin_failback(&context, request, format!("{caller} at {}", context.node.name)).await
     }
 
     async fn host_lost(&self, request: LostHost, caller: Caller) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
-        Box::pin(site::lost_host::begin(&context, request, format!("{caller} at {}", context.node.name))).await
+        Box::pin(site::plan::lost_host::begin(&context, request, format!("{caller} at {}", context.node.name))).await
     }
 
     async fn vms_restart(&self, request: Restart) -> Result<Vec<RestartedVm>, Refusal> {
@@ -181,7 +184,7 @@ impl SiteOperations for Agent {
             .filter(|(number, _)| *number < id)
             .find_map(|(_, run)| run.findings.as_deref());
         let pictures =
-            run.vms.iter().map(|row| async move { Some((row.vm, screens::fetch(context, run, row).await?)) });
+            run.vms.iter().map(|row| async move { Some((row.vm, screenshots::fetch(context, run, row).await?)) });
         let screenshots: BTreeMap<_, _> = join_all(pictures).await.into_iter().flatten().collect();
         let report = Report {
             run: &run_view::status(&state, Some(id), run, None),
@@ -199,7 +202,7 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_boot(&self, vm: VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
-        plans::set_boot(&self.context()?, &vm, request).await
+        vm_profiles::set_boot(&self.context()?, &vm, request).await
     }
 
     async fn vm_guest(&self, vm: VmSelector) -> Result<GuestStatus, Refusal> {
@@ -221,7 +224,7 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_connection(&self, vm: VmSelector, request: ConnectionRequest) -> Result<ConnectionStatus, Refusal> {
-        site::connecting::ask(&self.context()?, &vm, request).await
+        site::run::drill_connections::ask(&self.context()?, &vm, request).await
     }
 
     async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal> {
@@ -235,7 +238,7 @@ impl SiteOperations for Agent {
                 .remedy("run `landfall site drill` to take a screenshot; the VM must have a video device")
         };
         let (number, run, row, started_at) = started.last().ok_or_else(none)?;
-        let png = screens::fetch(&context, run, row).await.ok_or_else(none)?;
+        let png = screenshots::fetch(&context, run, row).await.ok_or_else(none)?;
         Ok(Screenshot { run: number, started_at: started_at.into(), png: data_encoding::BASE64.encode(&png) })
     }
 
@@ -288,7 +291,7 @@ impl SiteOperations for Agent {
     async fn vm_restore(&self, vm: VmSelector, request: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
         let by = format!("{caller} at {}", context.node.name);
-        site::restoring::begin(&context, &vm, request, RunChoices::default(), by).await
+        site::plan::restore::begin(&context, &vm, request, RunChoices::default(), by).await
     }
 
     async fn vm_restore_in_place(
@@ -299,7 +302,8 @@ impl SiteOperations for Agent {
     ) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
         let by = format!("{caller} at {}", context.node.name);
-        site::restoring::begin(&context, &vm, request, RunChoices { in_place: true, ..RunChoices::default() }, by).await
+        site::plan::restore::begin(&context, &vm, request, RunChoices { in_place: true, ..RunChoices::default() }, by)
+            .await
     }
 
     async fn restore_start(&self, vm: VmSelector, request: RestoreStart, caller: Caller) -> Result<RunStatus, Refusal> {
@@ -307,7 +311,7 @@ impl SiteOperations for Agent {
         let RestoreStart { restore, in_place, no_undo, discard_damaged, image_dir, .. } = request;
         let image_dir = image_dir.map(|folder| folder.to_string_lossy().into_owned());
         let choices = RunChoices { in_place, no_undo, discard_damaged, image_dir, ..RunChoices::default() };
-        site::restoring::begin(&context, &vm, restore, choices, format!("{caller} at {}", context.node.name)).await
+        site::plan::restore::begin(&context, &vm, restore, choices, format!("{caller} at {}", context.node.name)).await
     }
 
     async fn point_holds(&self, vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> {
@@ -323,7 +327,7 @@ impl SiteOperations for Agent {
     }
 
     async fn point_remove(&self, vm: VmSelector, request: PointRemove) -> Result<PointsRemoved, Refusal> {
-        site::removing::remove(&self.context()?, &vm, request).await
+        site::points::removal::remove(&self.context()?, &vm, request).await
     }
 
     async fn vm_branches(&self, vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {

@@ -23,8 +23,8 @@ use tokio::time::timeout;
 use super::live_disks::{FOLDER, LiveDisks, SharedDisks};
 use super::senders::Senders;
 use crate::codes;
-use crate::keep::receive::live::{LiveRounds, LockedSource};
 use crate::node::blocking::blocking;
+use crate::replica_host::receive::live::{LiveRounds, LockedSource};
 
 /// How long home waits for a round before it is told why.
 const OPEN_DEADLINE: Duration = Duration::from_secs(60);

@@ -15,7 +15,7 @@ use super::senders::Senders;
 use super::{Sender, SenderState};
 use crate::codes;
 use crate::decide::failover::paused;
-use crate::decide::keep::dating::name_of;
+use crate::decide::replica_host::dating::name_of;
 use crate::node::rewind;
 
 /// How many requests wait for a sender; others wait for a place.

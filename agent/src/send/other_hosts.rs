@@ -16,7 +16,7 @@ use super::written::RECENT;
 use super::{Sender, SenderState};
 use crate::decide::send::other_hosts::{Observation, OtherHosts};
 use crate::node::blocking::blocking;
-use crate::node::sightings;
+use crate::node::vm_locations;
 
 /// The file in the sender's folder with the last [`Observation`].
 const OBSERVATION: &str = "observation.json";
@@ -79,8 +79,8 @@ impl Sender {
         let mut other_hosts = OtherHosts::Without;
         let mut hosts_changed_at = None;
         if state.members.values().any(|member| !member.witness && member.id != self.node.me) {
-            let round = sightings::recent(&self.node, RECENT).await;
-            hosts_changed_at = Some(sightings::last_change_of_hosts(&self.node));
+            let round = vm_locations::recent(&self.node, RECENT).await;
+            hosts_changed_at = Some(vm_locations::last_change_of_hosts(&self.node));
             let has_other = |hosts: &[MemberId]| hosts.iter().any(|host| *host != self.node.me);
             let seen = round.of(vm);
             if has_other(&round.silent) {
@@ -104,7 +104,7 @@ impl Sender {
     async fn refuse_possibly_stale(&self, line: &SenderState, instant: &Instant) -> Result<(), Refusal> {
         let vm = self.primary.vm.id;
         if instant.may_be_outdated {
-            sightings::refuse_second_definition(&self.node, vm, RECENT).await?;
+            vm_locations::refuse_second_definition(&self.node, vm, RECENT).await?;
         }
         let state = self.node.state();
         // An operator has asked for these very disks: by enabling replication, or by a failover or a restore.
@@ -116,7 +116,7 @@ impl Sender {
         if is_requested || self.is_own() || !(instant.may_be_outdated || has_unwatched_volume(instant)) {
             return Ok(());
         }
-        sightings::refuse_unreachable_host(&self.node, vm, RECENT).await
+        vm_locations::refuse_unreachable_host(&self.node, vm, RECENT).await
     }
 
     async fn load_observation(&self) -> Result<Option<Observation>, Refusal> {

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 
 use super::Sender;
 use super::backlog::{Backlog, DiskBacklog};
-use crate::keep::replicas::files::allocated;
 use crate::node::blocking::blocking;
+use crate::replica_host::replicas::inventory::files::allocated;
 
 /// Shows the progress in its sender's figures, as long as it lives.
 pub(super) struct Progress {

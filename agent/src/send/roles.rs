@@ -7,7 +7,7 @@ use landfall_store::state::State;
 
 use super::senders::{CHECK_INTERVAL, Senders};
 use crate::decide::send::sender::{self, Step};
-use crate::node::sightings;
+use crate::node::vm_locations;
 
 impl Senders {
     /// Commits changes of this node's roles, each VM in its own task: a commit may take as long as a failover.
@@ -86,7 +86,7 @@ impl Senders {
         if primary.sender != Some(self.node().me) || self.node().vms.here(vm) == Some(None) {
             return false;
         }
-        let runs_on = sightings::recent(self.node(), CHECK_INTERVAL).await.of(vm).runs_on;
+        let runs_on = vm_locations::recent(self.node(), CHECK_INTERVAL).await.of(vm).runs_on;
         self.node().state().vm(vm).is_released() || !runs_on.iter().any(|host| primary.rivals.contains(host))
     }
 }

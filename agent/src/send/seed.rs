@@ -13,23 +13,23 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use landfall_api::events::Happening;
+use landfall_api::shapes::hex::RootHex;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis, VmId};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
-use serde::{Deserialize, Serialize};
-
-use crate::codes;
-use crate::keep::replicas::Replicas;
-use crate::node::Node;
-use crate::node::blocking::blocking;
-use crate::node::exports::{self, Export};
-use landfall_api::events::Happening;
-use landfall_api::shapes::hex::RootHex;
 use landfall_replica::folder::local::Local;
 use landfall_replica::image::durable::fault;
 use landfall_replica::image::{Readable, Source};
 use landfall_vm::service::{Image, ImageFormat};
+use serde::{Deserialize, Serialize};
+
+use crate::codes;
+use crate::node::Node;
+use crate::node::blocking::blocking;
+use crate::node::exports::{self, Export};
+use crate::replica_host::replicas::Replicas;
 
 /// The file that describes a seed.
 const NOTE: &str = "seed";

@@ -24,10 +24,10 @@ use tokio::task::AbortHandle;
 use super::live_disks::SharedDisks;
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::codes;
-use crate::keep::replicas::Replicas;
 use crate::node::targets::control_target;
 use crate::node::workers::Wake;
-use crate::node::{Node, question, sightings};
+use crate::node::{Node, question, vm_locations};
+use crate::replica_host::replicas::Replicas;
 use crate::send::capture::SenderFolder;
 use crate::send::limits::{Limits, Pace};
 use crate::send::on_demand::{Demand, WAITING};
@@ -131,8 +131,8 @@ impl Senders {
         self.transfers.set_limit(settings.maximum_active_transfers);
         self.copies.set_limit(settings.maximum_initial_copies);
         self.limits.update(&state, self.node.outside.clock.as_ref());
-        let reporting = sightings::reporting_hosts(&self.node);
-        sightings::record_hosts_in_sight(&self.node, &state, &reporting);
+        let reporting = vm_locations::reporting_hosts(&self.node);
+        vm_locations::record_hosts_in_sight(&self.node, &state, &reporting);
         if !reporting.is_subset(reported_before) {
             self.hurry_stopped_vms(&state);
         }

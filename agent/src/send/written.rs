@@ -25,7 +25,7 @@ use super::{Sender, SenderState, room};
 use crate::decide::send::patience::has_expired;
 use crate::decide::send::rounds::Closing;
 use crate::node::blocking::blocking;
-use crate::node::{Node, sightings};
+use crate::node::{Node, vm_locations};
 use crate::send::parcel::Packaging;
 
 /// A disk that is read whole in less than a slice, on a worn hard disk: nothing is gained by reading it in several.
@@ -66,7 +66,7 @@ pub(super) async fn refuse_torn(node: &Node, vm: VmId, method: FreezeMethod, age
     }
     // It is busy only until the other host has become its sender.
     let busy = |why: Refusal| Refusal { code: Code::VmBusy.word().into(), ..why };
-    sightings::refuse_running_elsewhere(node, vm, age).await.map_err(busy)
+    vm_locations::refuse_running_elsewhere(node, vm, age).await.map_err(busy)
 }
 
 impl Sender {
@@ -272,7 +272,7 @@ impl Sender {
             let (standstill, instant) = if patient { self.busy_wait().until_free(begin).await } else { begin().await }?;
             refuse_torn(&self.node, vm.id, instant.frozen.method, RECENT).await?;
             if instant.has_migrated && !planted::is(Bug::OffReadWhileItRuns) {
-                sightings::refuse_migrated(&self.node, vm.id, RECENT).await?;
+                vm_locations::refuse_migrated(&self.node, vm.id, RECENT).await?;
             }
             if let Some(standstill) = Box::pin(self.check_other_hosts(line, standstill, &instant)).await? {
                 return Ok((standstill, instant));

@@ -7,33 +7,27 @@
 
 use std::time::Duration;
 
-use landfall_proto::feature;
+use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, VmId};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, PassedOver, Place};
 use landfall_proto::message::control::HolderFigures;
-use landfall_proto::model::VmSpec;
-use landfall_proto::model::{Command, Outcome, Replica};
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::model::{Command, Outcome, Replica, VmSpec};
+use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::codes;
-use crate::decide::keep::placement::{self, Candidate, PlacementRequest};
-use crate::decide::keep::take_over;
+use crate::decide::replica_host::placement::{Candidate, PlacementRequest};
+use crate::decide::replica_host::{placement, take_over};
 use crate::decide::site::capacity;
-use crate::keep::replicas::Replicas;
-use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::assignment::{location, replica_of};
 use crate::node::awaiting::await_registered;
-use crate::node::heard;
 use crate::node::no_quorum::no_quorum;
-use crate::node::peers;
-use crate::node::question;
 use crate::node::targets::control_target;
-use crate::node::{sight, sightings};
-use landfall_api::events::Happening;
+use crate::node::{Node, heard, member_view, peers, question, vm_locations};
+use crate::replica_host::replicas::Replicas;
 
 /// How old the hosts' answers may be when a replica is placed. A whole site is placed within seconds.
 const SIGHTING_AGE: Duration = Duration::from_secs(2);
@@ -236,7 +230,7 @@ async fn refuse_own_vm(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Result<(), R
     if state.vm(vm.id).peer().is_some() || state.permit(primary).is_err() {
         return Ok(());
     }
-    let runs_on = sightings::recent(node, SIGHTING_AGE).await.of(vm.id).runs_on;
+    let runs_on = vm_locations::recent(node, SIGHTING_AGE).await.of(vm.id).runs_on;
     let Some(host) = runs_on.iter().find_map(|host| state.members.get(host)) else { return Ok(()) };
     let site = state.cap().unwrap_or(primary);
     let message = format!("a VM with the same UUID as {} is already running on {} at {site}", vm.name, host.node);
@@ -260,7 +254,7 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         let existing = state.replicas.get(&place.vm.id);
         except = except.or_else(|| existing.filter(|r| Some(r.epoch) == instead_of).map(Replica::receiver));
         let bytes = place.vm.disks.iter().fold(0u64, |sum, disk| sum.saturating_add(disk.bytes));
-        let candidates = sight::candidates(node, place.vm.id);
+        let candidates = member_view::candidates(node, place.vm.id);
         // The first holder may not have answered, and a repeated request may omit the size.
         let allocated = place.allocated.0.or(existing.and_then(|replica| replica.allocated.0));
         let largest_disk = placement::largest_disk(&place.vm.disks);
@@ -328,7 +322,7 @@ fn choose(
     request: &PlacementRequest,
     seed: [u8; 32],
 ) -> (Option<MemberId>, Vec<PassedOver>) {
-    let (full, mut roomy) = (capacity::full(&node.state(), &sight::offers(node)), all.to_vec());
+    let (full, mut roomy) = (capacity::full(&node.state(), &member_view::offers(node)), all.to_vec());
     for candidate in roomy.iter_mut().filter(|candidate| full.contains(&candidate.member)) {
         candidate.kept_out.get_or_insert_with(|| "has no memory left to start another VM".to_owned());
     }

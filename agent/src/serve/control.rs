@@ -8,27 +8,18 @@ use landfall_proto::trust::Caller;
 use landfall_proto::verb::{Verb, vm_between};
 use landfall_proto::{Class, Refusal};
 
-use crate::cluster::membership::readdressing;
-use crate::cluster::membership::renewal;
-use crate::cluster::membership::rollback;
-use crate::cluster::membership::rotation;
+use crate::cluster::membership::{readdressing, renewal, rollback, rotation};
 use crate::cluster::owner;
 use crate::codes;
 use crate::decide::cluster::proposing;
 use crate::failover::admission::peer;
-use crate::failover::two_versions::rights;
-use crate::node::Node;
-use crate::node::admission;
+use crate::failover::split_brain::rights;
 use crate::node::awaiting::{await_registered, await_settings};
-use crate::node::heard;
 use crate::node::no_quorum::no_quorum;
-use crate::node::notes;
-use crate::node::peers;
-use crate::node::reach;
-use crate::node::vm_list;
+use crate::node::{Node, admission, heard, notes, peers, reach, vm_list};
 use crate::send::seed;
 use crate::serve::broker;
-use crate::site::answers;
+use crate::site::requests;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::{release, sibling};
 
@@ -59,7 +50,7 @@ impl AgentContext {
                 }
                 ControlRequest::AskCa(ca) => rotation::give_key(&self.node, &self.identity_files, &ca),
                 ControlRequest::Job(_, asked) => {
-                    said(Box::pin(answers::to_member(self, *asked)).await, ControlAnswer::Job)
+                    said(Box::pin(requests::to_member(self, *asked)).await, ControlAnswer::Job)
                 }
                 ControlRequest::Propose { request, command } => self.propose(member, request, *command).await,
                 request => self.answer_member(request).await,
@@ -96,7 +87,7 @@ impl AgentContext {
                     rights::answer(&self.node, cap, vm, before, contested).await
                 }
                 ControlRequest::Site(_, asked) => {
-                    said(Box::pin(answers::to_peer(self, cap, *asked)).await, ControlAnswer::Site)
+                    said(Box::pin(requests::to_peer(self, cap, *asked)).await, ControlAnswer::Site)
                 }
                 ControlRequest::Clock => ControlAnswer::Clock(self.node.outside.clock.wall()),
                 _ => ControlAnswer::Refused(not_for_peers()),

@@ -29,10 +29,8 @@ use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::join;
 use crate::cluster::membership::raft_wire::{self, RaftFrame};
 use crate::gossip::{GossipInbox, Unfit};
-use crate::keep::receive::Receiver;
-use crate::node::admission;
-use crate::node::heard;
-use crate::node::peers;
+use crate::node::{admission, heard, peers};
+use crate::replica_host::receive::Receiver;
 use crate::vms::context::AgentContext;
 
 /// How long a peer may take to send the request of a stream that it has opened.

@@ -16,10 +16,13 @@ use landfall_store::State;
 use landfall_store::state::check_start;
 use tokio::time::{sleep, timeout};
 
-use super::choices::{DISCARD_WARNING, refuse_older, refuse_other_choices};
-use super::homeward::{self, Homeward};
-use super::starting::{self, Selection};
-use super::{ask_peer, commit, large, minutes, moving, overview};
+use super::plan::failback::Homeward;
+use super::plan::failover::Selection;
+use super::plan::options::{DISCARD_WARNING, refuse_older, refuse_other_choices};
+use super::plan::{failback, failover, planned_move};
+use super::report::overview;
+use super::run::batching;
+use super::{ask_peer, commit, minutes};
 use crate::codes;
 use crate::decide::site;
 use crate::decide::site::run::repeating::{self, Asked};
@@ -205,7 +208,7 @@ pub async fn begin(
     let plan = if is_home {
         Box::pin(at_home(context, run, &selection, choices.clone(), check)).await?
     } else if goal.has_two_halves() {
-        Box::pin(moving::leave(context, run, (&selection, &homeward), choices.clone(), check)).await?
+        Box::pin(planned_move::leave(context, run, (&selection, &homeward), choices.clone(), check)).await?
     } else {
         plan_start(context, run, &selection, overcommit, check).await
     };
@@ -224,12 +227,12 @@ async fn plan_start(
     check: bool,
 ) -> RunPlan {
     let state = context.node.state();
-    let mut plan = starting::plan(context, run, selection, overcommit).await;
+    let mut plan = failover::plan(context, run, selection, overcommit).await;
     plan.blockers.extend(started_too_late(context, &state, &plan.run).await);
     plan.blockers.extend(repeating::time_within_outage(&state, &plan.run));
     if check && plan.run.goal == Goal::Failover {
         // Memory was counted when the hosts were chosen.
-        plan.notes.extend(context.failover.forewarn(&starting::starts(&state, &plan.run), true).await);
+        plan.notes.extend(context.failover.forewarn(&failover::starts(&state, &plan.run), true).await);
     }
     plan
 }
@@ -242,14 +245,14 @@ async fn at_home(
     choices: RunChoices,
     check: bool,
 ) -> Result<RunPlan, Refusal> {
-    if let Some(plan) = homeward::protect_again(context, &run, selection).await {
+    if let Some(plan) = failback::protect_again(context, &run, selection).await {
         if !check && plan.blockers.is_empty() {
-            large::begin(&context.node, plan.run.clone(), &choices).await?;
+            batching::begin(&context.node, plan.run.clone(), &choices).await?;
         }
         return Ok(plan);
     }
-    let asked = moving::from_home(&context.node.state(), &run, selection, choices, check);
-    let theirs = moving::ask_for_plan(context, &run.peer, asked).await?;
+    let asked = planned_move::from_home(&context.node.state(), &run, selection, choices, check);
+    let theirs = planned_move::ask_for_plan(context, &run.peer, asked).await?;
     Ok(RunPlan { run: SiteRun { vms: theirs.run.vms, ..run }, ..theirs })
 }
 
@@ -262,7 +265,7 @@ pub(super) async fn commit_plan(
     let node = &context.node;
     let SiteRun { goal, peer, token, .. } = plan.run.clone();
     if !goal.has_two_halves() {
-        large::begin(node, plan.run, choices).await?;
+        batching::begin(node, plan.run, choices).await?;
     }
     // Another node of this site may have committed this half.
     drop(
@@ -280,7 +283,7 @@ async fn started_too_late(context: &AgentContext, state: &State, run: &SiteRun) 
     let staying = run.taking_part().filter(|row| !repeating::may_go_back(state, run, row.vm));
     for vm in staying.map(|row| state.vm(row.vm)) {
         let (Some(promotion), Some(replica)) = (vm.promotion, vm.replica) else { continue };
-        let wanted = starting::point_of(context, state, replica, Some(before), None).await.unwrap_or_default();
+        let wanted = failover::point_of(context, state, replica, Some(before), None).await.unwrap_or_default();
         if wanted.is_none_or(|wanted| wanted.sequence < promotion.point.sequence) {
             let (name, point) = (&replica.vm.name, promotion.point.sequence);
             let message = format!(

@@ -10,39 +10,14 @@
 //! - `pauses`: `vm pause`, which may end by itself, or be waited for;
 //! - `answers`: what other nodes and the other site ask.
 
-pub mod adopting;
-pub mod answers;
-mod arriving;
-pub(crate) mod choices;
 pub mod commands;
-pub mod connecting;
 pub mod consent;
-mod driving;
-pub mod estimating;
-pub mod fitting;
-mod guest_networks;
-pub mod history;
-mod homeward;
-mod keeping;
-mod large;
-mod last_run;
-pub mod lost_host;
-mod moving;
-pub mod overview;
-pub mod pauses;
-pub mod plans;
-pub mod protecting;
-pub mod removing;
-mod rerouting;
-pub mod restoring;
-pub mod room;
-mod rounds;
-pub mod screens;
-mod sharing;
-pub mod signs;
-mod starting;
-pub mod steps;
-mod storage_faults;
+pub mod plan;
+pub mod points;
+pub mod protection;
+pub mod report;
+pub mod requests;
+pub mod run;
 
 use std::time::Duration;
 
@@ -61,19 +36,19 @@ use crate::vms::context::AgentContext;
 pub async fn start_workers(context: AgentContext) {
     let AgentContext { node, replicas, .. } = &context;
     drop(node.consensus.watch_state().wait_for(|state| state.level >= feature::RUNS).await);
-    node.start_loop("runs", &context, |context| async move { driving::drive_all(&context).await });
-    node.start_loop("booting-guests", &context, |context| async move { signs::ask_guests(&context).await });
+    node.start_loop("runs", &context, |context| async move { run::executor::drive_all(&context).await });
+    node.start_loop("booting-guests", &context, |context| async move { run::vm_probes::ask_guests(&context).await });
     node.start_loop("trails", replicas, |replicas| async move { replicas.watch_trails().await });
     node.start_loop("room-of-guests", replicas, |replicas| async move { replicas.watch_room_of_guests().await });
     commands::start_schedule(&context);
-    plans::start(&context);
-    pauses::start(&context);
-    guest_networks::start(node);
-    sharing::start(&context);
-    protecting::start(&context);
-    keeping::start_keeping(&context);
-    keeping::start_dating(&context);
-    history::start(&context);
+    protection::vm_profiles::start(&context);
+    protection::pauses::start(&context);
+    protection::guest_networks::start(node);
+    protection::peer_sync::start(&context);
+    protection::rule::start(&context);
+    points::retention::start_keeping(&context);
+    points::retention::start_dating(&context);
+    report::charts::start(&context);
 }
 
 /// Commits a change of the site.
@@ -109,7 +84,7 @@ pub(crate) async fn ask_node(
     deadline: Duration,
 ) -> Result<MemberAnswer, Refusal> {
     if member == context.node.me {
-        return Box::pin(answers::to_member(context, asked))
+        return Box::pin(requests::to_member(context, asked))
             .await?
             .ok_or_else(|| crate::node::answers::mismatched("this host"));
     }

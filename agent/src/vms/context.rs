@@ -7,9 +7,9 @@ use landfall_proto::message::control::Figures;
 use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::decide::vms::health::failed_return;
 use crate::failover::Failover;
-use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::placements::Placements;
+use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
 
 /// A node, and the handles of what runs on it.

@@ -2,15 +2,16 @@
 //!
 //! A replica that the node receives goes to a member of its in-sync set that could go on in its place, by one commit;
 //! else another node copies it, chosen like the node of a new replica. A further copy that the node has is replaced by
-//! [`crate::keep::copies`], which takes a drained node for one that cannot go on. VMs that run at the node stay.
+//! [`crate::replica_host::copies`], which takes a drained node for one that cannot go on. VMs that run at the node stay.
 
 use std::collections::BTreeSet;
 
 use landfall_proto::id::MemberId;
 use landfall_proto::model::Replica;
 
-use crate::keep::copies::complaint;
-use crate::keep::placement::{self, Candidate, NodeState, PlacementRequest};
+use crate::replica_host::copies::complaint;
+use crate::replica_host::placement;
+use crate::replica_host::placement::{Candidate, NodeState, PlacementRequest};
 
 /// What a drained node has to do with a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]

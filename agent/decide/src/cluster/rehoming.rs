@@ -9,7 +9,7 @@ use landfall_proto::model::Replica;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 
-use crate::keep::placement::held_bytes;
+use crate::replica_host::placement::held_bytes;
 
 /// What a line of 50 Mbit/s carries in about the usual wait for a lost host.
 const SOON_COPIED_BYTES: u64 = 5 << 30;

@@ -98,7 +98,7 @@ mod tests {
     use landfall_proto::model::{FailoverKind, PointName, Promotion, PromotionState};
 
     use super::*;
-    use crate::keep::copies::tests::replica;
+    use crate::replica_host::copies::tests::replica;
 
     #[test]
     fn a_vm_is_off_only_if_its_last_host_says_so_and_no_other_runs_it() {

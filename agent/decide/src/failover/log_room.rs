@@ -6,7 +6,7 @@ use landfall_proto::id::NodeName;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::keep::share::size;
+use crate::replica_host::share::size;
 
 /// The blocks of one leaf.
 const LEAF_BLOCKS: u64 = 16;

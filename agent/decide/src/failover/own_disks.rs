@@ -13,7 +13,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::Image;
 
 use crate::codes;
-use crate::keep::share::size;
+use crate::replica_host::share::size;
 
 /// Writing leaves this part of a file system free, because other VMs write there.
 const PART_LEFT: u64 = 50;

@@ -12,10 +12,10 @@ use landfall_proto::id::{Fqdn, UnixMillis};
 use crate::cluster::peer_list::LIST_LIFETIME;
 use crate::cluster::{farewell, flapping, levels, rollback, twins};
 use crate::codes;
-use crate::keep::leftover;
-use crate::keep::placement::RESERVE_BYTES;
-use crate::keep::share::size;
 use crate::operations::{cap_address_findings, rotation_findings, storage_name};
+use crate::replica_host::leftover;
+use crate::replica_host::placement::RESERVE_BYTES;
+use crate::replica_host::share::size;
 use crate::vms::health_rules::skewed;
 
 mod facts;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_proto::id::UnixMillis;
 
-use crate::keep::points;
+use crate::replica_host::points;
 
 /// The pause after a failure, in cycles and at most in time: a failed freeze stalls the guest too.
 const RETRY_CYCLES: u32 = 10;

@@ -9,7 +9,7 @@ use landfall_proto::message::room::{SiteRoom, VmUsage};
 
 use super::warning;
 use crate::codes;
-use crate::keep::share::size;
+use crate::replica_host::share::size;
 
 const DAY_SECONDS: u64 = 24 * 3600;
 /// Writes that were counted for less say little about a day.

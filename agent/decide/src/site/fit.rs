@@ -9,7 +9,7 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 use crate::failover::own_disks::File;
-use crate::keep::share::size;
+use crate::replica_host::share::size;
 
 /// The most file systems that one refusal names.
 const NAMED_MAX: usize = 12;

@@ -9,9 +9,8 @@ use landfall_store::consensus::Consensus;
 use tokio::time::timeout;
 
 use crate::decide::cluster::voters::{self, Change, Group};
-use crate::node::Node;
-use crate::node::sight;
 use crate::node::workers::Wake;
+use crate::node::{Node, member_view};
 
 /// How often the owner compares.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -68,7 +67,7 @@ fn group_of(node: &Node, steady: &mut BTreeMap<MemberId, Time>) -> Group {
         .map(|(member, _)| *member)
         .chain([node.me])
         .collect();
-    let live = sight::live(node);
+    let live = member_view::live(node);
     steady.retain(|member, _| live.get(member) == Some(&true));
     for member in live.iter().filter(|(_, live)| **live).map(|(member, _)| *member) {
         steady.entry(member).or_insert(now);

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, Term};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
@@ -20,13 +21,10 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::codes;
 use crate::decide::cluster::succession::{self, Heir};
 use crate::decide::cluster::voters;
-use crate::node::Node;
 use crate::node::lease::orders::Order;
 use crate::node::no_quorum::no_quorum;
-use crate::node::question;
-use crate::node::sight;
 use crate::node::targets::control_target;
-use landfall_api::events::Happening;
+use crate::node::{Node, member_view, question};
 
 /// How long the next owner may take until it answers that it acts, once it has claimed the CAP.
 const ACTS_DEADLINE: Duration = Duration::from_secs(2);
@@ -144,7 +142,7 @@ fn nobody() -> Refusal {
 
 /// Every other member as a next owner.
 pub fn heirs(node: &Node) -> Vec<Heir> {
-    let (state, status, live) = (node.state(), node.consensus.status(), sight::live(node));
+    let (state, status, live) = (node.state(), node.consensus.status(), member_view::live(node));
     let (down, quarantined) = (node.down.borrow(), node.quarantines.held());
     state
         .members

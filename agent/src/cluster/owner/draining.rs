@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{Command, Outcome, Replica};
 use landfall_proto::seam::Time;
@@ -10,11 +11,8 @@ use landfall_store::State;
 
 use crate::cluster::owner;
 use crate::decide::cluster::drain::{self, Tie, Use};
-use crate::node::Node;
-use crate::node::peers;
-use crate::node::sight;
 use crate::node::workers::Wake;
-use landfall_api::events::Happening;
+use crate::node::{Node, member_view, peers};
 
 /// How often the owner checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -106,8 +104,8 @@ pub fn ties<'a>(node: &Node, state: &'a State, member: MemberId) -> Vec<(&'a Rep
                 tested: state.vm(vm).test.is_some(),
                 returning: state.vm(vm).returning.is_some(),
             };
-            let candidates = sight::candidates(node, vm);
-            (replica, drain::tie(replica, member, &candidates, &down, usage, sight::draw(state, vm, DRAW)))
+            let candidates = member_view::candidates(node, vm);
+            (replica, drain::tie(replica, member, &candidates, &down, usage, member_view::draw(state, vm, DRAW)))
         })
         .collect()
 }

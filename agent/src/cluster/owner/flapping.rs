@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use landfall_proto::id::Position;
-use landfall_proto::id::{MemberId, NodeName, UnixMillis};
+use landfall_api::events::Happening;
+use landfall_proto::id::{MemberId, NodeName, Position, UnixMillis};
 use landfall_proto::seam::Time;
 use landfall_store::state::Table;
 
 use crate::codes;
 use crate::decide::cluster::flapping::{Change, Flapping, Quarantine, Quarantined};
-use crate::node::Node;
-use crate::node::sight;
 use crate::node::workers::Wake;
-use landfall_api::events::Happening;
+use crate::node::{Node, member_view};
 
 /// How often this agent checks; gossip is no finer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,7 +32,7 @@ pub fn start(node: &Node) {
 async fn check(node: &Node, memory: &mut Memory) {
     let Memory { flapping, restored, before } = memory;
     let (state, now) = (node.state(), node.outside.clock.now());
-    let mut changes = flapping.update(now, node.me, &sight::live(node));
+    let mut changes = flapping.update(now, node.me, &member_view::live(node));
     let restored = restored.get_or_insert_with(|| state.restored.clone());
     if state.restored != *restored {
         for (member, at) in state.restored.iter().filter(|(member, at)| restored.get(member) != Some(*at)) {

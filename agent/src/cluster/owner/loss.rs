@@ -25,9 +25,10 @@ use tokio::sync::watch;
 use crate::cluster::owner::notices::Notices;
 use crate::decide::cluster::node_loss::{self, DownSince, Watch};
 use crate::decide::cluster::rehoming::{self, Nodes, Patience, Rehome, Unable};
-use crate::decide::keep::placement::{self, NodeState, PlacementRequest};
+use crate::decide::replica_host::placement;
+use crate::decide::replica_host::placement::{NodeState, PlacementRequest};
 use crate::node::targets::control_target;
-use crate::node::{Node, assignment, peers, question, reach, sight};
+use crate::node::{Node, assignment, member_view, peers, question, reach};
 
 /// How often the owner checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -68,8 +69,8 @@ pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
         }
         let state = node.state();
         let settings = state.resolved_settings();
-        let live = sight::live(&node);
-        let silent_since = sight::silent_since(&node);
+        let live = member_view::live(&node);
+        let silent_since = member_view::silent_since(&node);
         let now = node.outside.clock.now();
         for member in watch.tick(now, &live, &silent_since, settings.node_down_after) {
             let (node, live) = (node.clone(), live.clone());
@@ -258,14 +259,14 @@ async fn carry_out(node: &Node, state: &State, replica: &Replica, rehome: Rehome
 
 /// A node that can be filled: drawn like a new placement, from the same candidates.
 fn new_home(node: &Node, state: &State, replica: &Replica, instead_of: MemberId) -> Option<MemberId> {
-    let mut candidates = sight::candidates(node, replica.vm.id);
+    let mut candidates = member_view::candidates(node, replica.vm.id);
     for candidate in &mut candidates {
         if candidate.member == instead_of {
             candidate.state = NodeState::Down;
         }
     }
     let request = PlacementRequest::of(replica, Some(instead_of));
-    let (chosen, passed_over) = placement::choose(&candidates, &request, sight::draw(state, replica.vm.id, DRAW));
+    let (chosen, passed_over) = placement::choose(&candidates, &request, member_view::draw(state, replica.vm.id, DRAW));
     if chosen.is_none() {
         tracing::warn!(vm = %replica.vm.id, ?passed_over, "no host is available to store a new copy of the replica");
     }

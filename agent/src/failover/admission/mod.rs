@@ -20,8 +20,8 @@ use tokio::time::{Instant, timeout_at};
 use super::Failover;
 use crate::decide::failover::admission::{Together, compare_hosts, warnings_after_loss};
 use crate::decide::site::capacity;
-use crate::keep::receive::barred;
-use crate::node::{notes, question, sight};
+use crate::node::{member_view, notes, question};
+use crate::replica_host::receive::barred;
 
 /// How long the hosts may take for all VMs of a command: longer than a VM service waits for a trial.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -139,7 +139,7 @@ impl Failover {
         if verdict.demand.bytes == 0 {
             verdict.demand.bytes = capacity::memory(&self.node.state(), start.vm);
         }
-        verdict.supply.bytes = sight::offers(&self.node).remove(&start.host).flatten().map(|offer| offer.memory);
+        verdict.supply.bytes = member_view::offers(&self.node).remove(&start.host).flatten().map(|offer| offer.memory);
         verdict
     }
 }

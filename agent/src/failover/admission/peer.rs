@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::{DEADLINE, RECALL_DEADLINE, Start};
 use crate::decide::failover::admission::pending;
 use crate::failover::Failover;
-use crate::failover::leaving::there::{There, ask_there};
+use crate::failover::leaving::remote_state::{There, ask_there};
 use crate::failover::own_disks::encryption::refuse_plain_vm;
 use crate::node::{Node, notes, peers, question};
 

@@ -26,7 +26,7 @@ use crate::failover::running::ending::{expiry, uses, uses_of_others};
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
-use crate::node::sightings;
+use crate::node::vm_locations;
 
 /// The folder of the data folder that says, for each VM, in which life of the cluster a failover last started it here.
 const STARTS: &str = "failovers";
@@ -90,7 +90,7 @@ impl Failover {
             !images.is_empty() && !images.iter().any(|image| old.iter().any(|folder| image.path.starts_with(folder)));
         let holder = state.vm(vm).promotion.map(|promotion| promotion.holder).filter(|holder| *holder != self.node.me);
         let Some(holder) = holder.filter(|_| has_other_images && state.has_forked(vm)) else { return Ok(false) };
-        let round = sightings::recent(&self.node, Duration::ZERO).await;
+        let round = vm_locations::recent(&self.node, Duration::ZERO).await;
         if round.silent.contains(&holder) {
             return Err(Refusal::new(
                 Class::Unreachable,

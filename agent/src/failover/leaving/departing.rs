@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::state::VmRecord;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::there::{There, ask_there};
+use super::remote_state::{There, ask_there};
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::{is_held, last_content, learned, obstacles, pending_start, wish_for};
@@ -19,13 +22,9 @@ use crate::failover::own_disks::pending_starts;
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
-use crate::node::peers;
-use crate::node::{question, sightings};
+use crate::node::{peers, question, vm_locations};
 use crate::send::left_out;
 use crate::send::record::Record;
-use landfall_api::events::Happening;
-use landfall_vm::launching::is_disk_of_guest;
-use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 
 /// How often the VM service's list and the sender's figures are polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -328,7 +327,7 @@ impl Failover {
                 "the VM did not shut down, or another program is writing to its disks",
             ))
         })?;
-        sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await.map(|()| report)
+        vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await.map(|()| report)
     }
 
     /// Asks the other cluster to take or decline the VM, and commits what it answers.

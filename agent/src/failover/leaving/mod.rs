@@ -1,4 +1,4 @@
 //! A planned failover at the site that the VM leaves.
 
 pub(super) mod departing;
-pub mod there;
+pub mod remote_state;

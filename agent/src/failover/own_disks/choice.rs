@@ -20,8 +20,8 @@ use crate::codes;
 use crate::decide::failover::own_disks::{Change, Content, Disk, DiskAction, Purpose};
 use crate::decide::site::run::moving_in::from_replica;
 use crate::failover::Failover;
-use crate::keep::replicas::unsent;
 use crate::node::blocking::blocking;
+use crate::replica_host::replicas::inventory::unreplicated_images;
 
 /// What is said of excluded `disks` that a VM gets back, and of the `branch` with the disks that it had instead.
 pub(super) fn regained(disks: &[DiskTarget], branch: &str) -> String {
@@ -53,10 +53,10 @@ impl Failover {
         let (sent, others): (Vec<Image>, Vec<Image>) = images.into_iter().partition(is_sent);
         let folder = self.node.config.data_dir.clone();
         blocking(move || {
-            let mut paths: BTreeSet<PathBuf> = unsent::read(&folder, vm);
+            let mut paths: BTreeSet<PathBuf> = unreplicated_images::read(&folder, vm);
             paths.retain(|path| sent.iter().all(|image| image.path != *path));
             paths.extend(others.into_iter().map(|image| image.path));
-            unsent::write(&folder, vm, &paths).map(|()| sent)
+            unreplicated_images::write(&folder, vm, &paths).map(|()| sent)
         })
         .await
     }

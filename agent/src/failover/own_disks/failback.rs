@@ -37,7 +37,7 @@ use crate::failover::Failover;
 use crate::failover::admission::Start;
 use crate::failover::running::runs::Wanted;
 use crate::node::blocking::blocking;
-use crate::node::sightings;
+use crate::node::vm_locations;
 
 /// How often the images follow the replica while the VMs wait for their time, so that little is left for the restart.
 const REFRESH: Duration = Duration::from_secs(300);
@@ -133,7 +133,7 @@ impl Failover {
 
     pub(in crate::failover) async fn prepare_home(&self, replica: &Replica) -> Result<(), Refusal> {
         let vm = replica.vm.id;
-        sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+        vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         // Home could not judge the VM before its replication was reversed. It still runs at the other site now.
         if self.node.state().vm(vm).promotion.is_none() {
             self.admit_arrival(vm).await?;

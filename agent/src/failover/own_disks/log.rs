@@ -82,7 +82,7 @@ impl Failover {
             let balance = room::balance(folder)?;
             let is_reserved = has_replicas && storage.clone().any(|location| location == folder);
             let left_bytes = if is_reserved {
-                crate::decide::keep::reserve::of(state.settings_values(), balance.total)
+                crate::decide::replica_host::reserve::of(state.settings_values(), balance.total)
             } else {
                 left_free(balance.total)
             };

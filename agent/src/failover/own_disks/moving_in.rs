@@ -16,13 +16,13 @@ use tokio::time::timeout;
 
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::unusable;
-use crate::decide::keep::dating::name_of;
+use crate::decide::replica_host::dating::name_of;
 use crate::decide::vms::verb::command_of;
 use crate::failover::Failover;
 use crate::failover::running::runs::{Wanted, silent};
-use crate::keep::replicas::SharedStore;
 use crate::node::assignment;
 use crate::node::blocking::blocking;
+use crate::replica_host::replicas::SharedStore;
 
 impl Failover {
     /// Why a VM that is failed over here cannot move in. Any other VM passes.

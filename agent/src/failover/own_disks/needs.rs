@@ -2,11 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use landfall_proto::Refusal;
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
 use landfall_proto::model::DiskSpec;
+use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::indirect::stored_in;
@@ -19,12 +18,12 @@ use super::choice::excluded;
 use super::growth::allocated_bytes;
 use super::survey::file_of;
 use crate::decide::failover::own_disks::left_free;
-use crate::decide::keep::reserve;
+use crate::decide::replica_host::reserve;
 use crate::decide::site::fit;
 use crate::failover::Failover;
-use crate::keep::replicas::files::allocated;
-use crate::keep::replicas::stored::size_of;
 use crate::node::blocking::blocking;
+use crate::replica_host::replicas::inventory::files::allocated;
+use crate::replica_host::replicas::inventory::stored::size_of;
 use crate::send::room::index_form;
 
 /// The spool with which a sender gets on, if both sites know parts.

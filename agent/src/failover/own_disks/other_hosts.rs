@@ -26,7 +26,7 @@ use crate::failover::Failover;
 use crate::failover::running::ending::uses_of_others;
 use crate::node::blocking::blocking;
 use crate::node::targets::control_target;
-use crate::node::{question, sight};
+use crate::node::{member_view, question};
 
 /// How long a host may take to read the definitions of its VMs.
 const DEADLINE: Duration = Duration::from_secs(6);
@@ -92,7 +92,7 @@ impl Failover {
             Ok((paths, files, shared))
         })
         .await?;
-        let live = sight::live(node);
+        let live = member_view::live(node);
         let question = question::member(MemberRequest::ImageUsers(Form, vm, files));
         let ask = async |host: MemberId| {
             let target =

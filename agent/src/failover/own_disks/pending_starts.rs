@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
-use landfall_proto::Refusal;
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, SiteChange};
+use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::Debt;
 use landfall_vm::instant::Note;
@@ -21,7 +20,7 @@ use tokio::time::Instant;
 use crate::codes;
 use crate::decide::failover::pending_start::{self, Now, Seen, StartAction};
 use crate::failover::Failover;
-use crate::node::{Node, sightings};
+use crate::node::{Node, vm_locations};
 
 /// The pause after a start that has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
@@ -68,7 +67,7 @@ impl Failover {
 
     /// Starts a VM that was stopped here, on whatever its disks hold now.
     pub(super) async fn start_again(&self, vm: VmId) -> Result<(), Refusal> {
-        sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+        vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         self.node.vms.power(vm, true).await
     }
 

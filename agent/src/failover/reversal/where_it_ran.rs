@@ -31,11 +31,11 @@ use crate::decide::vms::verb::command_of;
 use crate::failover::running::ending::{expiry, uses};
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
-use crate::keep::replicas::files::allocated;
-use crate::keep::replicas::identity::seen_disks;
-use crate::keep::transfer::former::fetch_kept_points;
 use crate::node::blocking::blocking;
-use crate::node::{assignment, peers, sightings};
+use crate::node::{assignment, peers, vm_locations};
+use crate::replica_host::replicas::inventory::files::allocated;
+use crate::replica_host::replicas::points::disk_identity::seen_disks;
+use crate::replica_host::transfer::former::fetch_kept_points;
 use crate::send::capture::image_of;
 use crate::send::record::Record;
 
@@ -60,7 +60,7 @@ impl Failover {
                 // No error here: a run would see it for as long as the disks are read, and fail.
                 report = self.stopped(vm).await?;
             }
-            sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+            vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
             // Without a disk whose size is still being found out, the VM would not come home to it.
             if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
                 return Err(waiting);

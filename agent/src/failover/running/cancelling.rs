@@ -13,7 +13,7 @@ use landfall_replica::folder::closing::End;
 use super::ending::expiry;
 use super::runs::Wanted;
 use crate::failover::Failover;
-use crate::node::sightings;
+use crate::node::vm_locations;
 
 impl Failover {
     /// Stops a failed-over VM, makes it a replica again, keeps what it wrote as a branch, and says so by commit. Without
@@ -25,7 +25,7 @@ impl Failover {
         let has_files = self.stop_failed_over(vm, false).await?;
         // The VM may have migrated. That host stops it, and its images must not move before.
         if self.was_started(vm, id).await? {
-            sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+            vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         }
         self.register(run, run.replica.vm.clone(), None, &self.terms(&run.replica).await?).await?;
         let end = if keep { End::GaveWay } else { End::Cancelled(expiry(&self.node)) };

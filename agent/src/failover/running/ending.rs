@@ -19,7 +19,7 @@ use landfall_vm::service::VmRole;
 use tokio::time::timeout;
 
 use super::runs::silent;
-use crate::decide::keep::holds::BRANCH_DAYS;
+use crate::decide::replica_host::holds::BRANCH_DAYS;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::Node;
 use crate::node::blocking::blocking;

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::decide::failover::own_points::{is_fork_due, is_reversed_by_run};
-use crate::decide::keep::holds::fork_back_from;
+use crate::decide::replica_host::holds::fork_back_from;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::{CHECK_INTERVAL, Failover, RETRY_PAUSE};
 use crate::node::blocking::blocking;

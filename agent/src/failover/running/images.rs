@@ -17,8 +17,8 @@ use super::ending::host;
 use super::runs::Wanted;
 use crate::codes;
 use crate::failover::Failover;
-use crate::keep::replicas::SharedStore;
 use crate::node::blocking::blocking;
+use crate::replica_host::replicas::SharedStore;
 
 /// How often a reading's progress is polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

@@ -9,16 +9,16 @@
 //! - `guarding` keeps a VM from writing into the points below it;
 //! - `kept` has the other copies list what a completed failover has left.
 
+pub(super) mod blockcommit_guard;
 pub(super) mod cancelling;
 pub(super) mod drill_network;
 pub(super) mod ending;
 pub(super) mod forking;
 pub(super) mod giving_back;
-pub(super) mod guarding;
 pub(super) mod images;
 pub(super) mod kept;
 mod last_images;
-mod losing;
+mod lost_storage;
 pub(super) mod network;
 pub(super) mod obstacles;
 mod restarting;
@@ -26,4 +26,4 @@ pub(super) mod runs;
 pub(super) mod seed_image;
 pub(super) mod staying_off;
 pub(super) mod terms;
-pub(super) mod unwanted;
+pub(super) mod test_cleanup;

@@ -17,12 +17,12 @@ use super::runs::{Wanted, silent};
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::pending_start;
-use crate::decide::keep::dating::name_of;
+use crate::decide::replica_host::dating::name_of;
 use crate::decide::vms::verb::{failback_command, stay_command};
 use crate::failover::Failover;
 use crate::failover::own_disks::pending_starts;
-use crate::keep::receive::live::LiveRounds;
-use crate::node::sightings;
+use crate::node::vm_locations;
+use crate::replica_host::receive::live::LiveRounds;
 use crate::send::on_demand::Taken;
 
 /// A VM service may notice a guest's last writes only after its stop. Then another point is taken.
@@ -101,7 +101,7 @@ impl Failover {
             self.settled.lock().retain(|(id, _)| *id != run.id);
             self.set_lock(vm, true).await?;
             self.stop_for_restart(run).await?.map_or(Ok(()), Err)?;
-            sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+            vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
             self.step(vm, Step::Sending, Some(vm));
             self.fault(vm, Task::OfferHome, None);
         }

@@ -28,11 +28,11 @@ use crate::codes;
 use crate::decide::failover::command;
 use crate::decide::failover::next_task::{HostFacts, RunProgress, Task};
 use crate::decide::failover::own_points::may_remove_earlier_points;
-use crate::failover::two_versions::takeover;
+use crate::failover::split_brain::takeover;
 use crate::failover::{Failover, SERVICE_DEADLINE};
-use crate::keep::replicas::SharedStore;
 use crate::node::blocking::blocking;
-use crate::node::sightings;
+use crate::node::vm_locations;
+use crate::replica_host::replicas::SharedStore;
 
 /// The end of the name of a test's VM, as in Hyper-V.
 const TEST_NAME: &str = " - Test";
@@ -291,7 +291,7 @@ impl Failover {
         if !was_started && run.id == run.failover && self.node.state().lineage(vm).is_none() {
             return Ok(false);
         }
-        let elsewhere = sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await;
+        let elsewhere = vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await;
         if was_started {
             return Ok(elsewhere.is_err() && self.node.vms.vm(vm).is_none_or(|report| report.state != VmState::Running));
         }

@@ -8,7 +8,7 @@ use landfall_store::State;
 
 use crate::codes;
 use crate::decide::vms::next_step::without_host;
-use crate::node::sightings;
+use crate::node::vm_locations;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::run_figures;
 use crate::vms::status::reports::if_down;
@@ -28,6 +28,6 @@ pub(crate) async fn require_run(context: &AgentContext, state: &State, vm: VmId)
 pub(crate) async fn is_lost_and_off(context: &AgentContext, state: &State, vm: VmId) -> bool {
     let is_lost = Box::pin(require_run(context, state, vm)).await.is_err_and(|why| why.code == codes::RUN_LOST);
     let Some(promotion) = state.vm(vm).promotion.filter(|_| is_lost) else { return false };
-    let round = sightings::recent(&context.node, Duration::ZERO).await;
+    let round = vm_locations::recent(&context.node, Duration::ZERO).await;
     !round.silent.contains(&promotion.holder) && round.of(vm).runs_on.is_empty()
 }

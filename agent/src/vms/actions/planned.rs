@@ -16,7 +16,7 @@ use landfall_vm::service::PACEMAKER_GROUP;
 use crate::codes;
 use crate::decide::failover::{admission, obstacles, paused};
 use crate::failover::admission::{Start, peer};
-use crate::node::{Node, notes, question, sightings};
+use crate::node::{Node, notes, question, vm_locations};
 use crate::send::left_out;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
@@ -75,7 +75,9 @@ pub(crate) async fn prepare_there(
 ) {
     let node = &context.node;
     let Some(primary) = state.primaries.get(&vm).filter(|_| state.vm(vm).departure.is_none()) else { return };
-    if let Some(sender) = primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) != Some(&true)) {
+    if let Some(sender) =
+        primary.sender.filter(|sender| crate::node::member_view::live(node).get(sender) != Some(&true))
+    {
         let remedy = if_down(context, vm).await.unwrap_or_default();
         plan.warnings.push(format!(
             "the VM's host {} does not answer, so the failover will wait for that host; {remedy}",
@@ -83,7 +85,7 @@ pub(crate) async fn prepare_there(
         ));
     }
     let (notes, figures, silence) =
-        tokio::join!(sender_notes(node, primary), sender_figures(context, primary), sightings::silence(node));
+        tokio::join!(sender_notes(node, primary), sender_figures(context, primary), vm_locations::silence(node));
     if let Some(damage) = crate::vms::actions::storage_checks::damage(context, vm).await {
         (plan.loss_seconds, plan.loss_bytes) = (None, None);
         return blockers.push(damage);
@@ -124,7 +126,7 @@ pub(super) async fn admit(context: &AgentContext, request: &FailoverRequest, pla
 /// What the VM's node knows as its sender, if that node answers.
 async fn sender_figures(context: &AgentContext, primary: &Primary) -> Option<SenderFigures> {
     let (node, vm) = (&context.node, primary.vm.id);
-    match primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) == Some(&true))? {
+    match primary.sender.filter(|sender| crate::node::member_view::live(node).get(sender) == Some(&true))? {
         sender if sender == node.me => context.senders.figures(vm),
         sender => question::figures(vm).answer_of(node, sender, NOTES_DEADLINE).await?.sender,
     }
@@ -134,7 +136,7 @@ async fn sender_figures(context: &AgentContext, primary: &Primary) -> Option<Sen
 /// it stops the VM.
 pub(crate) async fn sender_notes(node: &Node, primary: &Primary) -> Vec<Note> {
     let vm = primary.vm.id;
-    match primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) == Some(&true)) {
+    match primary.sender.filter(|sender| crate::node::member_view::live(node).get(sender) == Some(&true)) {
         // Its own service can be asked for the VM's state of this moment.
         Some(sender) if sender == node.me => {
             let now = async { node.vms.service()?.obstacles(vm).await };

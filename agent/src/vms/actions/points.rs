@@ -3,6 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_api::shapes::point::{
+    ByteRange, DiskDifference, ExportedFile, PointDiff, PointDifference, PointExport, PointExported, PointStatus,
+};
+use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, HolderFigures, Point, PointState};
 use landfall_proto::{Class, Refusal};
@@ -10,17 +14,13 @@ use landfall_proto::{Class, Refusal};
 use super::exports::{self, ENDLESS};
 use super::failover::no_point;
 use crate::codes;
-use crate::decide::keep::dating::name_of;
+use crate::decide::replica_host::dating::name_of;
 use crate::decide::vms::verb::no_replica;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copies, name, newest, resolve};
 use crate::vms::status::history;
-use landfall_api::shapes::point::{
-    ByteRange, DiskDifference, ExportedFile, PointDiff, PointDifference, PointExport, PointExported, PointStatus,
-};
-use landfall_api::shapes::vm::VmSelector;
 
 /// How long another host may take to compare or create points: a terabyte at 100 MB/s.
 pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(3 * 3600);

@@ -21,10 +21,10 @@ use super::{old_copy, placing};
 use crate::cluster::owner::farewells;
 use crate::codes;
 use crate::decide::cluster::farewell::PeerNotice;
-use crate::decide::keep::placement;
+use crate::decide::replica_host::placement;
 use crate::decide::send::disk_size::needs_a_person;
 use crate::node::levels::check_frequency;
-use crate::node::{Node, assignment, confirm, peers, sight};
+use crate::node::{Node, assignment, confirm, member_view, peers};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{census, committed_names, resolve, resolve_unprotected};
 use crate::vms::status::{places, primary_status, show};
@@ -338,12 +338,12 @@ pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) 
         return Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("vm").remedy(remedy));
     }
     if replica.receiver() != target.id {
-        if let Some(host) = sight::candidates(node, id).iter().find(|host| host.member == target.id) {
+        if let Some(host) = member_view::candidates(node, id).iter().find(|host| host.member == target.id) {
             placement::check_storable(host, replica, placement::largest_disk(&replica.vm.disks))?;
         }
         copied_once(node, replica, request.wait_seconds).await?;
         let has_it = replica.in_sync.contains(&target.id);
-        if has_it && sight::live(node).get(&target.id) != Some(&true) {
+        if has_it && member_view::live(node).get(&target.id) != Some(&true) {
             let message = format!("{} has a copy of the replica, but does not answer", target.node);
             return Err(Refusal::new(Class::Unreachable, codes::NODE_UNREACHABLE, message)
                 .field("to")

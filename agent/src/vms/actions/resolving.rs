@@ -13,7 +13,7 @@ use landfall_store::state::ONLY_FROM_AWAY;
 use crate::codes;
 use crate::decide::vms::verb::no_choice;
 use crate::failover::ask_to_keep;
-use crate::failover::two_versions::takeover;
+use crate::failover::split_brain::takeover;
 use crate::node::{peers, question};
 use crate::vms::actions::lost_runs::require_run;
 use crate::vms::context::AgentContext;

@@ -7,23 +7,21 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::restart::{Restart, RestartedVm};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_api::shapes::words::Step;
-use landfall_proto::feature;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::model::{HistoryStep, PromotionId, Replica, StayStep};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use tokio::time::{sleep, timeout};
 
 use crate::codes;
-use crate::decide::failover::admission;
 use crate::decide::failover::own_points::other_hosts;
-use crate::decide::failover::paused;
+use crate::decide::failover::{admission, paused};
 use crate::decide::vms::next_step::without_host;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::admission::Start;
 use crate::node::levels::known_everywhere;
-use crate::node::{sight, sightings};
+use crate::node::{member_view, vm_locations};
 use crate::vms::actions::lost_runs::require_run;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::run_figures;
@@ -69,7 +67,7 @@ async fn meant<'a>(context: &AgentContext, state: &'a State, request: &Restart) 
 async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Option<MemberId>) -> Result<Move, Refusal> {
     let (vm, vm_name) = (replica.vm.id, &replica.vm.name);
     let live: BTreeSet<MemberId> =
-        sight::live(&context.node).into_iter().filter(|(_, is)| *is).map(|(id, _)| id).collect();
+        member_view::live(&context.node).into_iter().filter(|(_, is)| *is).map(|(id, _)| id).collect();
     if !live.contains(&replica.holder) {
         let host = name(state, replica.holder);
         return Err(Refusal::new(
@@ -116,7 +114,7 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
 
 /// Refuses unless the new hosts admit all VMs. The command has no plan, so its warnings become events.
 async fn admit(context: &AgentContext, state: &State, moves: &[Move], overcommit: bool) -> Result<(), Refusal> {
-    let seen = sightings::recent(&context.node, Duration::ZERO).await;
+    let seen = vm_locations::recent(&context.node, Duration::ZERO).await;
     let is_off = |vm: VmId| {
         let host = state.vm(vm).promotion.map(|promotion| promotion.holder);
         state.has_forked(vm) && !state.site.debts.contains(&vm) && seen.of(vm).runs(host) == Some(false)

@@ -19,7 +19,8 @@ use landfall_vm::launching::is_disk_of_guest;
 
 use super::points::{POINT_DEADLINE, resolve_any};
 use crate::codes;
-use crate::decide::keep::dating::{self, name_of};
+use crate::decide::replica_host::dating;
+use crate::decide::replica_host::dating::name_of;
 use crate::decide::vms::verb::no_replica;
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;

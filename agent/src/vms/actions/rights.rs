@@ -1,15 +1,15 @@
 //! `failover resolve` for a VM whose right to run is unknown since `cluster recover`.
 
+use landfall_api::shapes::failover::FailoverPlan;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{PointName, Right, Side};
 use landfall_store::State;
 
 use crate::decide::vms::verb::Choice;
-use crate::failover::two_versions::rights;
+use crate::failover::split_brain::rights;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{name, newest};
-use landfall_api::shapes::failover::FailoverPlan;
 
 /// Fills in what a decision would do, and what its step needs.
 pub(crate) async fn prepare(

@@ -11,7 +11,7 @@ use landfall_store::State;
 use landfall_store::internal::{LastImages, last_images};
 
 use crate::codes;
-use crate::node::{Node, peers, question, sight};
+use crate::node::{Node, member_view, peers, question};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 
@@ -21,7 +21,7 @@ const DEADLINE: Duration = Duration::from_secs(3);
 /// The fault with this `code` that the host of `vm` reports.
 pub(crate) async fn ask_host(context: &AgentContext, vm: VmId, code: &str) -> Option<Refusal> {
     let node = &context.node;
-    let host = node.state().sending(vm)?.sender.filter(|host| sight::live(node).get(host) == Some(&true))?;
+    let host = node.state().sending(vm)?.sender.filter(|host| member_view::live(node).get(host) == Some(&true))?;
     let fault = if host == node.me {
         Box::pin(context.failover.check_storage(vm)).await.err()
     } else {

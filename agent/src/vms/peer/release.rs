@@ -2,23 +2,22 @@
 
 use std::time::Duration;
 
+use landfall_api::events::Happening;
+use landfall_api::shapes::words::Step;
 use landfall_proto::id::{Fqdn, MemberId, Position, VmId};
 use landfall_proto::message::control::{ControlAnswer, HandOffRequest, HolderFigures, PointState, RunFigures};
 use landfall_proto::model::{Command, FailoverStep, HandOff, Outcome, PointName, Primary, PromotionId, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_vm::service::MISSING_AT_REPLICA;
 
 use crate::codes;
 use crate::decide::failover::not_running;
-use crate::keep::receive::barred;
-use crate::node::question;
-use crate::node::sightings;
+use crate::node::{question, vm_locations};
+use crate::replica_host::receive::barred;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{name, replica_at};
-use landfall_api::events::Happening;
-use landfall_api::shapes::words::Step;
-use landfall_vm::service::MISSING_AT_REPLICA;
 
 /// How long another node of this cluster may take to say what it has: less than the asking peer waits.
 const ASK_DEADLINE: Duration = Duration::from_millis(1_500);
@@ -188,7 +187,7 @@ pub async fn runs(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswe
     if planted::is(Bug::OffAssumed) {
         return ControlAnswer::Runs(Some(false));
     }
-    let runs = sightings::recent(node, SIGHTING_AGE).await.of(vm).runs(primary.sender);
+    let runs = vm_locations::recent(node, SIGHTING_AGE).await.of(vm).runs(primary.sender);
     ControlAnswer::Runs(runs.or(state.vm(vm).is_released().then_some(false)))
 }
 

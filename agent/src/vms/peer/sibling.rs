@@ -13,10 +13,11 @@ use landfall_store::state::{departure_in, keep_what_runs_at};
 
 use super::release;
 use crate::codes;
-use crate::decide::keep::placement::{self, PlacementRequest};
+use crate::decide::replica_host::placement;
+use crate::decide::replica_host::placement::PlacementRequest;
 use crate::decide::vms::verb::command_of;
-use crate::failover::two_versions::divergence::{obey, stands};
-use crate::node::sight;
+use crate::failover::split_brain::divergence::{obey, stands};
+use crate::node::member_view;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::absent;
 
@@ -122,8 +123,8 @@ async fn take_first_copy(context: &AgentContext, from: &Fqdn, asked: ReturnReque
         except: None,
         even_quarantined: false,
     };
-    let seed = sight::draw(&state, vm, "landfall first copy after a failover");
-    let (holder, passed_over) = placement::choose(&sight::candidates(node, vm), &request, seed);
+    let seed = member_view::draw(&state, vm, "landfall first copy after a failover");
+    let (holder, passed_over) = placement::choose(&member_view::candidates(node, vm), &request, seed);
     let holder = holder.ok_or_else(|| placement::no_node(&passed_over))?;
     node.proposer.commit(command_of(vm, HistoryStep::ReturnEmpty { back, parent, from: from.clone(), holder })).await?;
     let message = format!(

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::gossip::programs;
 use crate::node::question::Question;
 use crate::node::targets::control_target;
-use crate::node::{Node, question, sight, vm_list};
+use crate::node::{Node, member_view, question, vm_list};
 use crate::vms::context::AgentContext;
 
 /// How long a node may take to report what it knows of a VM.
@@ -103,7 +103,7 @@ pub(crate) async fn census(node: &Node) -> Census {
 /// Those of `vms` that no node has; `None` unless every node and its VM service answer.
 pub(crate) async fn absent(node: &Node, vms: &[VmId]) -> Option<Vec<VmId>> {
     let state = node.state();
-    let mut hosts = sight::candidates(node, *vms.first()?).into_iter().filter(|host| !host.witness);
+    let mut hosts = member_view::candidates(node, *vms.first()?).into_iter().filter(|host| !host.witness);
     // A service whose folder is not mounted lists nothing.
     if hosts.any(|host| host.vm_service_fault.is_some()) {
         return None;

@@ -12,7 +12,7 @@ use landfall_proto::message::site::{KeptBranch, MemberAnswer, MemberRequest};
 use landfall_proto::model::{Member, Replica};
 
 use super::census::ask;
-use crate::decide::keep::former::stand_in;
+use crate::decide::replica_host::former::stand_in;
 use crate::decide::vms::verb::no_replica;
 use crate::node::question;
 use crate::vms::context::AgentContext;

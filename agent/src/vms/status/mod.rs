@@ -8,27 +8,26 @@ pub(crate) mod places;
 pub(crate) mod reports;
 
 use futures_util::future::join_all;
+use landfall_api::shapes::next::Phase;
+use landfall_api::shapes::vm::{DiskStatus, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus};
+use landfall_api::shapes::words::Activity;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::control::{Consistency, HolderFigures, LocalVm, Point, PointState, SenderFigures};
 use landfall_proto::model::{Primary, Replica, VmSpec};
 use landfall_store::State;
+use landfall_vm::naming;
 
 use self::census::{census, figures, figures_of_copies, name, newest, resolve};
-
 use crate::codes;
-use crate::decide::keep::points::{recoverable, recoverable_rpo, with_read_back};
 use crate::decide::operations::silence;
+use crate::decide::replica_host::points::{recoverable, recoverable_rpo, with_read_back};
 use crate::decide::vms::failed_over;
 use crate::decide::vms::health::{self, ReplicaReports};
 use crate::decide::vms::next_step::{Observed, next_step};
 use crate::decide::vms::view::{View, view};
 use crate::failover::test_vm;
 use crate::vms::context::AgentContext;
-use landfall_api::shapes::next::Phase;
-use landfall_api::shapes::vm::{DiskStatus, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus};
-use landfall_api::shapes::words::Activity;
-use landfall_vm::naming;
 
 /// The VMs of this cluster, by name.
 pub async fn list(context: &AgentContext) -> Vec<VmStatus> {

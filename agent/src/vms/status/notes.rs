@@ -14,9 +14,8 @@ use landfall_vm::service::BOOT_FILES;
 
 use super::census::committed_names;
 use crate::codes;
-use crate::failover::leaving::there::{There, ask_there};
-use crate::node::Node;
-use crate::node::notes;
+use crate::failover::leaving::remote_state::{There, ask_there};
+use crate::node::{Node, notes};
 
 /// How long a node may take.
 const DEADLINE: Duration = Duration::from_millis(1_500);

@@ -1,5 +1,7 @@
 //! The facts that `doctor` judges.
 
+use landfall_api::shapes::doctor::{Finding, Level as Severity};
+use landfall_api::shapes::vm::HealthDetail;
 use landfall_proto::id::{Fqdn, NodeName, StorageName, UnixMillis};
 use landfall_proto::level::Level;
 use landfall_proto::model::Family;
@@ -8,13 +10,10 @@ use crate::cluster::flapping::Quarantined;
 use crate::cluster::levels::Program;
 use crate::cluster::rollback::Loss;
 use crate::cluster::twins::Twin;
-use crate::keep::leftover::Left;
 use crate::operations::cap_address_findings::CapAddressFact;
 use crate::operations::rotation_findings::RotationFact;
 use crate::operations::storage_name::Named;
-use landfall_api::shapes::doctor::Finding;
-use landfall_api::shapes::doctor::Level as Severity;
-use landfall_api::shapes::vm::HealthDetail;
+use crate::replica_host::leftover::Left;
 
 /// Everything that is judged.
 #[derive(Clone, Debug, Default)]

@@ -34,7 +34,7 @@ use landfall_vm::service::{VmReport, VmState};
 
 use crate::codes;
 use crate::decide::failover::next_task::Task;
-use crate::decide::keep::dating::name_of;
+use crate::decide::replica_host::dating::name_of;
 use crate::decide::site::run::last_step;
 use crate::decide::site::run::restoring::RestoreStep;
 use crate::failover::Failover;

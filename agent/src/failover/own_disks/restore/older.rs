@@ -7,7 +7,7 @@ use landfall_proto::{Refusal, feature};
 use super::Restore;
 use super::images::Prepared;
 use crate::codes;
-use crate::decide::keep::dating::name_of;
+use crate::decide::replica_host::dating::name_of;
 use crate::failover::Failover;
 use crate::send::on_demand::Taken;
 

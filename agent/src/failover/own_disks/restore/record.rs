@@ -20,7 +20,7 @@ use super::images::remove_restore;
 use super::planning::Matching;
 use super::{Restore, has_ended};
 use crate::decide::failover::own_disks::{DiskAction, Plan};
-use crate::decide::keep::dating::name_of;
+use crate::decide::replica_host::dating::name_of;
 use crate::failover::Failover;
 use crate::failover::own_disks::survey::Objections;
 use crate::node::blocking::blocking;

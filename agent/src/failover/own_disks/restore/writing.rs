@@ -23,7 +23,7 @@ use crate::codes;
 use crate::decide::failover::log_room;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::{Change, Content, Disk, DiskAction, OTHER_PLACE, new_image_note, unusable};
-use crate::decide::keep::copies::single_copy;
+use crate::decide::replica_host::copies::single_copy;
 use crate::failover::Failover;
 use crate::failover::own_disks::damage::refuse_discarding_overlay;
 use crate::failover::own_disks::growth::Growth;

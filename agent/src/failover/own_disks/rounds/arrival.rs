@@ -27,7 +27,7 @@ use crate::failover::Failover;
 use crate::failover::running::{ending, giving_back, network};
 use crate::node::blocking::blocking;
 use crate::node::half_written::{folder_of, is_half_written};
-use crate::node::sightings;
+use crate::node::vm_locations;
 use crate::send::own;
 use crate::send::record::PointContent;
 
@@ -221,7 +221,7 @@ impl Failover {
         if !is_wanted || state.vm(vm).is_locked() || is_half_written(&self.node, vm) {
             return Ok(());
         }
-        sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+        vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         self.release_images(vm).await?;
         let was_certain = !marks.may_have_run.exists();
         if was_certain {

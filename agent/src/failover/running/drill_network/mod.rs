@@ -26,9 +26,9 @@ use self::connections::Connection;
 use crate::codes;
 use crate::decide::failover::network::planned;
 use crate::decide::failover::switch::{Adapter, Out, Switch};
-use crate::decide::keep::former::stand_in;
+use crate::decide::replica_host::former::stand_in;
 use crate::failover::test_vm;
-use crate::node::{Node, question, sight};
+use crate::node::{Node, member_view, question};
 
 /// The longest frame for another node: a jumbo frame with its header.
 const FRAME_MAX: usize = 9_216;
@@ -211,7 +211,7 @@ async fn forward(node: Node, drill: PromotionId, mut queued: mpsc::Receiver<(Str
             bytes += next.0.len() + next.1.len() + 16;
             frames.push(next);
         }
-        let (state, live) = (node.state(), sight::live(&node));
+        let (state, live) = (node.state(), member_view::live(&node));
         let testing = state.failovers().filter_map(|vm| Some(vm.test?.node));
         let others: BTreeSet<_> =
             testing.filter(|member| *member != node.me && live.get(member) == Some(&true)).collect();

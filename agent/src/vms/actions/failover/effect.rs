@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::codes;
 use crate::decide::failover::paused;
-use crate::failover::leaving::there::{There, ask_there};
+use crate::failover::leaving::remote_state::{There, ask_there};
 use crate::failover::test_vm;
 use crate::node::peers::first_answer;
 use crate::node::question;

@@ -1,20 +1,19 @@
 //! A point that is damaged at the holder is repaired from another copy before anything runs from it. If that fails, a
 //! node with a whole copy becomes the holder: no VM starts from damage while good data exists.
 
-use landfall_proto::feature;
+use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::{HolderFigures, Point, PointState};
 use landfall_proto::model::{Command, Replica};
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
 
 use super::{FailoverAction, FailoverRequest, Prepared};
 use crate::codes;
-use crate::decide::keep::points::whole_at;
+use crate::decide::replica_host::points::whole_at;
 use crate::vms::actions::proofs;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{copies, name};
-use landfall_api::events::Happening;
 
 /// Plans the repair of a point with known damage at its holder, if another node has it whole. Otherwise the point is
 /// refused, unless `request` forces it.

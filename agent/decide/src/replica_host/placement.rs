@@ -1,0 +1,310 @@
+//! Where a new replica goes: a random node among those that can take it, and why each other one was not taken.
+//!
+//! Hyper-V's broker picks a random node that is up and whose VMMS runs; room at the storage location is added here,
+//! because a replica that cannot be stored is no replica.
+
+use landfall_proto::id::{MemberId, NodeName, StorageName, VmId};
+use landfall_proto::message::broker::PassedOver;
+use landfall_proto::model::{DiskSpec, Replica};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::tree::size_text;
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha20Rng;
+
+use crate::codes;
+
+/// A node's state in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeState {
+    /// Its heartbeats arrive.
+    Up,
+    /// They have stopped.
+    Suspect,
+    /// It is considered dead.
+    Down,
+}
+
+/// What is known of one storage location on a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Room {
+    /// The location.
+    pub name: StorageName,
+    /// Bytes free beside the reserve for failovers.
+    pub free_bytes: u64,
+    /// Bytes of them that replicas on their way there may still need: see [`promised_bytes`].
+    pub promised_bytes: u64,
+    /// The size of the largest file there, if that is known.
+    pub largest_file: Option<u64>,
+    /// Why nothing can be stored there.
+    pub fault: Option<String>,
+}
+
+impl Room {
+    /// Why no file there can hold a disk of `disk_bytes`, if that is so. A base is as long as its disk and its tables.
+    pub fn too_small_for(&self, disk_bytes: u64) -> Option<String> {
+        let needed = disk_bytes.saturating_add(disk_bytes / 4096 + (16 << 20));
+        let largest = self.largest_file.filter(|largest| *largest < needed)?;
+        Some(format!(
+            "storage '{}' supports files of up to {}, but a disk needs a file of {} (XFS supports that size)",
+            self.name,
+            size_text(largest),
+            size_text(needed)
+        ))
+    }
+}
+
+/// The size of the largest of `disks`.
+pub fn largest_disk<'a>(disks: impl IntoIterator<Item = &'a DiskSpec>) -> u64 {
+    disks.into_iter().map(|disk| disk.bytes).max().unwrap_or(0)
+}
+
+/// Refuses to give `replica` a disk of `disk_bytes` that one of its hosts cannot store.
+pub fn check_growth(replica: &Replica, disk_bytes: u64, candidates: &[Candidate]) -> Result<(), Refusal> {
+    let keeps_it = |one: &&Candidate| one.member == replica.receiver() || replica.in_sync.contains(&one.member);
+    let has_grown = disk_bytes > largest_disk(&replica.vm.disks);
+    candidates.iter().filter(keeps_it).filter(|_| has_grown).try_for_each(|host| {
+        let drain = format!("`landfall node drain {}`", host.node);
+        let remedy = format!(
+            "at the replica's site, put that storage on XFS, or move the host's replicas elsewhere with {drain}"
+        );
+        check_storable(host, replica, disk_bytes).map_err(|refusal| refusal.remedy(remedy))
+    })
+}
+
+/// Refuses a `host` on which `replica` cannot have a disk of `disk_bytes`.
+pub fn check_storable(host: &Candidate, replica: &Replica, disk_bytes: u64) -> Result<(), Refusal> {
+    let room = host.rooms.iter().find(|room| room.name == replica.storage);
+    let Some(why) = room.and_then(|room| room.too_small_for(disk_bytes)) else { return Ok(()) };
+    Err(Refusal::new(Class::Refused, codes::DISK_SIZE, format!("on {}, {why}", host.node))
+        .field("disk.bytes")
+        .remedy("choose another host"))
+}
+
+/// A member as placement sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Candidate {
+    /// The member.
+    pub member: MemberId,
+    /// Its name, for the report.
+    pub node: NodeName,
+    /// Whether it only votes.
+    pub witness: bool,
+    /// Whether it is up.
+    pub state: NodeState,
+    /// Whether an administrator has drained it.
+    pub drained: bool,
+    /// Any other reason why this node gets no new replicas.
+    pub kept_out: Option<String>,
+    /// Why it is quarantined, if it flaps.
+    pub quarantine: Option<String>,
+    /// Why its VM service does not run, if it does not.
+    pub vm_service_fault: Option<String>,
+    /// Its storage locations.
+    pub rooms: Vec<Room>,
+}
+
+/// What a replica needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlacementRequest {
+    /// The storage location of the authorization entry.
+    pub storage: StorageName,
+    /// Bytes of all disks together: what it may grow to.
+    pub bytes: u64,
+    /// Bytes of the largest of them.
+    pub largest_disk: u64,
+    /// How much of all that the disks hold, if known.
+    pub allocated: Option<u64>,
+    /// A node that did not answer the primary, and is not tried again.
+    pub except: Option<MemberId>,
+    /// Whether a quarantined node is taken if no other will do: acknowledged data matters more than stability.
+    pub even_quarantined: bool,
+}
+
+/// Room that stays free at a storage location whatever is placed there, for logs and metadata.
+pub const RESERVE_BYTES: u64 = 64 * 1024 * 1024;
+
+/// Room to grow that a replica gets beside what its disks hold, at least.
+const GROWTH_BYTES: u64 = 1 << 30;
+
+impl PlacementRequest {
+    /// What another node needs to keep `replica`, too.
+    pub fn of(replica: &Replica, except: Option<MemberId>) -> Self {
+        let (bytes, allocated) = size(replica);
+        Self {
+            storage: replica.storage.clone(),
+            bytes,
+            largest_disk: largest_disk(&replica.vm.disks),
+            allocated,
+            except,
+            even_quarantined: true,
+        }
+    }
+}
+
+/// What a replica's disks hold; their whole size if that is not known.
+pub fn held_bytes(replica: &Replica) -> u64 {
+    let (bytes, allocated) = size(replica);
+    allocated.map_or(bytes, |held| held.min(bytes))
+}
+
+/// The bytes of a replica's disks, and what it takes of them as far as is known.
+fn size(replica: &Replica) -> (u64, Option<u64>) {
+    let bytes = replica.vm.disks.iter().fold(0_u64, |sum, disk| sum.saturating_add(disk.bytes));
+    (bytes, replica.allocated.0)
+}
+
+/// Whether a replica's `measured` bytes at its holder differ from the committed size enough to mislead placement, which
+/// counts room for half as much again.
+pub fn is_outdated(committed: Option<u64>, measured: u64) -> bool {
+    let Some(committed) = committed else { return true };
+    let margin = committed / 4 + GROWTH_BYTES / 2;
+    committed.abs_diff(measured) > margin
+}
+
+/// What a disk holds, and half as much again for what the VM writes and for older points.
+fn grown(held: u64) -> u64 {
+    held.saturating_add(held / 2).saturating_add(GROWTH_BYTES)
+}
+
+/// Bytes that are counted for disks of `bytes`, of which `allocated` are in use, but no more than all.
+fn counted(bytes: u64, allocated: Option<u64>) -> u64 {
+    // What grows with the size: tables, the sums of each point, and the hashes of holes beside scattered data.
+    let hashes = bytes / 2000;
+    allocated.map_or(bytes, |held| grown(held).saturating_add(hashes).min(bytes))
+}
+
+/// Refuses a disk that the storage of no host can hold. Unlike a lack of room, that is not worth another try.
+pub fn check_storable_somewhere(candidates: &[Candidate], request: &PlacementRequest) -> Result<(), Refusal> {
+    let why_not = |host: &Candidate| {
+        let room = host.rooms.iter().find(|room| room.name == request.storage)?;
+        Some(format!("on {}, {}", host.node, room.too_small_for(request.largest_disk)?))
+    };
+    let reasons: Option<Vec<String>> = candidates.iter().filter(|host| !host.witness).map(why_not).collect();
+    let Some(reasons) = reasons.filter(|reasons| !reasons.is_empty()) else { return Ok(()) };
+    Err(Refusal::new(Class::Refused, codes::DISK_SIZE, format!("no host can take the replica: {}", reasons.join("; ")))
+        .field("disk.bytes")
+        .remedy("put the storage of the replica's site on XFS, or leave that disk out with --exclude"))
+}
+
+/// The refusal if all nodes were passed over.
+pub fn no_node(passed_over: &[PassedOver]) -> Refusal {
+    Refusal::new(Class::Failed, codes::NO_NODE, format!("no host can take the replica ({})", told(passed_over)))
+        .remedy("fix the problem on one of these hosts, then try again")
+}
+
+/// Why each of them was passed over, as one line.
+pub fn told(passed_over: &[PassedOver]) -> String {
+    let reasons: Vec<String> = passed_over.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
+    reasons.join("; ")
+}
+
+/// The chosen member, and why each other one was passed over, in the order of `candidates`.
+///
+/// `seed` decides among the nodes that will do: the same seed and candidates give the same node.
+pub fn choose(
+    candidates: &[Candidate],
+    request: &PlacementRequest,
+    seed: [u8; 32],
+) -> (Option<MemberId>, Vec<PassedOver>) {
+    let objections: Vec<Option<String>> = candidates.iter().map(|candidate| objection(candidate, request)).collect();
+    let will_do = |quarantined: bool| -> Vec<MemberId> {
+        let all = candidates.iter().zip(&objections).filter(|(_, why)| why.is_none());
+        all.filter(|(one, _)| one.quarantine.is_some() == quarantined).map(|(one, _)| one.member).collect()
+    };
+    let fit = Some(will_do(false))
+        .filter(|fit| !fit.is_empty() || !request.even_quarantined)
+        .unwrap_or_else(|| will_do(true));
+    let chosen = match fit.len() {
+        0 => None,
+        count => Some(fit[ChaCha20Rng::from_seed(seed).random_range(0..count)]),
+    };
+    let report = candidates
+        .iter()
+        .zip(objections)
+        .filter(|(candidate, _)| Some(candidate.member) != chosen)
+        .map(|(candidate, why)| {
+            // Name both reasons: the present obstacle, and the one that remains after it.
+            let quarantine = candidate.quarantine.as_ref().map(|why| format!("is quarantined because it {why}"));
+            let reasons: Vec<String> = why.into_iter().chain(quarantine).collect();
+            let reason =
+                if reasons.is_empty() { "is suitable, but was not chosen".to_owned() } else { reasons.join(", and ") };
+            PassedOver { node: candidate.node.clone(), reason }
+        })
+        .collect();
+    (chosen, report)
+}
+
+/// Why `candidate` cannot take a replica, if it cannot.
+pub fn objection(candidate: &Candidate, request: &PlacementRequest) -> Option<String> {
+    if candidate.witness {
+        return Some("is a witness".to_owned());
+    }
+    if request.except == Some(candidate.member) {
+        return Some("did not answer the primary".to_owned());
+    }
+    match candidate.state {
+        NodeState::Up => {}
+        _ if planted::is(Bug::PlacedOnDeadNode) => {}
+        NodeState::Suspect => return Some("has stopped answering".to_owned()),
+        NodeState::Down => return Some("is down".to_owned()),
+    }
+    if candidate.drained {
+        return Some("is drained".to_owned());
+    }
+    if let Some(why) = &candidate.kept_out {
+        return Some(why.clone());
+    }
+    if let Some(fault) = &candidate.vm_service_fault {
+        return Some(format!("VM service {fault}"));
+    }
+    let Some(room) = candidate.rooms.iter().find(|room| room.name == request.storage) else {
+        return Some(format!("has no storage location '{}'", request.storage));
+    };
+    if let Some(fault) = &room.fault {
+        return Some(format!("storage '{}': {fault}", room.name));
+    }
+    if let Some(why) = room.too_small_for(request.largest_disk) {
+        return Some(why);
+    }
+    let needed = counted(request.bytes, request.allocated).saturating_add(RESERVE_BYTES);
+    let Room { name, free_bytes, promised_bytes, .. } = room;
+    (free_bytes.saturating_sub(*promised_bytes) < needed).then(|| {
+        let promised = match promised_bytes {
+            0 => String::new(),
+            promised => format!(", {promised} of them reserved for initial replications in progress"),
+        };
+        let held = match request.allocated {
+            None => "the disks".to_owned(),
+            Some(held) => format!("the disks, which hold {held} of their {} bytes,", request.bytes),
+        };
+        format!("storage '{name}' has {free_bytes} bytes free for replicas{promised}, but {held} may need {needed}")
+    })
+}
+
+/// Bytes at the storage location `storage` of `member` that replicas other than `vm`'s may still need there: those that
+/// are being filled for the first time or after a loss, and those that are to be copied to it. Each counts as when it
+/// was placed, though part of it may be there already: the free room is a hint that is some seconds old.
+pub fn promised_bytes<'a>(
+    replicas: impl IntoIterator<Item = &'a Replica>,
+    vm: VmId,
+    member: MemberId,
+    storage: &StorageName,
+) -> u64 {
+    let on_its_way = |replica: &Replica| {
+        let filling = replica.receiver() == member && (!replica.acknowledged || replica.seeding == Some(member));
+        filling || replica.copying_since(member).is_some()
+    };
+    replicas
+        .into_iter()
+        .filter(|replica| replica.vm.id != vm && replica.storage == *storage && on_its_way(replica))
+        .map(size)
+        .fold(0, |sum, (bytes, allocated)| sum.saturating_add(counted(bytes, allocated)))
+}
+
+#[cfg(test)]
+pub(crate) use tests::candidate;
+
+#[cfg(test)]
+#[path = "placement_tests.rs"]
+mod tests;

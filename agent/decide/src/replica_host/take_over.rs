@@ -1,0 +1,73 @@
+//! Whether a primary may take the replica of another one over, and what stays of it.
+//!
+//! Every entry that names no trust group is in `DEFAULT`, so that group does not show that two primaries belong together.
+
+use std::time::Duration;
+
+use landfall_api::shapes::authorization::DEFAULT_TRUST_GROUP;
+use landfall_proto::id::{Fqdn, UnixMillis};
+use landfall_proto::message::control::HolderFigures;
+use landfall_proto::model::Replica;
+use landfall_proto::{Class, Refusal};
+
+use crate::codes;
+use crate::operations::silence::SILENT_AFTER;
+use crate::vms::health_rules::late;
+
+/// For how long the newest point of a replaced primary stays: its owner notices within a week, and it takes room.
+const RETAINED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Until when the point of a primary stays that was replaced at `replaced_at`.
+pub fn retained_until(replaced_at: UnixMillis) -> UnixMillis {
+    UnixMillis(replaced_at.0.saturating_add(RETAINED_FOR.as_millis() as u64))
+}
+
+/// Whether a primary still sends. `is_late` is about its newest point, if it has one; `is_hindered` says that this site
+/// cannot take its data, and `is_heard` that it was heard lately.
+fn sends(is_late: Option<bool>, is_hindered: bool, is_heard: bool) -> bool {
+    is_late.map_or(is_heard, |is_late| !is_late || (is_hindered && is_heard))
+}
+
+/// Refuses to replace a primary that still sends, unless an operator of the cluster `here` has named the trust group.
+/// `heard_ago` is the time since that primary's last message.
+pub fn check(
+    replica: &Replica,
+    holder: &HolderFigures,
+    heard_ago: Option<Duration>,
+    here: &Fqdn,
+    now: UnixMillis,
+) -> Result<(), Refusal> {
+    let is_named = replica.trust_group.as_str() != DEFAULT_TRUST_GROUP;
+    let is_held = replica.paused.is_some() || replica.stopped.is_some();
+    let interval = Duration::from_secs(u32::from(replica.frequency).into());
+    let is_late = holder.points.last().map(|newest| late(newest.taken_at, interval, now).is_some());
+    if is_named || is_held || !sends(is_late, holder.fault.is_some(), heard_ago.is_some_and(|ago| ago < SILENT_AFTER)) {
+        return Ok(());
+    }
+    let (owner, vm) = (&replica.primary, replica.vm.id);
+    let message = format!("{owner} still replicates a VM with this UUID to {here}: {}", replica.vm.name);
+    Err(Refusal::new(Class::Refused, codes::PRIMARY_STILL_SENDS, message).field("take_over").remedy(format!(
+        "if yours is a different VM, give it a new UUID; if the VM has moved, run `landfall vm pause {vm}` at \
+         {here}, repeat this command, and run `landfall vm resume {vm}` at {here}"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_primary_sends_until_its_points_are_late_through_its_own_doing() {
+        assert!(sends(Some(false), false, false), "its line is down for a moment");
+        assert!(!sends(Some(true), false, true), "the VM has left a site that lives");
+        assert!(sends(Some(true), true, true), "it waits for its quota");
+        assert!(!sends(Some(true), true, false), "its site is gone");
+        assert!(sends(None, false, true) && !sends(None, false, false), "a first copy");
+    }
+
+    #[test]
+    fn the_point_of_a_replaced_primary_stays_for_a_week() {
+        let day = |number: u64| UnixMillis(number * 86_400_000);
+        assert_eq!(retained_until(day(10)), day(17));
+    }
+}

@@ -1,0 +1,103 @@
+//! A host that answers but has lost the images of a failed-over VM says so, and gives the VM up when a person asks.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::model::{PromotionId, StayStep};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::check_acknowledged;
+use landfall_replica::folder::run::images_of;
+use landfall_replica::image::links;
+use tokio::time::timeout;
+
+use super::runs::Wanted;
+use crate::codes;
+use crate::decide::vms::next_step::without_images;
+use crate::decide::vms::verb::{no_failover, stay_command};
+use crate::failover::Failover;
+use crate::node::blocking::blocking;
+
+/// How long the VM's present task may take to end.
+const TURN_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Blocks.
+fn is_whole(image: &Path) -> bool {
+    let is_overlay = image.extension().is_some_and(|end| end == "qcow2");
+    image.exists() && (!is_overlay || links::bases(image).is_ok_and(|bases| bases.iter().all(|base| base.exists())))
+}
+
+impl Failover {
+    pub(super) async fn has_made_images(&self, run: &Wanted) -> Result<bool, Refusal> {
+        let folder = self.replicas.folder(&run.replica.storage, run.replica.vm.id)?;
+        let images = images_of(&folder, run.id);
+        blocking(move || Ok(images.exists())).await
+    }
+
+    /// Whether the files of the present run of `vm` are gone from this host.
+    async fn lacks_images(&self, vm: VmId) -> Result<bool, Refusal> {
+        let state = self.node.state();
+        let replica = state.replicas.get(&vm).ok_or_else(|| no_failover(vm))?;
+        let Ok(folder) = self.replicas.folder(&replica.storage, vm) else { return Ok(true) };
+        let images = images_of(&folder, state.running(vm).ok_or_else(|| no_failover(vm))?.id);
+        let were_made = state.has_forked(vm);
+        // A person may have detached and deleted an image since it was recorded. Then the VM has no fault.
+        let sending = state.sending(vm).filter(|_| self.node.vms.vm(vm).is_some_and(|report| report.fault.is_some()));
+        let recorded =
+            sending.into_iter().flat_map(|sending| sending.vm.launch.images).map(|image| PathBuf::from(image.path));
+        blocking(move || {
+            let has_each = recorded.filter(|image| image.starts_with(&images)).all(|image| is_whole(&image));
+            Ok(check_acknowledged(&folder).is_err() || (were_made && !images.exists()) || !has_each)
+        })
+        .await
+    }
+
+    /// New images would set the VM back to the point of its start, which may be weeks old.
+    pub(super) async fn refuse_lost(&self, vm: VmId) -> Result<(), Refusal> {
+        if !self.lacks_images(vm).await? || planted::is(Bug::LostImagesMadeAnew) {
+            return Ok(());
+        }
+        let message = format!("the VM's disk images are missing on {}", self.node.name);
+        Err(Refusal::new(Class::Failed, codes::RUN_LOST, message).remedy(without_images(&self.node.state(), vm)))
+    }
+
+    /// Bars and stops `vm`, whose run here a person calls lost, and gives it to the host `to`. Without one it only checks.
+    pub(crate) async fn give_up_run(&self, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
+        let state = self.node.state();
+        let replica =
+            state.replicas.get(&vm).filter(|one| one.holder == self.node.me).ok_or_else(|| no_failover(vm))?;
+        if !self.lacks_images(vm).await? {
+            let host = &self.node.name;
+            let message = format!("{host} is still reachable and still has the disk images of {}", replica.vm.name);
+            return Err(Refusal::new(Class::Refused, codes::NODE_ANSWERS, message).field("host").remedy(format!(
+                "run `landfall node drain {host} --restart` to move its VMs without data loss; if that fails, \
+                 power off {host} and repeat this command"
+            )));
+        }
+        let runs = self.runs_now(vm).await?;
+        let Some(to) = to else { return Ok(()) };
+        let busy = |_| {
+            Refusal::new(
+                Class::Failed,
+                codes::VM_BUSY,
+                "an earlier operation on the VM is stuck; check the host's storage and try again",
+            )
+        };
+        let _turn = timeout(TURN_DEADLINE, self.next_turn_of(vm)).await.map_err(busy)?;
+        self.set_lock(vm, true).await?;
+        if runs {
+            // It fails at saving the VM's definition beside the images. Only the list below counts.
+            drop(self.stop(self.node.vms.service()?.as_ref(), vm).await);
+        }
+        if self.runs_now(vm).await? {
+            return Err(Refusal::new(
+                Class::Failed,
+                codes::STILL_RUNNING,
+                "the VM did not stop; power it off with `virsh destroy` and try again",
+            ));
+        }
+        let step = StayStep::Restart { epoch: replica.epoch, id: PromotionId(self.node.outside.random.u128()), to };
+        self.node.proposer.commit(stay_command(vm, step)).await.map(drop)
+    }
+}

@@ -1,0 +1,194 @@
+//! Ending test failovers that the cluster wants no more, wherever they were begun: VMs first, then their images.
+//!
+//! Each replica of the cluster has a folder to search for images, so a folder without a test is not searched each time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::{Command, PromotionId, Replica};
+use landfall_proto::seam::Time;
+use landfall_replica::folder::closing::End;
+use landfall_replica::folder::run::tests_in;
+use landfall_replica::internal::has_test_files;
+use landfall_store::State;
+use landfall_vm::service::VmRole;
+use tokio::time::timeout;
+
+use super::runs::{silent, test_vm};
+use crate::failover::{CHECK_INTERVAL, Failover, SERVICE_DEADLINE};
+use crate::node::blocking::blocking;
+use crate::node::changes::{Changed, Changes};
+
+/// How long a folder counts as free of tests. A test in a storage that was unavailable is found that much later.
+const CLEAN_FOR: Duration = Duration::from_secs(60);
+
+/// Replicas in whose folders nothing of a test was found.
+#[derive(Debug, Default)]
+struct Clean {
+    since: Time,
+    vms: BTreeSet<VmId>,
+}
+
+impl Clean {
+    /// Whether the folder of `vm` is due to be searched; `tested` says that a test may be there by now.
+    fn is_due(&self, vm: VmId, tested: bool) -> bool {
+        tested || !self.vms.contains(&vm)
+    }
+
+    /// Forgets expired entries.
+    fn forget(&mut self, now: Time) {
+        if now.since(self.since) >= CLEAN_FOR {
+            *self = Self { since: now, vms: BTreeSet::new() };
+        }
+    }
+
+    /// Records that the folders of `looked` have the tests `found`, by VM.
+    fn found(&mut self, looked: Vec<VmId>, found: &BTreeMap<VmId, Vec<PromotionId>>) {
+        self.vms.extend(looked);
+        self.vms.retain(|vm| !found.contains_key(vm));
+    }
+}
+
+impl Failover {
+    /// Ends them, until nothing can change any more.
+    pub(in crate::failover) async fn end_old_tests(&self) {
+        let (mut changes, mut clean) = (Changes::at(&self.node, CHECK_INTERVAL), Clean::default());
+        let mut last_found = BTreeMap::new();
+        while let Some(changed) = changes.next().await {
+            let state = self.node.state();
+            if matches!(&changed, Changed::Committed(before) if state.runs_changed_since(before).is_empty()) {
+                continue;
+            }
+            self.end_test_vms(&state);
+            clean.forget(self.node.outside.clock.now());
+            let folders = self.replicas.test_folders(&state, |vm| clean.is_due(vm, state.vm(vm).test.is_some()));
+            if folders.is_empty() {
+                continue;
+            }
+            let looked: Vec<VmId> = folders.iter().map(|(vm, _)| *vm).collect();
+            let earlier = std::mem::take(&mut last_found);
+            let Ok(found) = blocking(move || Ok(with_tests(&folders, &earlier))).await else { continue };
+            last_found.clone_from(&found);
+            clean.found(looked, &found);
+            // A test that has no images yet can create them and end before the next search.
+            clean.vms.retain(|vm| state.vm(*vm).test.is_none());
+            self.end_images(&state, found);
+        }
+    }
+
+    /// Whether this node still has files of the test failover `id`.
+    pub(crate) async fn has_test_files(&self, vm: VmId, id: PromotionId) -> Result<bool, Refusal> {
+        let folders = self.replicas.test_folders(&self.node.state(), |other| other == vm);
+        blocking(move || Ok(folders.iter().any(|(_, folder)| has_test_files(folder, id)))).await
+    }
+
+    fn end_test_vms(&self, state: &State) {
+        let wanted: BTreeSet<VmId> = state.failovers().filter_map(|vm| vm.test).map(|test| test_vm(test.id)).collect();
+        for report in self.node.vms.vms().as_deref().into_iter().flatten() {
+            let vm = report.vm.id;
+            if report.role == VmRole::Test && !wanted.contains(&vm) {
+                self.work(vm, |this| async move { this.end_test_vm(vm).await });
+            }
+        }
+    }
+
+    fn end_images(&self, state: &State, found: BTreeMap<VmId, Vec<PromotionId>>) {
+        for (vm, tests) in found {
+            let wanted = state.vm(vm).test.map(|test| test.id);
+            let left: Vec<PromotionId> = tests.into_iter().filter(|left| Some(*left) != wanted).collect();
+            // The VM goes first.
+            let runs = |id: &PromotionId| self.node.vms.vm(test_vm(*id)).is_some();
+            if left.is_empty() || self.node.vms.vms().is_none() || left.iter().any(runs) {
+                continue;
+            }
+            self.work(vm, |this| async move { this.end_tests(&this.replicas.history(vm).await?, left).await });
+        }
+    }
+
+    /// Whether the cluster no longer wants a test, by its current state rather than this node's possibly stale one.
+    async fn is_unwanted(&self, vm: VmId) -> Result<bool, Refusal> {
+        self.node.proposer.commit(Command::Probe).await?;
+        Ok(!self.node.state().failovers().filter_map(|vm| vm.test).any(|test| test_vm(test.id) == vm))
+    }
+
+    async fn end_test_vm(&self, vm: VmId) -> Result<(), Refusal> {
+        if !self.is_unwanted(vm).await? {
+            return Ok(());
+        }
+        let service = self.node.vms.service()?;
+        self.stop(service.as_ref(), vm).await?;
+        timeout(SERVICE_DEADLINE, service.unregister(vm)).await.unwrap_or_else(|_| Err(silent("unregister a VM")))
+    }
+
+    async fn end_tests(&self, replica: &Replica, left: Vec<PromotionId>) -> Result<(), Refusal> {
+        // The last report can lack a test VM that has just been defined. Its images would then be kept as a branch.
+        let listed = timeout(SERVICE_DEADLINE, self.node.vms.service()?.list()).await;
+        let listed = listed.unwrap_or_else(|_| Err(silent("list its VMs")))?;
+        for id in left {
+            if listed.iter().all(|report| report.vm.id != test_vm(id)) && self.is_unwanted(test_vm(id)).await? {
+                if let Some(why) = self.close_run(replica, id, End::Test(self.node.outside.clock.wall())).await? {
+                    self.announce_branch(replica, id, &why);
+                    continue;
+                }
+                let message = format!("the test failover of {} has ended and was cleaned up", replica.vm.name);
+                let event = Happening::info("failover_test_ended", message).vm(replica.vm.id).node(&self.node.name);
+                self.node.events.record(event);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The tests that have files in the `folders` of replicas, by VM. A failed deletion leaves a folder whose name no longer
+/// identifies a test, so the tests that were found `earlier` are checked too.
+fn with_tests(
+    folders: &[(VmId, PathBuf)],
+    earlier: &BTreeMap<VmId, Vec<PromotionId>>,
+) -> BTreeMap<VmId, Vec<PromotionId>> {
+    let search = |(vm, folder): &(VmId, PathBuf)| {
+        let mut tests = BTreeSet::from_iter(tests_in(folder));
+        tests.extend(earlier.get(vm).into_iter().flatten().filter(|id| has_test_files(folder, **id)));
+        (!tests.is_empty()).then(|| (*vm, Vec::from_iter(tests)))
+    };
+    folders.iter().filter_map(search).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_test_is_found_again_after_a_failed_deletion() {
+        let replica = tempfile::tempdir().unwrap();
+        let id = PromotionId(7);
+        let folders = [(VmId(uuid::Uuid::from_u128(1)), replica.path().to_owned())];
+        let [whole, partial] = [format!("test-{id}"), format!("run-{id}.begun")].map(|name| replica.path().join(name));
+        std::fs::create_dir(&whole).unwrap();
+        let found = with_tests(&folders, &BTreeMap::new());
+        assert_eq!(found[&folders[0].0], [id]);
+        std::fs::rename(&whole, &partial).unwrap();
+        assert_eq!(with_tests(&folders, &found), found);
+        std::fs::remove_dir(&partial).unwrap();
+        assert!(with_tests(&folders, &found).is_empty());
+    }
+
+    #[test]
+    fn a_folder_without_a_test_is_looked_at_again_after_a_minute_or_once_its_vm_is_tested() {
+        let at = |seconds| Time(Duration::from_secs(seconds));
+        let [one, other, new] = [1, 2, 3].map(|number| VmId(uuid::Uuid::from_u128(number)));
+        let mut clean = Clean::default();
+        clean.forget(at(100));
+        clean.found(vec![one, other], &BTreeMap::from([(other, vec![PromotionId(7)])]));
+        clean.forget(at(159));
+        assert!(!clean.is_due(one, false) && clean.is_due(one, true));
+        assert!(clean.is_due(other, false) && clean.is_due(new, false));
+        clean.found(vec![other], &BTreeMap::new());
+        assert!(!clean.is_due(other, false));
+        clean.forget(at(160));
+        assert!(clean.is_due(one, false) && clean.is_due(other, false));
+    }
+}

@@ -1,0 +1,109 @@
+//! The branches that are kept on this node: removing one, exporting one, and starting from one.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::{PromotionId, Replica};
+use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
+use landfall_replica::folder::branch::{Branch, described, remove_from};
+use landfall_replica::folder::closing::Host;
+
+use crate::failover::running::ending::{host, uses};
+use crate::node::blocking::blocking;
+use crate::node::exports::{self, Export};
+use crate::replica_host::replicas::Replicas;
+
+impl Replicas {
+    pub(in crate::failover) fn folders(&self, vm: VmId) -> Vec<PathBuf> {
+        self.folders_of(vm).into_iter().map(|(_, folder)| folder).collect()
+    }
+
+    pub(in crate::failover) async fn branch(&self, vm: VmId, id: PromotionId) -> Result<Option<Branch>, Refusal> {
+        let folders = self.folders(vm);
+        blocking(move || Ok(folders.iter().flat_map(|folder| described(folder)).find(|branch| branch.id == id))).await
+    }
+
+    /// A branch that no VM may be writing, with the replica that it belongs to.
+    async fn branch_at_rest(&self, vm: VmId, id: PromotionId) -> Result<(Branch, Replica, Host), Refusal> {
+        let branch = self.branch(vm, id).await?.ok_or_else(|| Refusal::not_found("branch", &id.to_string()))?;
+        let replica = self.history(vm).await?;
+        let host = host(&self.node, uses(&self.node, vm).await).await?;
+        blocking(move || {
+            branch.files.iter().try_for_each(|file| refuse_used(file, &host.uses, |by| matches!(by, User::Vm(..))))?;
+            Ok((branch, replica, host))
+        })
+        .await
+    }
+
+    /// Writes the disks of a branch as raw images into `folder`, and returns their paths.
+    pub async fn export_branch(&self, vm: VmId, id: PromotionId, folder: PathBuf) -> Result<Vec<String>, Refusal> {
+        let _reading = self.read(vm);
+        let (branch, _, host) = self.branch_at_rest(vm, id).await?;
+        let to = folder.clone();
+        let write = |export: Arc<Export>| {
+            blocking(move || {
+                export.begin(branch.disks(host.own_disks)?.iter().map(|disk| disk.bytes).sum(), &to)?;
+                branch.export_with(host.own_disks, &to, &mut |bytes| export.reach(bytes))
+            })
+        };
+        let files = exports::run(&self.node, vm, "point export --branch", &folder, write).await?;
+        Ok(files.iter().map(|file| file.to_string_lossy().into_owned()).collect())
+    }
+
+    /// Has the test or failover `run`, which is about to be committed, begin with the disks of the branch `id`.
+    pub async fn begin_from(&self, vm: VmId, id: PromotionId, run: PromotionId) -> Result<(), Refusal> {
+        let (branch, replica, host) = self.branch_at_rest(vm, id).await?;
+        let store = self.store(&replica).await?.lock_owned().await;
+        blocking(move || store.begin_from(run, &branch, host.own_disks)).await
+    }
+
+    /// Removes a branch of a VM from any storage location, at an operator's request; returns whether this node had it.
+    /// With `look`, nothing is removed.
+    pub async fn drop_branch(&self, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
+        let Some(branch) = self.branch(vm, id).await? else { return Ok(false) };
+        if look {
+            return Ok(true);
+        }
+        let uses = uses(&self.node, vm).await;
+        let evidence = blocking(move || branch.discarded(&uses)).await.map_err(|why| match why.code.as_str() {
+            IN_USE => why.remedy("detach the disk, or run `virsh blockcopy VM DISK FILE --pivot` to move it elsewhere"),
+            _ => why,
+        })?;
+        let done = self.remove_branch(vm, id, evidence).await?;
+        if done {
+            let message =
+                format!("branch {id} (a saved version of the disks) of VM {vm} was removed with all its data");
+            self.node.events.record(Happening::warning("branch_removed", message).vm(vm).node(&self.node.name));
+        }
+        Ok(done)
+    }
+
+    pub(in crate::failover) async fn remove_branch(
+        &self,
+        vm: VmId,
+        id: PromotionId,
+        evidence: Evidence,
+    ) -> Result<bool, Refusal> {
+        let (state, folders) = (self.node.state(), self.folders(vm));
+        let replica = state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me));
+        let mut store = match replica {
+            Some(replica) => Some(self.store(replica).await?.lock_owned().await),
+            None => None,
+        };
+        let (store, done) = blocking(move || {
+            let dropped = store.as_mut().map_or(Ok(false), |store| store.drop_branch(id, &evidence))?;
+            let done = folders
+                .iter()
+                .try_fold(dropped, |done, at| Ok::<_, Refusal>(done || remove_from(at, id, &evidence)?))?;
+            Ok((store, done))
+        })
+        .await?;
+        if let Some((replica, store)) = replica.zip(store) {
+            self.record(vm, replica.epoch, &store);
+        }
+        Ok(done)
+    }
+}

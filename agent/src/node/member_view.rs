@@ -1,0 +1,100 @@
+//! The members as decisions see them: what is committed, joined with what gossip says.
+
+use std::collections::BTreeMap;
+
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::seam::Time;
+use landfall_store::State;
+
+use crate::decide::cluster::flapping::Quarantined;
+use crate::decide::replica_host::placement::{Candidate, NodeState, Room, promised_bytes};
+use crate::decide::replica_host::reserve;
+use crate::decide::site::capacity::Offers;
+use crate::gossip::view::Seen;
+use crate::node::Node;
+
+/// The seed of an owner's random choice for `vm`; it changes with each commit. `purpose` separates different choices.
+pub fn draw(state: &State, vm: VmId, purpose: &str) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new_derive_key(purpose);
+    hasher.update(&state.found.as_ref().map_or(0, |found| found.cluster_id).to_le_bytes());
+    hasher.update(vm.0.as_bytes());
+    hasher.update(&state.applied.number().to_le_bytes());
+    *hasher.finalize().as_bytes()
+}
+
+/// Every member as a candidate for placing the replica of `vm`, by id.
+pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
+    let state = node.state();
+    let view = node.view.borrow().clone();
+    let (nothing, quarantined) = (Seen::default(), node.quarantines.held());
+    // Gossip needs some three seconds to miss a node. A node that died with the CAP has never answered the next owner.
+    let followers = node.consensus.status().followers;
+    let has_answered = |member| followers.get(member).is_none_or(|progress| progress.matched.is_some());
+    state
+        .members
+        .values()
+        .map(|member| {
+            let seen = view.get(&member.id).unwrap_or(&nothing);
+            let facts = seen.facts.clone().unwrap_or_default();
+            let fault = match facts.vm_service.state.as_str() {
+                "running" => None,
+                "" => Some("has not reported yet".to_owned()),
+                other => Some(match &facts.vm_service.reason {
+                    Some(reason) => format!("is {other}: {reason}"),
+                    None => format!("is {other}"),
+                }),
+            };
+            let up = seen.live && !seen.stops && has_answered(&member.id);
+            Candidate {
+                member: member.id,
+                node: member.node.clone(),
+                witness: member.witness,
+                state: if up { NodeState::Up } else { NodeState::Suspect },
+                drained: state.drained.contains(&member.id),
+                kept_out: facts
+                    .rolled_back
+                    .map(|_| "was rolled back to an older state and is excluded from the site".to_owned()),
+                quarantine: quarantined.get(&member.id).map(Quarantined::reason),
+                vm_service_fault: fault,
+                rooms: facts
+                    .storage
+                    .into_iter()
+                    .map(|room| Room {
+                        promised_bytes: promised_bytes(state.replicas.values(), vm, member.id, &room.name),
+                        largest_file: facts.largest_files.get(&room.name).copied(),
+                        name: room.name,
+                        // Gossip has no size. That is at least what is free.
+                        free_bytes: room
+                            .free_bytes
+                            .saturating_sub(reserve::of(state.settings_values(), room.free_bytes)),
+                        fault: room.fault,
+                    })
+                    .collect(),
+            }
+        })
+        .collect()
+}
+
+/// Which members gossip considers live, this node always included.
+pub fn live(node: &Node) -> BTreeMap<MemberId, bool> {
+    let view = node.view.borrow();
+    node.state()
+        .members
+        .keys()
+        .map(|member| (*member, *member == node.me || view.get(member).is_some_and(|seen| seen.live)))
+        .collect()
+}
+
+/// What the nodes that are up have for the VMs of other sites.
+pub fn offers(node: &Node) -> Offers {
+    let up: Vec<MemberId> = live(node).into_iter().filter(|(_, live)| *live).map(|(member, _)| member).collect();
+    let view = node.view.borrow();
+    let offer =
+        |member| if member == node.me { *node.vms.offer.lock() } else { view.get(&member)?.facts.as_ref()?.offer };
+    up.into_iter().map(|member| (member, offer(member))).collect()
+}
+
+/// Since when the silent members have sent nothing to this node, whether gossip misses them yet or not.
+pub fn silent_since(node: &Node) -> BTreeMap<MemberId, Time> {
+    node.view.borrow().iter().filter_map(|(member, seen)| Some((*member, seen.silent_since?))).collect()
+}

@@ -1,0 +1,92 @@
+//! The owner's part: keeps as many copies of each replica as are wanted.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::message::broker::PassedOver;
+use landfall_proto::model::{Command, Replica};
+use landfall_store::State;
+
+use crate::decide::replica_host::copies::{Ledger, Site, Step};
+use crate::decide::replica_host::placement::{Candidate, NodeState};
+use crate::decide::replica_host::{copies, placement};
+use crate::node::workers::Wake;
+use crate::node::{Node, member_view};
+
+/// How often the owner checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What separates this choice from every other one of an owner.
+const DRAW: &str = "landfall 2026 another copy draw";
+
+/// Has the owner keep the copies.
+pub fn start(node: &Node) {
+    let wake = Wake::every(CHECK_INTERVAL).per_tenure();
+    node.start_worker("second-copies", wake, node, |node, ledger| Box::pin(reconcile(node, ledger)));
+}
+
+async fn reconcile(node: &Node, ledger: &mut Ledger) {
+    let state = node.state();
+    let settings = state.resolved_settings();
+    ledger.update(state.replicas.values(), node.outside.clock.now());
+    let down: BTreeSet<MemberId> = node.down.borrow().keys().copied().collect();
+    // No replica in particular: how the members are, whatever room they have.
+    let members = member_view::candidates(node, VmId(uuid::Uuid::nil()));
+    for replica in state.replicas.values() {
+        let unfit = ledger.unfit(replica, &members, settings.node_down_after, node.outside.clock.now());
+        let lost = replica.in_sync.iter().any(|member| down.contains(member));
+        if !copies::is_short(replica, settings.copies) && unfit.is_empty() && !lost {
+            continue;
+        }
+        let candidates = candidates(node, replica, &down);
+        let resting = ledger.resting(replica.vm.id);
+        let site = Site { candidates: &candidates, down: &down, unfit: &unfit, resting: &resting };
+        let promoted = state.vm(replica.vm.id).is_failed_over() && !state.has_forked(replica.vm.id);
+        let seed = member_view::draw(&state, replica.vm.id, DRAW);
+        let (step, passed_over) = copies::next(replica, settings.copies, promoted, site, seed);
+        if let Some(step) = step {
+            carry_out(node, &state, replica, step, &passed_over).await;
+        }
+    }
+}
+
+fn candidates(node: &Node, replica: &Replica, down: &BTreeSet<MemberId>) -> Vec<Candidate> {
+    let mut candidates = member_view::candidates(node, replica.vm.id);
+    for candidate in candidates.iter_mut().filter(|candidate| down.contains(&candidate.member)) {
+        candidate.state = NodeState::Down;
+    }
+    candidates
+}
+
+async fn carry_out(node: &Node, state: &State, replica: &Replica, step: Step, passed_over: &[PassedOver]) {
+    let (vm, epoch, name) = (replica.vm.id, replica.epoch, &replica.vm.name);
+    let called = |member: MemberId| state.members.get(&member).map(|member| member.node.clone());
+    let (command, about) = match step {
+        Step::Copy(to) => (Command::Copy { vm, epoch, to: Some(to) }, Some(to)),
+        Step::GiveUp => (Command::Copy { vm, epoch, to: None }, replica.joiner.map(|joiner| joiner.member)),
+        Step::Leave(member) => (Command::Leave { vm, epoch, member }, Some(member)),
+    };
+    let Some(node_name) = about.and_then(called) else { return };
+    let Some(term) = node.owner.acting() else { return };
+    match node.proposer.commit_here(None, term, command).await {
+        Ok((Ok(_), _)) => {}
+        Ok((Err(refusal), _)) | Err(refusal) => {
+            tracing::info!(%vm, %refusal, ?step, "failed to commit a change to a replica's copies");
+            return;
+        }
+    }
+    let event = match step {
+        Step::Copy(_) => {
+            let message = format!("{node_name} is receiving an additional copy of the replica of {name}");
+            Happening::info("copy_begun", message).with("passed_over", &placement::told(passed_over))
+        }
+        Step::GiveUp => Happening::info("copy_given_up", format!("{node_name} stopped copying the replica of {name}")),
+        Step::Leave(_) => Happening::warning(
+            "copy_left",
+            format!("{node_name} no longer has an up-to-date copy of the replica of {name}"),
+        ),
+    };
+    node.events.record(event.vm(vm).node(&node_name));
+}

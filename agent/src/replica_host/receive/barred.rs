@@ -1,0 +1,70 @@
+//! Why a replica that is received here accepts no data.
+
+use landfall_api::shapes::Utc;
+use landfall_proto::model::Replica;
+use landfall_proto::{Class, Code, Refusal};
+use landfall_store::State;
+use landfall_store::state::KEEP_OR_CANCEL;
+
+use crate::codes;
+use crate::decide::vms::health::failed_return;
+use crate::node::Node;
+
+/// A failed-over replica accepts nothing from its primary. Nor does one whose old disks are still being imported.
+pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Option<Refusal> {
+    if state.vm(replica.vm.id).returning.is_some() {
+        if let Some(fault) = failed_return(node.runs.lock().get(&replica.vm.id)) {
+            return Some(fault);
+        }
+        let message =
+            format!("the old disks of {} at the replica site are still being turned into a replica", replica.vm.name);
+        return Some(
+            Refusal::new(Class::Unreachable, codes::RETURNING, message).remedy("this is retried automatically"),
+        );
+    }
+    if state.must_fork_back(replica.vm.id) {
+        let message = format!(
+            "the replica site is still archiving the recovery points from the cancelled failover of {}",
+            replica.vm.name
+        );
+        let refusal = Refusal::new(Class::Unreachable, codes::RETURNING, message);
+        return Some(refusal.remedy("this is retried automatically"));
+    }
+    (state.vm(replica.vm.id).is_failed_over() || state.site.awaits_start(replica.vm.id)).then(|| {
+        Refusal::new(
+            Class::Refused,
+            Code::FailedOver.word(),
+            format!("{} is failed over to the replica site", replica.vm.name),
+        )
+        .field("vm")
+        .remedy(KEEP_OR_CANCEL)
+    })
+}
+
+/// Why the replica accepts nothing, if replication is stopped or paused.
+pub(super) fn stopped(replica: &Replica) -> Option<Refusal> {
+    let stopped = replica.stopped.as_ref().map(|stop| {
+        Refusal::new(
+            Class::Refused,
+            codes::REPLICATION_STOPPED,
+            format!("replication of {} is stopped: {stop:?}", replica.vm.name),
+        )
+        .remedy(format!(
+            "run `landfall authorization add {} --storage {} --trust-group {}` at the replica's site, or pair the \
+             sites again",
+            replica.primary, replica.storage, replica.trust_group
+        ))
+    });
+    stopped.or_else(|| paused(replica))
+}
+
+/// Why the replica accepts nothing, if it is paused.
+pub(crate) fn paused(replica: &Replica) -> Option<Refusal> {
+    let message = format!(
+        "replication of {} has been paused at the replica site since {}",
+        replica.vm.name,
+        Utc::from(replica.paused?)
+    );
+    let remedy = format!("to continue, run `landfall vm resume {}` at the replica's site", replica.vm.id);
+    Some(Refusal::new(Class::Refused, Code::PausedAtReplica.word(), message).remedy(remedy))
+}

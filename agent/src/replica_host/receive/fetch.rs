@@ -1,0 +1,153 @@
+//! Sends a primary the differences between two points of its own VM, for a restore.
+
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::frame::{self, FrameError};
+use landfall_proto::id::{DiskTarget, Fingerprint, Fqdn, UnixMillis, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::data::DataRequest;
+use landfall_proto::message::rewind::{FetchAnswer, FetchHello, FetchPlace, FetchUse};
+use landfall_proto::model::{Command, Label, PointName, SameDisk, SiteChange};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::changes::changes_from;
+use landfall_replica::image::tree::MAX_DISKS;
+use landfall_replica::pack::Packer;
+use landfall_vm::aside::wait;
+use quinn::SendStream;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::time::{Instant, timeout};
+
+use super::{FRAMES_AHEAD, Receiver};
+use crate::codes;
+use crate::decide::replica_host::copies::{has_all_copies, single_copy};
+use crate::node::blocking::blocking;
+use crate::node::{assignment, peers};
+use crate::replica_host::replicas::points::disk_identity::TwoPoints;
+
+/// How long the primary may take no frame. Both points are pinned meanwhile.
+const STALL: Duration = Duration::from_secs(60);
+
+/// What a primary asks for.
+pub(super) struct Fetch {
+    pub(super) hello: FetchHello,
+    /// Without it, the extents that the primary has are read again and counted.
+    pub(super) place: Option<FetchPlace>,
+    pub(super) used_for: FetchUse,
+}
+
+/// The disks that a primary has `asked` for by their present names. One of version 0.3.0 takes a name for the disk.
+fn paired(asked: &[DiskTarget], same: &[SameDisk]) -> Result<Vec<SameDisk>, Refusal> {
+    let pair = |target: &DiskTarget| {
+        same.iter().find(|disk| disk.now == *target).cloned().ok_or_else(|| {
+            Refusal::new(
+                Class::Refused,
+                codes::DISKS_CHANGED,
+                format!("the VM's current disk {target} is a different disk from {target} in the recovery point"),
+            )
+            .remedy("upgrade all hosts of both sites to the same version of Landfall, then repeat the restore")
+        })
+    };
+    asked.iter().map(pair).collect()
+}
+
+impl Receiver {
+    pub(super) async fn serve_fetch(
+        &self,
+        (primary, key): (&Fqdn, Fingerprint),
+        asked: Fetch,
+        mut send: SendStream,
+    ) -> Result<(), FrameError> {
+        let (most, (found, mut answers)) = (Alpn::Data.frame_max(), mpsc::channel(FRAMES_AHEAD));
+        let reading = async move {
+            if let Err(refusal) = self.read_changes((primary, key), asked, found.clone()).await {
+                _ = found.send(FetchAnswer::Refused(refusal)).await;
+            }
+        };
+        let writing = async move {
+            while let Some(answer) = answers.recv().await {
+                timeout(STALL, frame::send(&mut send, &answer, most)).await.unwrap_or(Err(FrameError::Late(STALL)))?;
+            }
+            drop(send.finish());
+            Ok(())
+        };
+        tokio::join!(reading, writing).1
+    }
+
+    /// Keeps the `point` that half written disks need, for a week after each part.
+    async fn label_target(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
+        let until = UnixMillis(self.node.outside.clock.wall().0 + Label::DAYS * self.node.config.testing.day_ms());
+        let label = Label { point, text: Label::IN_PLACE.to_owned(), until, undoes: true };
+        self.node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Label(Form, vm, label)))).await.map(drop)
+    }
+
+    async fn read_changes(
+        &self,
+        (primary, key): (&Fqdn, Fingerprint),
+        Fetch { hello: FetchHello { vm, from, to, disks, resume_at }, place, used_for }: Fetch,
+        found: mpsc::Sender<FetchAnswer>,
+    ) -> Result<(), Refusal> {
+        peers::outdated(&self.node, primary).map_or(Ok(()), Err)?;
+        let state = self.node.state();
+        let replica = assignment::replica_to_read(&state, primary, vm)?;
+        if !replica.in_sync.contains(&self.node.me) || assignment::cluster_of(&state, primary, &key).is_none() {
+            return Err(Refusal::not_found("replica", &vm.to_string()));
+        }
+        if disks.len() > MAX_DISKS {
+            return Err(Refusal::invalid("disks", &disks.len().to_string(), "name each disk of the VM once"));
+        }
+        let mut replaced = self.rounds.begin_session(vm);
+        let reading = self.replicas.read(vm);
+        let store = self.replicas.store(replica).await?.lock_owned().await;
+        let pin = |point: PointName| match store.pin(Some(point.sequence))? {
+            pinned if pinned.entry().root == point.root => Ok(pinned),
+            _ => Err(Refusal::not_found("point", &point.sequence.to_string())),
+        };
+        let points = TwoPoints::of(&store, pin(to)?, pin(from)?);
+        drop(store);
+        if used_for == FetchUse::FirstPart && !has_all_copies(&state, replica) {
+            return Err(single_copy());
+        }
+        if used_for != FetchUse::Log {
+            self.label_target(vm, to).await?;
+        }
+        if used_for != FetchUse::LaterPart {
+            let message =
+                format!("{primary} is downloading recovery point {} of {} for a restore", to.sequence, replica.vm.name);
+            self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
+        }
+        let mut packer = Packer::new(state.resolved_settings().compression);
+        let state = std::sync::Arc::clone(&state);
+        let chosen = self.replicas.chosen.clone();
+        blocking(move || {
+            let _reading = reading;
+            let mut extents = if place.is_some() { resume_at } else { 0 };
+            let mut send = |answer| {
+                // The restore goes on from both after a broken line, and once its VM is off.
+                [from, to].iter().for_each(|point| chosen.renew(vm, point.sequence, Instant::now()));
+                let is_newest = replaced.try_recv() == Err(TryRecvError::Empty);
+                let sent = (is_newest && wait(found.send(answer)).is_ok()).then_some(());
+                sent.ok_or_else(|| {
+                    Refusal::new(
+                        Class::Unreachable,
+                        codes::COPY_BROKEN,
+                        "the transfer was replaced by a newer connection",
+                    )
+                })
+            };
+            let disks = paired(&disks, &points.same_disks(&state, vm))?;
+            changes_from(&points.now, &points.then, &disks, place.unwrap_or_default(), &mut |extent| {
+                extents += u64::from(extent.is_some());
+                match extent.map(|extent| (extents > resume_at).then(|| packer.pack(extent))) {
+                    Some(Some(carried)) => send(FetchAnswer::Part(carried.into())),
+                    Some(None) => Ok(()),
+                    None => send(FetchAnswer::Working),
+                }
+            })?;
+            send(FetchAnswer::Part(DataRequest::End { extents }))
+        })
+        .await
+    }
+}

@@ -1,0 +1,427 @@
+//! Receiving replicas: the holder's end of `landfall-data/1`.
+//!
+//! A session is admitted only by the node that the committed state names, at its assignment, and only from a primary
+//! that the authorization table allows; each change set is checked against both again before it is acknowledged.
+
+pub(crate) mod barred;
+mod fetch;
+mod keepalive;
+pub mod live;
+mod old_copy;
+mod own;
+mod redirects;
+mod requests;
+mod rounds;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::alpn::Alpn;
+use landfall_proto::endpoint::Link;
+use landfall_proto::id::{Epoch, Fingerprint, Fqdn, SenderEpoch, VmId};
+use landfall_proto::level::{Form, Level};
+use landfall_proto::limits::DATA_STREAMS;
+use landfall_proto::message::control::{Point, Traffic};
+use landfall_proto::message::data::{DataAnswer, DataRequest, Hello, POINTS_TOLD, Welcome};
+use landfall_proto::message::rewind::FetchUse;
+use landfall_proto::model::{DiskSpec, Replica};
+use landfall_proto::trust::Caller;
+use landfall_proto::verb::Verb;
+use landfall_proto::{Class, Code, Refusal, feature, frame};
+use landfall_replica::folder::{Epochs, ReplicaState, ReplicaStore};
+use landfall_vm::aside::aside;
+use parking_lot::Mutex;
+use quinn::{RecvStream, SendStream};
+use tokio::sync::{OwnedMutexGuard, Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use self::barred::{failed_over, stopped};
+use self::keepalive::Working;
+use crate::codes;
+use crate::node::blocking::blocking;
+use crate::node::{Node, admission, assignment, confirm, peers};
+use crate::replica_host::copies::passing::Passing;
+use crate::replica_host::copies::{Pending, keep};
+use crate::replica_host::replicas::apply_limit::Applying;
+use crate::replica_host::replicas::integrity::repair;
+use crate::replica_host::replicas::{Replicas, SharedStore};
+use crate::replica_host::transfer;
+
+/// How long an opener may take to say what it wants.
+const HELLO_DEADLINE: Duration = Duration::from_secs(5);
+
+/// How long a session waits for this node to apply an assignment that the opener has seen already.
+const CATCH_UP: Duration = Duration::from_secs(2);
+
+/// Frames between the network and the disk of one session, 4 MiB at most: the network has a window of its own.
+const FRAMES_AHEAD: usize = 4;
+
+/// Where replicas land.
+#[derive(Clone)]
+pub struct Receiver {
+    pub(crate) node: Node,
+    pub(crate) replicas: Replicas,
+    senders: Arc<dyn live::LiveRounds>,
+    pub(crate) pending: Pending,
+    pub(crate) applying: Applying,
+    confirmed: confirm::Confirmed,
+    sessions: Arc<Mutex<BTreeMap<VmId, watch::Sender<bool>>>>,
+    rounds: Arc<rounds::Shared>,
+}
+
+/// Who asks for a session, and for which.
+struct Asking<'a> {
+    cap: &'a Fqdn,
+    key: Fingerprint,
+    vm: VmId,
+    epoch: Epoch,
+    sender: SenderEpoch,
+    /// What both ends speak.
+    level: Level,
+}
+
+/// A session that was admitted.
+struct Admitted {
+    vm: VmId,
+    primary: Fqdn,
+    key: Fingerprint,
+    epochs: Epochs,
+    store: SharedStore,
+    /// The number of the fork, if this host sends a failed-over VM of its own.
+    own_since: Option<u64>,
+}
+
+impl Receiver {
+    /// A receiver for `replicas`.
+    pub fn new(
+        node: Node,
+        replicas: Replicas,
+        senders: Arc<dyn live::LiveRounds>,
+        confirmed: confirm::Confirmed,
+    ) -> Self {
+        let (pending, applying) = (Pending::default(), Applying::default());
+        Self { node, replicas, senders, pending, applying, confirmed, sessions: Arc::default(), rounds: Arc::default() }
+    }
+
+    /// Serves the sessions of one connection until it ends.
+    pub async fn serve(&self, link: Link) {
+        let slots = Arc::new(Semaphore::new(DATA_STREAMS as usize));
+        let mut sessions = JoinSet::new();
+        while let Ok((send, receive)) = link.connection().accept_bi().await {
+            let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
+            while sessions.try_join_next().is_some() {}
+            let (this, link) = (self.clone(), link.clone());
+            sessions.spawn(async move {
+                if let Err(error) = this.session(&link, send, receive).await {
+                    tracing::debug!(from = %link.remote(), %error, "data session ended");
+                    // Silence is not the sender's fault: a VM may be paused.
+                    if error.breaks_protocol() {
+                        admission::hold_against(&this.node, &link, &error);
+                    }
+                }
+                drop(slot);
+            });
+        }
+        // Sessions that have begun are served to their end.
+        while sessions.join_next().await.is_some() {}
+    }
+
+    async fn session(
+        &self,
+        link: &Link,
+        mut send: SendStream,
+        mut receive: RecvStream,
+    ) -> Result<(), frame::FrameError> {
+        let most = Alpn::Data.frame_max();
+        let hello = timeout(HELLO_DEADLINE, frame::receive::<Hello, _>(&mut receive, most));
+        let hello = hello.await.unwrap_or(Err(frame::FrameError::Late(HELLO_DEADLINE)))?;
+        let caller = link.caller();
+        let verb = Verb::of_session(&hello);
+        let allowed = verb.is_allowed(&admission::parties(&self.node.state(), &caller, None));
+        match (hello, caller.as_ref()) {
+            (Hello::Send { vm, epoch, sender_epoch, disks, known }, Caller::PeerNode { cap, member }) if allowed => {
+                let asking = Asking { cap, key: member.key, vm, epoch, sender: sender_epoch, level: link.level() };
+                self.serve_sender(link, (vm, cap), self.admit(asking, disks, known), send, receive).await
+            }
+            (Hello::SendOwn { vm, epoch, disks, .. }, Caller::Member { member }) if member.id == self.node.me => {
+                let admitting = async { self.admit_own(member.key, vm, epoch, disks).await.map_err(Welcome::Refused) };
+                let Some(site) = self.node.state().cap().cloned() else { return Ok(()) };
+                self.serve_sender(link, (vm, &site), admitting, send, receive).await
+            }
+            (Hello::Fetch(_, hello), Caller::PeerNode { cap, member }) if allowed => {
+                let asked = fetch::Fetch { hello: *hello, place: None, used_for: FetchUse::Log };
+                Box::pin(self.serve_fetch((cap, member.key), asked, send)).await
+            }
+            (Hello::FetchFrom(_, hello, place, used_for), Caller::PeerNode { cap, member }) if allowed => {
+                let asked = fetch::Fetch { hello: *hello, place: Some(place), used_for };
+                Box::pin(self.serve_fetch((cap, member.key), asked, send)).await
+            }
+            (Hello::Rounds(_, vm), Caller::PeerNode { cap, member }) if allowed => {
+                Box::pin(self.serve_rounds(rounds::Home { site: cap, key: member.key, vm }, send, receive)).await
+            }
+            (Hello::Branch(_, vm), Caller::Member { member }) if allowed => {
+                Box::pin(self.serve_branch(member.id, vm, send, receive)).await
+            }
+            (Hello::Copy { vm, epoch }, Caller::Member { member }) if allowed => {
+                let asked = transfer::CopyOrder { to: member.id, vm, epoch };
+                Box::pin(transfer::give(&self.node, &self.replicas, &self.pending, asked, send, receive)).await
+            }
+            (Hello::Leaves { vm }, Caller::Member { member }) if allowed => {
+                Box::pin(repair::give(&self.node, &self.replicas, (member.id, vm), send, receive)).await
+            }
+            (Hello::Pass(hello), Caller::Member { member }) if allowed => {
+                Box::pin(keep::receive_copy(&self.node, &self.replicas, member.id, *hello, send, receive)).await
+            }
+            (_, caller) => {
+                let refusal = admission::not_allowed(caller, verb);
+                self.node.events.turn_away("session_refused", &admission::who(caller), &refusal);
+                frame::send(&mut send, &Welcome::Refused(refusal), most).await
+            }
+        }
+    }
+
+    /// Answers the hello of the sender of `vm` at `site`, and takes what follows.
+    async fn serve_sender(
+        &self,
+        link: &Link,
+        (vm, site): (VmId, &Fqdn),
+        admitting: impl Future<Output = Result<(Admitted, Welcome), Welcome>>,
+        mut send: SendStream,
+        receive: RecvStream,
+    ) -> Result<(), frame::FrameError> {
+        let (most, working) = (Alpn::Data.frame_max(), Working::new(&self.replicas, vm, link));
+        let mut admitting = Box::pin(admitting);
+        let admitted = loop {
+            tokio::select! {
+                admitted = &mut admitting => break admitted,
+                () = working.due() => frame::send(&mut send, &Welcome::Working(Form), most).await?,
+            }
+        };
+        match admitted {
+            Ok((admitted, welcome)) => {
+                frame::send(&mut send, &welcome, most).await?;
+                self.take(admitted, &working, send, receive).await
+            }
+            Err(welcome) => {
+                if let Welcome::Refused(refusal) = &welcome {
+                    self.tell_refused(site, vm, refusal);
+                }
+                frame::send(&mut send, &welcome, most).await?;
+                drop(send.finish());
+                Ok(())
+            }
+        }
+    }
+
+    /// Admits a sender, or says where else to go.
+    async fn admit(
+        &self,
+        asking: Asking<'_>,
+        disks: Vec<DiskSpec>,
+        known: Vec<Point>,
+    ) -> Result<(Admitted, Welcome), Welcome> {
+        let Asking { cap: primary, key, vm, epoch, sender, level } = asking;
+        if let Some(refusal) = peers::outdated(&self.node, primary) {
+            return Err(Welcome::Refused(refusal));
+        }
+        let reached = self.node.proposer.applied(epoch.0, Instant::now() + CATCH_UP).await;
+        let state = reached.unwrap_or_else(|_| self.node.state());
+        let Ok(replica) = assignment::replica_of(&state, primary, vm) else { return Err(Welcome::NotHere) };
+        if replica.receiver() != self.node.me {
+            return Err(self.elsewhere(&state, replica).map_or(Welcome::NotHere, Welcome::Moved));
+        }
+        if epoch < replica.epoch {
+            // The opener is behind: it learns the assignment and comes back.
+            return Err(self.elsewhere(&state, replica).map_or(Welcome::NotHere, Welcome::Moved));
+        }
+        if epoch > replica.epoch {
+            return Err(Welcome::NotHere);
+        }
+        // TLS accepted a peer that the committed state does not list; the sender asks again.
+        let cluster = assignment::cluster_of(&state, primary, &key).ok_or(Welcome::NotHere)?;
+        let replica = assignment::replica_sent_by(&state, primary, vm).map_err(Welcome::Refused)?;
+        if let Some(refusal) = stopped(replica).or_else(|| failed_over(&state, replica, &self.node)) {
+            return Err(Welcome::Refused(refusal));
+        }
+        let store = self.replicas.store(replica).await.map_err(Welcome::Refused)?;
+        let epochs = Epochs { assignment: epoch, cluster, sender };
+        let points = replica.recovery_points;
+        let mut guard = Arc::clone(&store).lock_owned().await;
+        let (this, replica) = (self.clone(), replica.clone());
+        let stood = blocking(move || {
+            this.replicas.follow_fork(&replica, &mut guard)?;
+            if level < feature::PARTS {
+                // The VM has migrated to a host of an older version, which can only go on from a point.
+                guard.take_up(&epochs)?;
+                guard.drop_parts()?;
+            }
+            let state = this.stand((vm, epochs), &mut guard, (points, &disks, &known));
+            // Afterwards, because a lower number of points makes room.
+            let state = state.and_then(|state| this.replicas.check_share(vm).map(|()| state));
+            Ok((guard, state))
+        })
+        .await;
+        let (guard, state) = stood.map_err(Welcome::Refused)?;
+        let welcome = self.welcome(vm, epoch, guard, state).await.map_err(Welcome::Refused)?;
+        Ok((Admitted { vm, primary: primary.clone(), key, epochs, store, own_since: None }, welcome))
+    }
+
+    /// The welcome of a session that finds `store` in this `state`.
+    async fn welcome(
+        &self,
+        vm: VmId,
+        epoch: Epoch,
+        store: OwnedMutexGuard<ReplicaStore>,
+        state: Result<ReplicaState, Refusal>,
+    ) -> Result<Welcome, Refusal> {
+        self.replicas.record(vm, epoch, &store);
+        let mut points = self.replicas.points(&store);
+        drop(store);
+        points.drain(..points.len().saturating_sub(POINTS_TOLD));
+        let ReplicaState { newest, staged, comparable, .. } = state?;
+        let confirmed = self.confirmed.ensure(&self.node).await;
+        Ok(Welcome::Ready { newest, staged, comparable, points, confirmed })
+    }
+
+    /// Admits a session to a store. What is staged whole may have been acknowledged by the node that staged it, so it
+    /// is completed, never dropped. Blocks.
+    fn stand(
+        &self,
+        (vm, epochs): (VmId, Epochs),
+        store: &mut ReplicaStore,
+        (points, disks, known): (u8, &[DiskSpec], &[Point]),
+    ) -> Result<ReplicaState, Refusal> {
+        self.check_new_disks(store, disks)?;
+        store.set_recovery_points(points)?;
+        let state = store.admit(&epochs, disks, known)?;
+        if !state.staged_whole {
+            return Ok(state);
+        }
+        let state = self.node.state();
+        let holds =
+            |replica: &&Replica| replica.acknowledged && replica.seeding.is_none() && replica.holder == self.node.me;
+        if state.replicas.get(&vm).filter(holds).is_none() {
+            // No other node has any of it, and leftovers here say nothing about what is to be acknowledged.
+            store.commit()?;
+            self.replicas.listed(vm, store);
+            return Ok(store.state());
+        }
+        let mut passing = Passing::new(self.node.clone(), self.pending.clone(), vm, epochs);
+        let mine = || self.holds(vm, epochs.assignment);
+        self.complete((vm, epochs.assignment), store, &mut passing, Duration::ZERO, &mine)?;
+        Ok(store.state())
+    }
+
+    /// Takes what an admitted sender sends, until it goes, a newer session comes, or something is wrong.
+    async fn take(
+        &self,
+        admitted: Admitted,
+        working: &Working<'_>,
+        mut send: SendStream,
+        mut receive: RecvStream,
+    ) -> Result<(), frame::FrameError> {
+        let most = Alpn::Data.frame_max();
+        let (vm, primary) = (admitted.vm, admitted.primary.clone());
+        let mut replaced = self.begin_session(vm);
+        let (requests, incoming) = mpsc::channel(FRAMES_AHEAD);
+        let (outgoing, mut answers) = mpsc::channel(FRAMES_AHEAD);
+        let this = self.clone();
+        let landing = aside(move || this.land(&admitted, incoming, &outgoing));
+        let reading = async {
+            loop {
+                let request = frame::receive_sized::<DataRequest, _>(&mut receive, most).await?;
+                match request {
+                    Some((DataRequest::Bye, _)) | None => return Ok(()),
+                    Some((request, wire_bytes)) => {
+                        // Its extents may lie in buffers for a while, and so say nothing of the present.
+                        if matches!(request, DataRequest::Begin(_)) {
+                            crate::node::heard::record(&self.node, &primary);
+                        }
+                        self.replicas.received(vm, Traffic { sent_bytes: 0, wire_bytes });
+                        if requests.send(request).await.is_err() {
+                            return Ok(());
+                        }
+                    }
+                }
+            }
+        };
+        let writing = async {
+            while let Some(answer) = tokio::select! {
+                answer = answers.recv() => answer,
+                () = working.due() => Some(DataAnswer::Working(Form)),
+            } {
+                let last = matches!(answer, DataAnswer::Refused(_) | DataAnswer::Moved(_));
+                let frame = frame::encode(&answer, most)?;
+                self.replicas.received(vm, Traffic { sent_bytes: 0, wire_bytes: frame.len() as u64 });
+                send.write_all(&frame).await.map_err(std::io::Error::from)?;
+                if last {
+                    break;
+                }
+            }
+            drop(send.finish());
+            Ok::<(), frame::FrameError>(())
+        };
+        let ended = tokio::select! {
+            ended = reading => ended,
+            ended = writing => ended,
+            _ = replaced.wait_for(|replaced| *replaced) => Ok(()),
+        };
+        drop(requests);
+        _ = landing.await;
+        ended
+    }
+
+    /// Ends an earlier session over the same VM. The returned receiver signals when this one is replaced in turn.
+    fn begin_session(&self, vm: VmId) -> watch::Receiver<bool> {
+        let (begun, replaced) = watch::channel(false);
+        let mut sessions = self.sessions.lock();
+        if let Some(earlier) = sessions.insert(vm, begun) {
+            earlier.send_replace(true);
+        }
+        replaced
+    }
+
+    /// What is committed of the replica of a session.
+    fn replica(&self, admitted: &Admitted) -> Result<Replica, Refusal> {
+        if admitted.own_since.is_some() {
+            return self.check_own(admitted);
+        }
+        let state = self.node.state();
+        assignment::replica_sent_by(&state, &admitted.primary, admitted.vm).cloned()
+    }
+
+    /// Whether this node still receives the replica at the session's assignment, and the sender is still allowed.
+    /// Only if `heeds_pause` does a pause count.
+    fn check(&self, admitted: &Admitted, heeds_pause: bool) -> Result<(), Refusal> {
+        if admitted.own_since.is_some() {
+            return self.check_own(admitted).map(drop);
+        }
+        if let Some(refusal) = peers::outdated(&self.node, &admitted.primary) {
+            return Err(refusal);
+        }
+        let state = self.node.state();
+        let replica = assignment::replica_sent_by(&state, &admitted.primary, admitted.vm)?;
+        let stop = stopped(replica).filter(|_| heeds_pause || replica.stopped.is_some());
+        if let Some(refusal) = stop.or_else(|| failed_over(&state, replica, &self.node)) {
+            return Err(refusal);
+        }
+        if assignment::cluster_of(&state, &admitted.primary, &admitted.key) != Some(admitted.epochs.cluster) {
+            let message = format!("the source host does not belong to the paired site {}", admitted.primary);
+            return Err(Refusal::new(Class::Refused, codes::OTHER_CLUSTER, message).field("primary"));
+        }
+        if replica.receiver() != self.node.me || replica.epoch != admitted.epochs.assignment {
+            return Err(Refusal::new(
+                Class::Refused,
+                Code::StaleEpoch.word(),
+                format!(
+                    "the replica's host assignment changed during the transfer (now epoch {}, was {})",
+                    replica.epoch, admitted.epochs.assignment
+                ),
+            )
+            .field("epoch"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,278 @@
+//! Receives the old copy of a VM as a branch before a failback overwrites it, and passes it on to the second copy.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::frame::{self, FrameError};
+use landfall_proto::id::{MemberId, Root, UnixMillis, VmId};
+use landfall_proto::internal::NO_BRANCH;
+use landfall_proto::level::Form;
+use landfall_proto::message::data::{DataRequest, Hello};
+use landfall_proto::message::rounds::{RoundAnswer, RoundRequest};
+use landfall_proto::model::{DiskSpec, FailbackStep, PromotionId, Replica};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_replica::folder::branch::described_in;
+use landfall_replica::folder::{Offer, Upload};
+use landfall_replica::image::{LEAF_BYTES, extent};
+use landfall_replica::pack::Unpacker;
+use quinn::{RecvStream, SendStream};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::Receiver;
+use super::rounds::{Opened, Session, close, out_of_order};
+use crate::codes;
+use crate::decide::replica_host::copies::has_all_copies;
+use crate::decide::replica_host::holds::BRANCH_DAYS;
+use crate::decide::vms::verb::failback_command;
+use crate::node::Node;
+use crate::node::blocking::blocking;
+use crate::node::targets::data_target;
+use crate::replica_host::replicas::inventory::stored::size_of;
+
+/// How long the host of the second copy may take for one answer.
+const COPY_DEADLINE: Duration = Duration::from_secs(20);
+/// How long one request waits for the reading of a branch.
+const VERIFY_WAIT: Duration = Duration::from_secs(5);
+
+/// The room for a branch is checked in steps of this size.
+const UPLOAD_STEP: u64 = 4 << 20;
+
+#[derive(Clone)]
+pub(super) struct Reading {
+    branch: PromotionId,
+    outcome: watch::Receiver<Option<Result<(), Refusal>>>,
+}
+
+/// The session with the host of the second copy. Its failure costs only that copy of the branch.
+#[derive(Default)]
+pub(super) struct SecondCopy(Option<landfall_proto::calls::Session>);
+
+impl SecondCopy {
+    /// Repeats a `request` there, to which this host has given `answer`.
+    pub(super) async fn forward(
+        &mut self,
+        node: &Node,
+        replica: &Replica,
+        request: &RoundRequest,
+        answer: &RoundAnswer,
+    ) {
+        if let Err(why) = self.try_forward(node, replica, request, answer).await {
+            self.0 = None;
+            warn_of_single_copy(node, replica, &why);
+        }
+    }
+
+    async fn try_forward(
+        &mut self,
+        node: &Node,
+        replica: &Replica,
+        request: &RoundRequest,
+        answer: &RoundAnswer,
+    ) -> Result<(), Refusal> {
+        let most = Alpn::Data.frame_max();
+        let broken = |error: FrameError| Refusal::new(Class::Unreachable, codes::COPY_UNREACHABLE, error.to_string());
+        if let RoundAnswer::Branch(branch) = answer {
+            self.0 = None;
+            let state = node.state();
+            let other =
+                replica.in_sync.iter().find(|host| **host != node.me).and_then(|host| data_target(&state, *host));
+            match other {
+                _ if branch.is_whole || branch.was_sent || state.level < feature::RECOVERY => {}
+                Some(other) => {
+                    let session = self.0.insert(node.calls.open(&other, Alpn::Data, COPY_DEADLINE).await?);
+                    frame::send(&mut session.send, &Hello::Branch(Form, replica.vm.id), most).await.map_err(broken)?;
+                }
+                None if has_all_copies(&state, replica) => {}
+                None => {
+                    return Err(Refusal::new(
+                        Class::Failed,
+                        codes::SINGLE_COPY,
+                        "no other host has an up-to-date copy of the replica",
+                    ));
+                }
+            }
+        }
+        let Some(session) = &mut self.0 else { return Ok(()) };
+        let exchange = async {
+            frame::send(&mut session.send, request, most).await?;
+            frame::receive(&mut session.receive, most).await
+        };
+        let answer =
+            timeout(COPY_DEADLINE, exchange).await.unwrap_or(Err(FrameError::Late(COPY_DEADLINE))).map_err(broken)?;
+        // That host completes the verification by itself.
+        self.0.take_if(|_| *request == RoundRequest::Verify);
+        if let RoundAnswer::Refused(why) = answer { Err(why) } else { Ok(()) }
+    }
+}
+
+fn warn_of_single_copy(node: &Node, replica: &Replica, why: &Refusal) {
+    let message = format!(
+        "the saved disks of the old copy of {} are stored on one host only, with no second copy: {}",
+        replica.vm.name, why.message
+    );
+    node.events.record(Happening::warning("branch_single_copy", message).vm(replica.vm.id).node(&node.name));
+}
+
+impl Receiver {
+    /// Serves the `holder` of `vm`, which forwards an upload.
+    pub(super) async fn serve_branch(
+        &self,
+        holder: MemberId,
+        vm: VmId,
+        mut send: SendStream,
+        mut receive: RecvStream,
+    ) -> Result<(), FrameError> {
+        let most = Alpn::Data.frame_max();
+        let session = self.new_session();
+        let answer = async |request| {
+            let state = self.node.state();
+            let replica = state
+                .replicas
+                .get(&vm)
+                .filter(|replica| replica.holder == holder && replica.in_sync.contains(&self.node.me));
+            self.answer_upload(replica.ok_or_else(out_of_order)?, &session, request).await
+        };
+        while let Ok(request) = frame::receive(&mut receive, most).await {
+            if frame::send(&mut send, &answer(request).await.unwrap_or_else(RoundAnswer::Refused), most).await.is_err()
+            {
+                break;
+            }
+        }
+        close(session).await;
+        Ok(())
+    }
+
+    fn branch_expiry(&self) -> UnixMillis {
+        UnixMillis(self.node.outside.clock.wall().0 + BRANCH_DAYS * self.node.config.testing.day_ms())
+    }
+
+    pub(super) async fn answer_upload(
+        &self,
+        replica: &Replica,
+        session: &Session,
+        request: RoundRequest,
+    ) -> Result<RoundAnswer, Refusal> {
+        let is_discarded = self.choices(replica.vm.id).discard_old_copy;
+        match request {
+            RoundRequest::OpenBranch { .. } if is_discarded => Ok(RoundAnswer::Branch(NO_BRANCH)),
+            RoundRequest::Verify if is_discarded => Ok(RoundAnswer::Done),
+            RoundRequest::OpenBranch { disks, are_recent } => {
+                self.open_branch(replica.clone(), Arc::clone(session), disks, are_recent).await
+            }
+            RoundRequest::Verify => self.verify_branch(replica, session).await,
+            request => {
+                let (this, replica, session) = (self.clone(), replica.clone(), Arc::clone(session));
+                blocking(move || this.write_branch(&replica, &mut session.lock(), request).map(|()| RoundAnswer::Done))
+                    .await
+            }
+        }
+    }
+
+    async fn open_branch(
+        &self,
+        replica: Replica,
+        session: Session,
+        disks: Vec<(DiskSpec, Root)>,
+        are_recent: bool,
+    ) -> Result<RoundAnswer, Refusal> {
+        let state = self.node.state();
+        let vm = replica.vm.id;
+        let start = state.vm(vm).promotion.ok_or_else(out_of_order)?.point;
+        let near = if are_recent { state.outbound(vm).ok_or_else(out_of_order)?.point } else { Some(start) };
+        let mut store = self.replicas.store(&replica).await?.lock_owned().await;
+        let this = self.clone();
+        blocking(move || {
+            let upload = store.begin_upload(disks, start, near.map(|point| point.sequence), this.branch_expiry())?;
+            this.replicas.record(vm, replica.epoch, &store);
+            let mut session = session.lock();
+            (session.offer, session.live) = (Some(Offer::new(store.pin(Some(upload.base()))?)), None);
+            Ok(RoundAnswer::Branch(session.upload.insert(upload).branch))
+        })
+        .await
+    }
+
+    /// Blocks.
+    fn write_branch(&self, replica: &Replica, session: &mut Opened, request: RoundRequest) -> Result<(), Refusal> {
+        let upload = session.upload.as_mut().ok_or_else(out_of_order)?;
+        match request {
+            RoundRequest::Reserve(_, bytes) => {
+                let branches = described_in(&self.replicas.folder(&replica.storage, replica.vm.id)?);
+                let begun = branches.iter().find(|branch| branch.id == upload.branch.id);
+                self.replicas
+                    .check_upload(replica, bytes.saturating_sub(begun.map_or(0, |branch| size_of(&branch.folder))))
+            }
+            RoundRequest::Upload(carried) => {
+                let DataRequest::Extent(extent) = Unpacker::default().whole(carried)? else {
+                    return Err(out_of_order());
+                };
+                if !extent.offset.is_multiple_of(LEAF_BYTES) || extent::length(&extent) > LEAF_BYTES {
+                    return Err(out_of_order());
+                }
+                if session.credit == 0 {
+                    let check = |bytes| self.replicas.check_upload(replica, bytes).map(|()| bytes);
+                    session.credit = check(UPLOAD_STEP).or_else(|_| check(LEAF_BYTES))?;
+                }
+                session.credit -= LEAF_BYTES;
+                self.rounds.readings.lock().remove(&replica.vm.id);
+                upload.write(&extent)
+            }
+            _ => Err(out_of_order()),
+        }
+    }
+
+    /// Commits that home overwrites its old copy. A discard counts only in the run for which it was confirmed.
+    pub(super) async fn allow_overwrite(&self, replica: &Replica, branch: PromotionId) -> Result<RoundAnswer, Refusal> {
+        let vm = replica.vm.id;
+        if branch != NO_BRANCH.id || !self.choices(vm).discard_old_copy {
+            let store = self.replicas.store(replica).await?.lock_owned().await;
+            let until = self.branch_expiry();
+            blocking(move || store.require_uploaded(branch, until)).await?;
+        }
+        self.node
+            .proposer
+            .commit(failback_command(vm, FailbackStep::Overwrite(branch)))
+            .await
+            .map(|_| RoundAnswer::Done)
+    }
+
+    async fn verify_branch(&self, replica: &Replica, session: &Session) -> Result<RoundAnswer, Refusal> {
+        let vm = replica.vm.id;
+        let upload = session.lock().upload.take();
+        let under_way = self.rounds.readings.lock().get(&vm).cloned();
+        let mut reading =
+            match upload.filter(|upload| under_way.as_ref().is_none_or(|reading| reading.branch != upload.branch.id)) {
+                Some(upload) => self.begin_reading(replica, upload),
+                None => under_way.ok_or_else(out_of_order)?,
+            };
+        _ = timeout(VERIFY_WAIT, reading.outcome.wait_for(Option::is_some)).await;
+        let Some(outcome) = reading.outcome.borrow().clone() else { return Ok(RoundAnswer::Working) };
+        self.rounds.readings.lock().remove(&vm);
+        outcome.map(|()| RoundAnswer::Done)
+    }
+
+    fn begin_reading(&self, replica: &Replica, upload: Upload) -> Reading {
+        let vm = replica.vm.id;
+        let branch = upload.branch;
+        let (done, outcome) = watch::channel(None);
+        let reading = Reading { branch: branch.id, outcome };
+        self.rounds.readings.lock().insert(vm, reading.clone());
+        let message = format!(
+            "the data that the old copy of {} wrote at {} is kept at this site as branch {}",
+            replica.vm.name, replica.primary, branch.id
+        );
+        let (node, replica) = (self.node.clone(), replica.clone());
+        self.node.tasks.spawn(async move {
+            let outcome = blocking(move || upload.verify()).await;
+            if replica.holder != node.me {
+                outcome.as_ref().err().into_iter().for_each(|why| warn_of_single_copy(&node, &replica, why));
+            } else if outcome.is_ok() && !branch.was_sent {
+                node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&node.name));
+            }
+            done.send_replace(Some(outcome));
+        });
+        reading
+    }
+}

@@ -1,0 +1,64 @@
+//! What a refused sender gets as an answer: if it came to the wrong node, the address of the right one.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::message::broker::Location;
+use landfall_proto::message::data::DataAnswer;
+use landfall_proto::model::{DiskSpec, Replica};
+use landfall_replica::folder::ReplicaStore;
+use landfall_store::state::State;
+
+use super::{Admitted, Receiver};
+use crate::codes;
+use crate::decide::send::disk_size::check_limits;
+use crate::node::{assignment, zeroes};
+
+impl Receiver {
+    /// Refuses `disks` that are larger than any in `store`, unless this site and the hosts of its copies are ready for them.
+    pub(super) fn check_new_disks(&self, store: &ReplicaStore, disks: &[DiskSpec]) -> Result<(), Refusal> {
+        let present = store.last_part().or(store.manifest().newest()).into_iter().flat_map(|top| &top.disks);
+        let largest = present.map(|disk| disk.bytes).max().unwrap_or(0);
+        let larger: Vec<DiskSpec> = disks.iter().filter(|disk| disk.bytes > largest).cloned().collect();
+        let state = self.node.state();
+        state.cap().map_or(Ok(()), |site| check_limits(&larger, site, state.level))?;
+        larger.iter().try_for_each(|disk| zeroes::check(&self.node, disk))?;
+        // The other hosts hash only for the disks that are committed.
+        let Some(replica) = state.replicas.get(&store.manifest().vm) else { return Ok(()) };
+        for disk in larger.iter().filter(|disk| replica.vm.disks.contains(disk)) {
+            replica.in_sync.iter().try_for_each(|member| zeroes::check_member(&self.node, *member, disk))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn tell_refused(&self, primary: &Fqdn, vm: VmId, refusal: &Refusal) {
+        if refusal.code == codes::ZEROES_PENDING {
+            return;
+        }
+        let logged = Refusal { message: format!("replication data for {vm}: {}", refusal.message), ..refusal.clone() };
+        self.node.events.turn_away("session_refused", primary.as_str(), &logged);
+    }
+
+    /// The answer for a refusal. If the sender came to the wrong node, the answer names the right one.
+    pub(super) fn refusal_of(&self, admitted: &Admitted, refusal: Refusal) -> DataAnswer {
+        let state = self.node.state();
+        let moved = state
+            .replicas
+            .get(&admitted.vm)
+            .filter(|replica| replica.receiver() != self.node.me || replica.epoch != admitted.epochs.assignment)
+            .and_then(|replica| self.elsewhere(&state, replica));
+        match moved {
+            Some(to) => DataAnswer::Moved(to),
+            None => {
+                self.tell_refused(&admitted.primary, admitted.vm, &refusal);
+                DataAnswer::Refused(refusal)
+            }
+        }
+    }
+
+    /// The replica's location, for a sender. If the node's file drops notices, there is none, so that the sender must
+    /// ask the CAP.
+    pub(super) fn elsewhere(&self, state: &State, replica: &Replica) -> Option<Location> {
+        let silent = self.node.config.testing.drop_moved_notices && replica.receiver() != self.node.me;
+        if silent { None } else { assignment::location(state, replica).ok() }
+    }
+}

@@ -1,0 +1,313 @@
+//! Serves a VM's data to its home. That needs a failback which this site has committed (R17), or the pin of a restore.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::alpn::Alpn;
+use landfall_proto::frame::{self, FrameError};
+use landfall_proto::id::{Fingerprint, Fqdn, Root, VmId};
+use landfall_proto::internal::RunChoices;
+use landfall_proto::level::Form;
+use landfall_proto::message::control::Consistency;
+use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
+use landfall_proto::model::{FailbackStep, PointName, Replica, Round};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::{Offer, Upload};
+use landfall_replica::image::change_set::logged_bytes;
+use landfall_replica::internal::{RoundSource, offer_renamed};
+use landfall_replica::pack::{Packer, carried_bytes};
+use landfall_store::internal::{choices_of, pinned_points, serves_disks};
+use landfall_store::state::Outbound;
+use parking_lot::Mutex;
+use quinn::{RecvStream, SendStream};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::Receiver;
+use super::old_copy::{Reading, SecondCopy};
+use crate::codes;
+use crate::decide::replica_host::copies::has_all_copies;
+use crate::decide::send::pacing::{self, Bucket};
+use crate::decide::vms::verb::failback_command;
+use crate::node::blocking::blocking;
+use crate::node::{assignment, peers};
+
+/// How long home may take no answer.
+const STALL: Duration = Duration::from_secs(60);
+
+/// What the sessions of this node share.
+#[derive(Default)]
+pub(super) struct Shared {
+    /// The site's bandwidth limit.
+    bucket: Mutex<Bucket>,
+    /// Dropping a VM's sender ends its session.
+    sessions: Mutex<BTreeMap<VmId, oneshot::Sender<()>>>,
+    /// The branch of each VM that is read back. That may take hours, so it outlasts a broken line.
+    pub(super) readings: Mutex<BTreeMap<VmId, Reading>>,
+}
+
+impl Shared {
+    /// One session at a time reads the points of `vm` for its home. The answer closes when the next one begins.
+    pub(super) fn begin_session(&self, vm: VmId) -> oneshot::Receiver<()> {
+        let (newest, replaced) = oneshot::channel();
+        let mut sessions = self.sessions.lock();
+        sessions.retain(|_, session| !session.is_closed());
+        sessions.insert(vm, newest);
+        replaced
+    }
+}
+
+/// Who asks, as its certificate proved it, and about which VM.
+pub(super) struct Home<'a> {
+    pub(super) site: &'a Fqdn,
+    pub(super) key: Fingerprint,
+    pub(super) vm: VmId,
+}
+
+/// What one session has open.
+pub(super) struct Opened {
+    pub(super) offer: Option<Offer>,
+    /// Instead of `offer`: the state of the VM's own disks that is being served.
+    pub(super) live: Option<Root>,
+    pub(super) upload: Option<Upload>,
+    packer: Packer,
+    /// What may still be uploaded before the room is checked again.
+    pub(super) credit: u64,
+}
+
+pub(super) type Session = Arc<Mutex<Opened>>;
+
+/// Closing an image waits for its server.
+pub(super) async fn close(session: Session) {
+    _ = blocking(move || {
+        drop(session);
+        Ok(())
+    })
+    .await;
+}
+
+pub(super) fn out_of_order() -> Refusal {
+    Refusal::new(Class::Refused, codes::PROTOCOL, "protocol error: a request arrived out of order")
+}
+
+impl Receiver {
+    pub(super) fn new_session(&self) -> Session {
+        let packer = Packer::new(self.node.state().resolved_settings().compression);
+        Arc::new(Mutex::new(Opened { offer: None, live: None, upload: None, packer, credit: 0 }))
+    }
+
+    pub(super) async fn serve_rounds(
+        &self,
+        home: Home<'_>,
+        mut send: SendStream,
+        mut receive: RecvStream,
+    ) -> Result<(), FrameError> {
+        let most = Alpn::Data.frame_max();
+        let is_restore = self.restore_for(&home).is_ok();
+        if !is_restore && let Err(why) = self.failback_for(&home) {
+            return frame::send(&mut send, &RoundAnswer::Refused(why), most).await;
+        }
+        let replaced = self.rounds.begin_session(home.vm);
+        let session = self.new_session();
+        let serving = async {
+            let _reading = self.replicas.read(home.vm);
+            let mut own_bucket = Bucket::default();
+            let mut second_copy = SecondCopy::default();
+            loop {
+                let request = frame::receive(&mut receive, most).await?;
+                let answer = match is_restore {
+                    true => self.answer_restore(&home, &session, request).await,
+                    false => self.answer_home(&home, &session, &mut second_copy, request).await,
+                };
+                let answer = answer.unwrap_or_else(RoundAnswer::Refused);
+                // A restore is urgent, so no bandwidth limit applies.
+                if !is_restore && let RoundAnswer::Extents(extents) = &answer {
+                    sleep(self.delay(
+                        home.vm,
+                        &mut own_bucket,
+                        extents.iter().map(carried_bytes).sum::<usize>() as u64,
+                    ))
+                    .await;
+                }
+                timeout(STALL, frame::send(&mut send, &answer, most)).await.unwrap_or(Err(FrameError::Late(STALL)))?;
+                if matches!(answer, RoundAnswer::Refused(_)) {
+                    return Ok(());
+                }
+            }
+        };
+        let mut states = self.node.consensus.watch_state();
+        let ended = async { _ = states.wait_for(|state| state.outbound(home.vm).is_none()).await };
+        let served = tokio::select! {
+            served = serving => served,
+            _ = replaced => Ok(()),
+            () = ended, if !is_restore => Ok(()),
+        };
+        close(session).await;
+        self.senders.release_live(home.vm).await;
+        served
+    }
+
+    /// How long `bytes` of `vm` wait for the limit of the site, and for the VM's own.
+    fn delay(&self, vm: VmId, own_bucket: &mut Bucket, bytes: u64) -> Duration {
+        let state = self.node.state();
+        let clock = &self.node.outside.clock;
+        let settings = state.resolved_settings();
+        let limit = &settings.bandwidth_limit;
+        let of_site = pacing::share(limit.at(clock.wall()).bytes(), pacing::sending_nodes(&state));
+        let of_vm = state.sending(vm).and_then(|sending| sending.limit?.at(limit.zone.local(clock.wall())).bytes());
+        let for_site = of_site.map(|rate| self.rounds.bucket.lock().take(clock.now(), bytes, rate));
+        for_site.max(of_vm.map(|rate| own_bucket.take(clock.now(), bytes, rate))).unwrap_or_default()
+    }
+
+    fn failback_for(&self, home: &Home<'_>) -> Result<(Replica, Outbound), Refusal> {
+        peers::outdated(&self.node, home.site).map_or(Ok(()), Err)?;
+        let state = self.node.state();
+        let replica = assignment::replica_sent_by(&state, home.site, home.vm)?;
+        let is_here = replica.holder == self.node.me && assignment::cluster_of(&state, home.site, &home.key).is_some();
+        let outbound = state.outbound(home.vm).filter(|_| is_here).ok_or_else(|| {
+            Refusal::new(
+                Class::Refused,
+                codes::NO_RUN,
+                format!("no failback of {} is in progress on this host", replica.vm.name),
+            )
+            .remedy("to start one, run `landfall site failback` at the site where the VM runs")
+        })?;
+        Ok((replica.clone(), outbound))
+    }
+
+    /// The replica whose pinned points `home` may read.
+    fn restore_for(&self, home: &Home<'_>) -> Result<Replica, Refusal> {
+        peers::outdated(&self.node, home.site).map_or(Ok(()), Err)?;
+        let state = self.node.state();
+        let replica = assignment::replica_to_read(&state, home.site, home.vm)?;
+        let may_read = replica.in_sync.contains(&self.node.me)
+            && assignment::cluster_of(&state, home.site, &home.key).is_some()
+            && pinned_points(&state, home.vm).next().is_some();
+        may_read.then(|| replica.clone()).ok_or_else(|| Refusal::not_found("replica", &home.vm.to_string()))
+    }
+
+    async fn answer_restore(
+        &self,
+        home: &Home<'_>,
+        session: &Session,
+        request: RoundRequest,
+    ) -> Result<RoundAnswer, Refusal> {
+        let replica = self.restore_for(home)?;
+        let RoundRequest::OpenTarget(_, point, names) = request else {
+            return self.read_open_point(home.vm, session, request).await;
+        };
+        let state = self.node.state();
+        pinned_points(&state, home.vm).find(|pinned| *pinned == point).ok_or_else(out_of_order)?;
+        let pinned = self.replicas.store(&replica).await?.lock().await.pin(Some(point.sequence))?;
+        session.lock().offer = Some(offer_renamed(pinned, &names)?);
+        Ok(RoundAnswer::Target(Form, has_all_copies(&state, &replica)))
+    }
+
+    async fn answer_home(
+        &self,
+        home: &Home<'_>,
+        session: &Session,
+        second_copy: &mut SecondCopy,
+        request: RoundRequest,
+    ) -> Result<RoundAnswer, Refusal> {
+        let (replica, outbound) = self.failback_for(home)?;
+        match request {
+            RoundRequest::Open(wanted) => self.open_point(&replica, outbound, session, wanted).await,
+            RoundRequest::Hashes { .. } | RoundRequest::Measure(..) | RoundRequest::Blocks(..) => {
+                self.read_open_point(home.vm, session, request).await
+            }
+            RoundRequest::Overwrite(branch) => self.allow_overwrite(&replica, branch).await,
+            request => {
+                let answer = self.answer_upload(&replica, session, request.clone()).await?;
+                second_copy.forward(&self.node, &replica, &request, &answer).await;
+                Ok(answer)
+            }
+        }
+    }
+
+    async fn read_open_point(
+        &self,
+        vm: VmId,
+        session: &Session,
+        request: RoundRequest,
+    ) -> Result<RoundAnswer, Refusal> {
+        let live = session.lock().live;
+        let mut live = match live {
+            Some(root) => Some(self.senders.live_disks_at(vm, root).await?),
+            None => None,
+        };
+        let session = Arc::clone(session);
+        blocking(move || {
+            let Opened { offer, packer, .. } = &mut *session.lock();
+            let source: &mut dyn RoundSource = match &mut live {
+                Some(live) => &mut ***live,
+                None => offer.as_mut().ok_or_else(out_of_order)?,
+            };
+            Ok(match request {
+                RoundRequest::Hashes { disk, node_bytes, first } => {
+                    RoundAnswer::Hashes(source.hashes(&disk, node_bytes, first)?)
+                }
+                RoundRequest::Measure(disk, known) => {
+                    RoundAnswer::Bytes(source.blocks(disk, &known)?.iter().map(logged_bytes).sum())
+                }
+                RoundRequest::Blocks(disk, known) => RoundAnswer::Extents(
+                    source.blocks(disk, &known)?.into_iter().map(|extent| packer.pack(extent).into()).collect(),
+                ),
+                _ => return Err(out_of_order()),
+            })
+        })
+        .await
+    }
+
+    /// What the failback of `vm` may do.
+    pub(super) fn choices(&self, vm: VmId) -> RunChoices {
+        let state = self.node.state();
+        state.site.run_of(vm).map(|(run, _)| choices_of(&state, run)).unwrap_or_default()
+    }
+
+    async fn open_point(
+        &self,
+        replica: &Replica,
+        outbound: Outbound,
+        session: &Session,
+        wanted: Option<PointName>,
+    ) -> Result<RoundAnswer, Refusal> {
+        let vm = replica.vm.id;
+        let choices = self.choices(vm);
+        if !outbound.is_last {
+            self.senders.serve_disks_if_full(vm).await?;
+        }
+        if serves_disks(&self.node.state(), vm) {
+            let offered = self.senders.open_live(vm, outbound, wanted).await?;
+            let mut session = session.lock();
+            (session.offer, session.live) = (None, Some(offered.round.point.root));
+            return Ok(RoundAnswer::Point(Box::new(OfferedPoint {
+                may_tear: choices.in_place || choices.reads_live_disks,
+                ..offered
+            })));
+        }
+        let pinned = {
+            let store = self.replicas.store(replica).await?.lock_owned().await;
+            let held = outbound.point.filter(|held| outbound.is_last || wanted == Some(*held));
+            held.and_then(|held| store.pin(Some(held.sequence)).ok()).map_or_else(|| store.pin(None), Ok)?
+        };
+        let entry = pinned.entry();
+        let point = PointName { sequence: entry.sequence, root: entry.root };
+        if outbound.point != Some(point) {
+            let offer = FailbackStep::Offer { token: outbound.token, point, is_last: false };
+            self.node.proposer.commit(failback_command(vm, offer)).await?;
+        }
+        let state = self.node.state();
+        let offered = OfferedPoint {
+            round: Round { point, taken_at: entry.taken_at },
+            disks: entry.specs(),
+            vm: state.sending(vm).ok_or_else(out_of_order)?.vm,
+            was_off: entry.consistency == Consistency::Off,
+            has_all_copies: has_all_copies(&state, replica),
+            may_tear: choices.in_place,
+        };
+        session.lock().offer = Some(Offer::new(pinned));
+        Ok(RoundAnswer::Point(Box::new(offered)))
+    }
+}

@@ -1,0 +1,6 @@
+//! DESCRIBE
+
+pub mod repair;
+pub(super) mod scrub;
+pub mod verifications;
+pub mod verify;

@@ -1,0 +1,298 @@
+//! Which files this node has of VMs: replicas at its storage locations, images that VMs use, and images that none uses.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
+use landfall_proto::message::control::{FilesUse, LocalImage, StoredFiles, VmFiles};
+use landfall_proto::model::{Command, DiskSpec};
+use landfall_proto::{Refusal, feature};
+use landfall_replica::image::qcow2;
+use landfall_replica::internal::{uncompressed_file_bytes, uncompressed_layer_bytes};
+use landfall_store::State;
+use landfall_vm::retired::retired_images;
+use landfall_vm::service::{Image, ImageFormat, VmReport};
+use serde::Serialize;
+
+use super::stored::{STAT_BLOCK, Stored, all_at, size_of};
+use crate::decide::replica_host::leftover;
+use crate::decide::replica_host::leftover::{FileStatus, Files, Uses};
+use crate::decide::replica_host::placement::is_outdated;
+use crate::node::answers::fits;
+use crate::node::blocking::blocking;
+use crate::node::workers::Wake;
+use crate::replica_host::replicas::Replicas;
+
+/// The prefix of a VM's file after the VM has left the folder; the failover's id follows.
+const SET_ASIDE: &str = "vm.toml.";
+
+/// The longest file that is read: the bound of `vm.toml` itself.
+const FILE_MAX: u64 = 256 << 10;
+
+impl Replicas {
+    /// The files stored on this node, with their status.
+    pub async fn stored(&self) -> Result<Vec<(Stored, FileStatus)>, Refusal> {
+        let locations = self.node.config.storage.clone();
+        let vms = self.node.vms.vms();
+        let reported = vms.clone();
+        let stored = blocking(move || {
+            let found = all_at(&locations);
+            Ok(found.into_iter().map(|stored| (has_images(&stored, reported.as_deref()), stored)).collect::<Vec<_>>())
+        });
+        let stored = stored.await?;
+        let state = self.node.state();
+        let judged = stored.into_iter().map(|(by_vm, stored)| {
+            let standing = self.standing(&state, &stored, vms.is_some(), by_vm);
+            (stored, standing)
+        });
+        Ok(judged.collect())
+    }
+
+    fn standing(&self, state: &State, stored: &Stored, told: bool, by_vm: bool) -> FileStatus {
+        let (node, vm) = (&self.node, stored.vm);
+        let files = stored.manifest.as_ref().map(|manifest| Files {
+            epoch: manifest.epoch,
+            registered: !told || by_vm || node.registered.borrow().contains_key(&vm),
+            in_use: self.is_read(vm),
+            branches: stored.branches,
+        });
+        leftover::standing(state.replicas.get(&vm), node.me, files, Uses { told, by_vm, written: stored.written })
+    }
+
+    /// What is stored on this node of VMs after `after`, as much as fits into an answer, and whether there is more.
+    pub async fn stored_after(&self, after: Option<VmId>) -> Result<(Vec<StoredFiles>, bool), Refusal> {
+        let files = |(stored, standing): (Stored, FileStatus)| StoredFiles {
+            vm: stored.vm,
+            name: stored.name,
+            storage: stored.storage,
+            path: stored.folder.to_string_lossy().into_owned(),
+            bytes: stored.bytes,
+            changed: stored.changed,
+            usage: match standing {
+                FileStatus::Used(why) => FilesUse::Needed(why.to_owned()),
+                FileStatus::Superseded => FilesUse::Superseded,
+                FileStatus::Ended => FilesUse::Ended,
+            },
+        };
+        Ok(page(self.stored().await?.into_iter().map(files).collect(), after))
+    }
+
+    /// The files of `vm` on this node.
+    pub async fn files_of(&self, vm: VmId) -> VmFiles {
+        let node = &self.node;
+        let vms = node.vms.vms();
+        let state = node.state();
+        let replica = state.replicas.get(&vm);
+        let spec = replica.map(|replica| &replica.vm).or(state.primaries.get(&vm).map(|primary| &primary.vm));
+        let disks = spec.map(|spec| spec.disks.clone());
+        let replica = replica.filter(|replica| replica.is_kept_at(node.me));
+        let replica = replica.and_then(|replica| self.folder(&replica.storage, vm).ok());
+        let path = node.config.vm_service.as_ref().map(|service| service.path.clone());
+        let data_dir = node.config.data_dir.clone();
+        let found = blocking(move || {
+            let Some(vms) = vms else { return Ok((Vec::new(), Vec::new())) };
+            let used: BTreeSet<&Path> =
+                vms.iter().flat_map(|seen| &seen.images).map(|one| one.path.as_path()).collect();
+            let images = vms.iter().filter(|seen| seen.vm.id == vm).flat_map(|seen| &seen.images);
+            let left = path.map(|path| left_in(&path, vm, disks.as_deref())).unwrap_or_default();
+            let unsent = super::unreplicated_images::read(&data_dir, vm);
+            let stale = left.into_iter().filter(|image| !used.contains(image.as_path()) && !unsent.contains(image));
+            let stale = stale.map(|image| image.to_string_lossy().into_owned());
+            Ok((images.filter_map(local_image).collect(), stale.collect()))
+        });
+        let (images, stale) = found.await.unwrap_or_default();
+        VmFiles {
+            images: fitting(images),
+            replica: replica.map(|folder| folder.to_string_lossy().into_owned()),
+            stale: fitting(stale),
+        }
+    }
+}
+
+/// How often the replicas are measured: a line of a gigabit fills some tens of GiB meanwhile.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Reports to the cluster how much room each replica held here takes.
+pub fn start(replicas: &Replicas) {
+    replicas.node().start_worker("replica-sizes", Wake::every(MEASURE_INTERVAL), replicas, |replicas, ()| {
+        Box::pin(measure(replicas))
+    });
+}
+
+async fn measure(replicas: &Replicas) {
+    let node = replicas.node();
+    let state = node.state();
+    let held = state.replicas.values().filter(|replica| replica.receiver() == node.me && replica.acknowledged);
+    for replica in held.filter(|_| state.level >= feature::REPLICA_SIZES) {
+        let (vm, epoch) = (replica.vm.id, replica.epoch);
+        let Ok(folder) = replicas.folder(&replica.storage, vm) else { continue };
+        let Ok(bytes) = blocking(move || Ok(size_of(&folder))).await else { continue };
+        if !is_outdated(replica.allocated.0, bytes) {
+            continue;
+        }
+        if let Err(refusal) = node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await {
+            tracing::debug!(%vm, %refusal, "the size of a replica is not committed yet");
+        }
+    }
+}
+
+/// Whether a VM of this node is that VM, or has an image in the replica's folder. Blocks.
+fn has_images(stored: &Stored, vms: Option<&[VmReport]>) -> bool {
+    let real = |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| path.clone());
+    let folder = real(&stored.folder);
+    let within = |vm: &VmReport| vm.images.iter().any(|image| real(&image.path).starts_with(&folder));
+    vms.unwrap_or_default().iter().any(|vm| vm.vm.id == stored.vm || within(vm))
+}
+
+fn fitting<T: Serialize>(mut all: Vec<T>) -> Vec<T> {
+    all.truncate(fits(&all));
+    all
+}
+
+/// The part of `all` that follows `after` and fits into an answer, in the order of the VMs, and whether more follows. What
+/// one VM has at several locations stays together.
+fn page(mut all: Vec<StoredFiles>, after: Option<VmId>) -> (Vec<StoredFiles>, bool) {
+    all.retain(|files| after.is_none_or(|after| files.vm > after));
+    all.sort_by(|one, other| (one.vm, &one.storage).cmp(&(other.vm, &other.storage)));
+    let fits = fits(&all);
+    let Some(next) = all.get(fits).map(|files| files.vm) else { return (all, false) };
+    let whole = all.iter().position(|files| files.vm == next).filter(|whole| *whole > 0).unwrap_or(fits.max(1));
+    all.truncate(whole);
+    (all, true)
+}
+
+/// Blocks.
+fn local_image(image: &Image) -> Option<LocalImage> {
+    let format = image.format.word().parse().ok()?;
+    let path = image.path.to_string_lossy().into_owned();
+    Some(LocalImage { target: image.target.clone(), path, format, allocated: allocated(image) })
+}
+
+/// Estimates the uncompressed data in an image and its backing files; `None` if that is unknown. Blocks.
+pub(crate) fn allocated(image: &Image) -> Option<u64> {
+    let (layers, base) = match image.format {
+        ImageFormat::Qcow2 => qcow2::chain(&image.path).ok()?,
+        _ => (Vec::new(), Some(image.path.clone())),
+    };
+    let file_bytes = |file: &Path| {
+        let found = fs::metadata(file).ok().filter(fs::Metadata::is_file)?;
+        Some(uncompressed_file_bytes(file).unwrap_or(found.blocks().saturating_mul(STAT_BLOCK)))
+    };
+    // Guests do not write compressed clusters, so only the bottom layer is worth the reads.
+    let bottom = layers.last().map(|layer| file_bytes(&layer.path).max(uncompressed_layer_bytes(layer)));
+    let others = layers.iter().rev().skip(1).map(|layer| &layer.path).chain(&base);
+    others.map(|file| file_bytes(file)).chain(bottom).try_fold(0_u64, |sum, bytes| Some(sum.saturating_add(bytes?)))
+}
+
+/// The images that the descriptions set aside below `path` name for `vm`, as far as they are there. If the VM's `disks`
+/// are known, only those: the image of a disk that was not replicated is its only copy. Blocks.
+fn left_in(path: &Path, vm: VmId, disks: Option<&[DiskSpec]>) -> Vec<PathBuf> {
+    let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
+    let aside = |name: &str| name.strip_prefix(SET_ASIDE).is_some_and(|id| u128::from_str_radix(id, 16).is_ok());
+    let mut images = retired_images(path, vm);
+    for folder in entries(path).map(|entry| entry.path()).filter(|folder| folder.is_dir()) {
+        let files = entries(&folder).filter(|entry| entry.file_name().to_str().is_some_and(aside));
+        images.extend(files.flat_map(|file| images_of(&folder, &file.path(), vm)));
+    }
+    let came_along = |target: &str| disks.is_none_or(|disks| disks.iter().any(|disk| disk.target.as_str() == target));
+    let left = images.into_iter().filter(|(target, image)| came_along(target) && image.is_file());
+    left.map(|(_, image)| image).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// The images that `file`, the description of a VM in `folder`, names by their targets, if it is of `vm`.
+fn images_of(folder: &Path, file: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
+    let small = fs::metadata(file).is_ok_and(|found| found.len() <= FILE_MAX);
+    let text = small.then(|| fs::read_to_string(file).ok()).flatten().unwrap_or_default();
+    let Ok(table) = text.parse::<toml::Table>() else { return Vec::new() };
+    let id = table.get("uuid").and_then(toml::Value::as_str).and_then(|id| id.parse::<VmId>().ok());
+    if id != Some(vm) {
+        return Vec::new();
+    }
+    let disks = table.get("disk").and_then(toml::Value::as_array).into_iter().flatten();
+    let text = |disk: &toml::Value, key: &str| disk.get(key)?.as_str().map(str::to_owned);
+    disks.filter_map(|disk| Some((text(disk, "target")?, folder.join(text(disk, "path")?)))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::codec;
+
+    use super::*;
+    use crate::node::answers::LIST_BYTES;
+
+    fn id(number: u128) -> VmId {
+        VmId(uuid::Uuid::from_u128(number))
+    }
+
+    #[test]
+    fn disks_that_a_vm_left_are_found_by_the_file_that_was_set_aside() {
+        let root = tempfile::tempdir().unwrap();
+        let (vm, other) = (id(7), id(8));
+        let describe = |folder: &str, name: &str, vm: VmId| {
+            let folder = root.path().join(folder);
+            fs::create_dir_all(&folder).unwrap();
+            let disks =
+                "[[disk]]\ntarget = \"vda\"\npath = \"disk.raw\"\n[[disk]]\ntarget = \"vdb\"\npath = \"gone.raw\"\n";
+            fs::write(folder.join(name), format!("uuid = \"{vm}\"\nname = \"web\"\n{disks}")).unwrap();
+            fs::write(folder.join("disk.raw"), b"x").unwrap();
+            folder.join("disk.raw")
+        };
+        let left = describe("web", &format!("vm.toml.{}", "0f".repeat(16)), vm);
+        describe("elsewhere", &format!("vm.toml.{}", "0f".repeat(16)), other);
+        describe("runs", "vm.toml", vm);
+        describe("own", "vm.toml.backup", vm);
+        assert_eq!(
+            left_in(root.path(), vm, None),
+            std::slice::from_ref(&left),
+            "only what is there, and what a failover set aside"
+        );
+        let with =
+            |target: &str| left_in(root.path(), vm, Some(&[DiskSpec { target: target.parse().unwrap(), bytes: 1 }]));
+        assert_eq!([with("vda"), with("vdb")], [vec![left], vec![]], "a disk that did not come along is still needed");
+    }
+
+    #[test]
+    fn a_list_that_is_too_long_for_one_answer_comes_in_parts_without_a_gap() {
+        let files = |vm: u128, storage: &str| StoredFiles {
+            vm: id(vm),
+            name: Some("n".repeat(100)),
+            storage: storage.parse().unwrap(),
+            path: format!("/{}", "p".repeat(100)),
+            bytes: 1 << 40,
+            changed: None,
+            usage: FilesUse::Ended,
+        };
+        let all: Vec<StoredFiles> = (0..500).flat_map(|vm| [files(vm, "fast"), files(vm, "slow")]).rev().collect();
+        let (mut seen, mut after, mut parts) = (Vec::new(), None, 0);
+        loop {
+            let (part, more) = page(all.clone(), after);
+            assert!(codec::encode(&part).unwrap().len() <= LIST_BYTES);
+            after = part.last().map(|files| files.vm);
+            seen.extend(part);
+            parts += 1;
+            if !more {
+                break;
+            }
+        }
+        let mut expected = all;
+        expected.reverse();
+        assert!(parts > 1 && seen == expected, "{parts} parts with {} of {}", seen.len(), expected.len());
+        assert_eq!(page(Vec::new(), None), (Vec::new(), false));
+    }
+
+    #[test]
+    fn an_image_takes_what_its_file_system_keeps_for_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("thin.raw");
+        fs::write(&path, vec![7; 1 << 20]).unwrap();
+        fs::File::options().write(true).open(&path).unwrap().set_len(1 << 40).unwrap();
+        let image = Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Raw, bytes: 1 << 40 };
+        let found = allocated(&image).unwrap();
+        assert!((1 << 20..2 << 20).contains(&found), "{found}");
+        assert_eq!(allocated(&Image { path: folder.path().join("none"), ..image }), None);
+    }
+}

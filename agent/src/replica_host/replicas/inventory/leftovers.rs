@@ -1,0 +1,125 @@
+//! Removes a node's leftover files of replicas that another node has taken over.
+//!
+//! `decide/replica_host/leftover.rs` decides whether files may go: first on this node's applied state, and once they are due, again
+//! after the owner has asked a quorum. The files are set aside under the lock of the replica's folder, so that nothing
+//! opens or replaces them in between. The next sweep finishes what a crash interrupted.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::Replica;
+use landfall_proto::seam::Time;
+use landfall_replica::folder::Manifest;
+use landfall_replica::folder::branch::branches_in;
+use landfall_replica::folder::leftover::{REMOVED, clear, manifest_of, remove};
+use landfall_replica::folder::run::has_failovers;
+use landfall_vm::service::VmRole;
+
+use crate::decide::replica_host::leftover;
+use crate::decide::replica_host::leftover::Files;
+use crate::node::blocking::blocking;
+use crate::node::workers::Wake;
+use crate::node::{Node, confirm};
+use crate::replica_host::replicas::Replicas;
+
+/// The time between sweeps: a fraction of the grace, and long enough to read each replica's manifest.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Removes the superseded files of this node.
+pub fn start(replicas: &Replicas) {
+    replicas.node().start_worker("leftovers", Wake::every(CHECK_INTERVAL), replicas, |replicas, superseded| {
+        Box::pin(remove_all(replicas, superseded))
+    });
+}
+
+async fn remove_all(replicas: &Replicas, superseded: &mut BTreeMap<VmId, Time>) -> Result<(), Refusal> {
+    let node = replicas.node();
+    let mut outcome = Ok(());
+    for location in &node.config.storage {
+        let path = location.path.clone();
+        match blocking(move || clear(&path, REMOVED)).await {
+            Ok(0) => {}
+            Ok(bytes) => tracing::info!(location = %location.name, bytes, "finished removing files"),
+            Err(refusal) => outcome = Err(refusal),
+        }
+    }
+    sweep(node, replicas, superseded).await;
+    outcome
+}
+
+/// Checks each replica that this node does not receive. `superseded` says since when its files have been so.
+async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId, Time>) {
+    let (state, now) = (node.state(), node.outside.clock.now());
+    let mut before = std::mem::take(superseded);
+    for replica in state.replicas.values().filter(|replica| replica.receiver() != node.me) {
+        let vm = replica.vm.id;
+        let Some((manifest, branches)) = found(replicas, replica).await else { continue };
+        if leftover::kept_for(Some(replica), node.me, files(node, replicas, vm, (&manifest, branches))).is_some() {
+            continue;
+        }
+        let since = before.remove(&vm).unwrap_or(now);
+        superseded.insert(vm, since);
+        if !leftover::is_due(since, now) {
+            continue;
+        }
+        match discard(node, replicas, vm, (manifest, branches)).await {
+            Ok(true) => drop(superseded.remove(&vm)),
+            Ok(false) => {}
+            Err(refusal) => tracing::warn!(%vm, %refusal, "failed to remove outdated replica files"),
+        }
+    }
+}
+
+/// What is there, and whether a branch or a failover's images are among it.
+async fn found(replicas: &Replicas, replica: &Replica) -> Option<(Manifest, bool)> {
+    let (folder, vm) = (replicas.folder(&replica.storage, replica.vm.id).ok()?, replica.vm.id);
+    blocking(move || {
+        Ok(manifest_of(&folder, vm)
+            .map(|manifest| (manifest, has_failovers(&folder) || !branches_in(&folder).is_empty())))
+    })
+    .await
+    .ok()
+    .flatten()
+}
+
+fn files(node: &Node, replicas: &Replicas, vm: VmId, (manifest, branches): (&Manifest, bool)) -> Files {
+    let listed = node.vms.vms();
+    // A silent VM service may still have it registered.
+    let unknown = listed.is_none();
+    let has = listed.is_some_and(|vms| vms.iter().any(|seen| seen.vm.id == vm && seen.role == VmRole::Replica));
+    let registered = unknown || has || node.registered.borrow().contains_key(&vm);
+    Files { epoch: manifest.epoch, registered, in_use: replicas.is_read(vm), branches }
+}
+
+/// Removes files that are due, if they still are by what is committed now.
+async fn discard(
+    node: &Node,
+    replicas: &Replicas,
+    vm: VmId,
+    (manifest, branches): (Manifest, bool),
+) -> Result<bool, Refusal> {
+    if !confirm::is_current(node).await {
+        return Ok(false);
+    }
+    let state = node.state();
+    let replica = state.replicas.get(&vm);
+    let kept = leftover::kept_for(replica, node.me, files(node, replicas, vm, (&manifest, branches)));
+    let Some(replica) = replica.filter(|_| kept.is_none()) else { return Ok(false) };
+    let (epoch, points) = (manifest.epoch, manifest.points.len());
+    let folder = replicas.folder(&replica.storage, vm)?;
+    let Some(aside) = replicas.set_aside(vm, folder, manifest).await? else { return Ok(false) };
+    let bytes = blocking(move || remove(&aside)).await?;
+    let holder = state.members.get(&replica.holder).map_or_else(String::new, |member| member.node.to_string());
+    let hours = leftover::GRACE.as_secs() / 3600;
+    let message = format!(
+        "outdated replica files of {} were removed from this host ({points} points, {bytes} bytes, epoch \
+         {epoch}) after {hours} hours without changes; the current replica is on {holder} (epoch {})",
+        replica.vm.name, replica.epoch
+    );
+    let event = Happening::info("replica_files_removed", message).vm(vm).node(&node.name).with("bytes", &bytes);
+    node.events.record(event.with("points", &points).with("epoch", &epoch).with("holder", &holder));
+    Ok(true)
+}

@@ -1,0 +1,6 @@
+//! DESCRIBE
+
+pub mod files;
+pub mod leftovers;
+pub mod stored;
+pub(crate) mod unreplicated_images;

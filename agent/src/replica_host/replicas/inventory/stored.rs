@@ -1,0 +1,176 @@
+//! Which replicas have files at this node's storage locations, whether or not the cluster still knows them.
+//!
+//! The name of a VM stands beside its files, because the committed state forgets a replica with its end, and nobody
+//! recognizes one by its UUID. Everything that reads a disk here blocks.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use landfall_proto::id::{StorageName, UnixMillis, VmId};
+use landfall_proto::model::Replica;
+use landfall_replica::folder::Manifest;
+use landfall_replica::folder::branch::branches_in;
+use landfall_replica::folder::layout::MANIFEST;
+use landfall_replica::folder::leftover::manifest_of;
+use landfall_replica::folder::trail::Trail;
+use landfall_replica::image::durable;
+use landfall_vm::config::StorageConfig;
+use tokio::time::Instant;
+
+use crate::node::blocking::blocking;
+use crate::node::workers::Wake;
+use crate::replica_host::replicas::Replicas;
+
+/// The file in a replica's folder that has the VM's name.
+const NAME: &str = "vm-name";
+
+/// The longest name that is read: a hundred characters of four bytes.
+const NAME_MAX: u64 = 400;
+
+/// The prefix of the folders in which a failed-over VM writes.
+const RUN: &str = "run-";
+
+/// Bytes in a block of `stat`.
+pub(in crate::replica_host::replicas) const STAT_BLOCK: u64 = 512;
+
+/// How often a name that is already written is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How often a name is tried again while its replica has no files yet.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The files of one replica.
+#[derive(Clone, Debug)]
+pub struct Stored {
+    /// The VM.
+    pub vm: VmId,
+    /// Its name, if it was written down.
+    pub name: Option<String>,
+    /// The storage location.
+    pub storage: StorageName,
+    /// Their folder.
+    pub folder: PathBuf,
+    /// What they take of the disk.
+    pub bytes: u64,
+    /// When the replica last changed.
+    pub changed: Option<UnixMillis>,
+    /// Their manifest; `None` if it cannot be read.
+    pub manifest: Option<Manifest>,
+    /// Whether a branch is kept among them.
+    pub branches: bool,
+    /// Whether a failed-over VM wrote among them.
+    pub written: bool,
+}
+
+/// Every replica with files at `locations`.
+pub fn all_at(locations: &[StorageConfig]) -> Vec<Stored> {
+    let at = |location: &StorageConfig| {
+        let entries = fs::read_dir(&location.path).into_iter().flatten().flatten();
+        let named = entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse::<VmId>().ok()?, entry.path())));
+        let folders: BTreeMap<VmId, PathBuf> = named.filter(|(_, folder)| folder.is_dir()).collect();
+        folders.into_iter().map(|(vm, folder)| stored(vm, folder, location.name.clone())).collect::<Vec<_>>()
+    };
+    locations.iter().flat_map(at).collect()
+}
+
+fn stored(vm: VmId, folder: PathBuf, storage: StorageName) -> Stored {
+    let changed = fs::metadata(folder.join(MANIFEST)).and_then(|found| found.modified()).ok();
+    let changed = changed.and_then(|at| u64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok());
+    let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
+    let written = entries.filter_map(|entry| entry.file_name().into_string().ok()).any(|name| name.starts_with(RUN));
+    Stored {
+        vm,
+        name: name_in(&folder),
+        storage,
+        bytes: size_of(&folder),
+        changed: changed.map(UnixMillis),
+        manifest: manifest_of(&folder, vm),
+        branches: !branches_in(&folder).is_empty(),
+        written,
+        folder,
+    }
+}
+
+/// What the files in a folder take of the disk, with those in the folders within.
+pub(crate) fn size_of(folder: &Path) -> u64 {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(found) if found.is_dir() => Trail::bytes_of_logs(&entry.path()).unwrap_or_else(|| size_of(&entry.path())),
+        Ok(found) => found.blocks() * STAT_BLOCK,
+        Err(_) => 0,
+    };
+    entries.map(size).fold(0, u64::saturating_add)
+}
+
+fn name_in(folder: &Path) -> Option<String> {
+    let file = folder.join(NAME);
+    let small = fs::metadata(&file).is_ok_and(|found| found.len() <= NAME_MAX);
+    small.then(|| fs::read_to_string(file).ok()).flatten()
+}
+
+/// Keeps the name of each VM beside the files of its replica here.
+pub fn start(replicas: &Replicas) {
+    let wake = Wake::on_commit(RETRY_INTERVAL).only_if(|state| !state.replicas.is_empty());
+    replicas
+        .node()
+        .start_worker("replica-names", wake, replicas, |replicas, written| Box::pin(write_names(replicas, written)));
+}
+
+async fn write_names(replicas: &Replicas, written: &mut BTreeMap<VmId, (String, Instant)>) {
+    let node = replicas.node();
+    let state = node.state();
+    // A copy may have come into the folder's place, without a name.
+    written.retain(|vm, (_, at)| state.replicas.contains(vm) && at.elapsed() < CHECK_INTERVAL);
+    for replica in state.replicas.values().filter(|replica| replica.is_kept_at(node.me)) {
+        let name = replica.vm.name.as_str();
+        let stands = written.get(&replica.vm.id).is_some_and(|(before, _)| before == name);
+        if !stands && write_name(replicas, replica).await {
+            written.insert(replica.vm.id, (name.to_owned(), Instant::now()));
+        }
+    }
+}
+
+/// Returns whether the name is now written. The folder may not exist yet.
+async fn write_name(replicas: &Replicas, replica: &Replica) -> bool {
+    let Ok(folder) = replicas.folder(&replica.storage, replica.vm.id) else { return false };
+    let name = replica.vm.name.to_string();
+    let done = blocking(move || {
+        if name_in(&folder).as_deref() == Some(&name) {
+            return Ok(true);
+        }
+        // Not before the replica is there: a folder with nothing but a name would be taken for one.
+        if !folder.join(MANIFEST).exists() {
+            return Ok(false);
+        }
+        durable::replace(&folder.join(NAME), name.as_bytes()).map(|()| true)
+    });
+    done.await.unwrap_or_else(|refusal| {
+        tracing::debug!(vm = %replica.vm.id, %refusal, "the VM's name was not written beside its replica");
+        false
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_folders_of_vms_are_listed_with_their_size_and_name() {
+        let root = tempfile::tempdir().unwrap();
+        let vm = VmId(uuid::Uuid::from_u128(7));
+        let folder = root.path().join(vm.to_string());
+        fs::create_dir_all(folder.join("run-0f/images")).unwrap();
+        fs::create_dir(root.path().join("lost+found")).unwrap();
+        fs::write(root.path().join(VmId(uuid::Uuid::from_u128(8)).to_string()), b"no folder").unwrap();
+        fs::write(folder.join(NAME), "web").unwrap();
+        fs::write(folder.join("run-0f/images/vda.raw"), vec![1; 200_000]).unwrap();
+        let location = StorageConfig { name: "default".parse().unwrap(), path: root.path().to_owned() };
+        let found = all_at(&[location]);
+        let [one] = found.as_slice() else { panic!("{found:?}") };
+        assert_eq!((one.vm, one.name.as_deref(), one.written), (vm, Some("web"), true));
+        assert!(one.bytes >= 200_000 && one.manifest.is_none() && one.changed.is_none(), "{one:?}");
+    }
+}

@@ -1,0 +1,26 @@
+//! What differs between two recovery points of a replica that this node has.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::message::control::{DIFFERENCE_RANGES_MAX, DiskDifference};
+use landfall_replica::folder::diff;
+
+use crate::node::blocking::blocking;
+use crate::replica_host::replicas::Replicas;
+
+impl Replicas {
+    /// What differs between two points, at most `limit` ranges listed.
+    pub async fn difference(&self, vm: VmId, from: u64, to: u64, limit: u32) -> Result<Vec<DiskDifference>, Refusal> {
+        let reading = self.read(vm);
+        let store = self.store(&self.history(vm).await?).await?;
+        let store = store.lock().await;
+        let (one, other) = (store.pin(Some(from))?, store.pin(Some(to))?);
+        drop(store);
+        blocking(move || {
+            let found = diff::difference(&one, &other, limit.min(DIFFERENCE_RANGES_MAX) as usize);
+            drop(reading);
+            found
+        })
+        .await
+    }
+}

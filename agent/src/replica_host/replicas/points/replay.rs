@@ -1,0 +1,107 @@
+//! Makes points of ticks on request. That may take minutes, so it runs in a task of its own, and the asker asks again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::shapes::Utc;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::message::control::Point;
+use landfall_proto::message::rewind::{RewindAnswer, Which};
+use landfall_proto::model::Replica;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::ReplicaStore;
+use landfall_replica::folder::trail::Replay;
+use landfall_vm::aside::wait;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::codes;
+use crate::decide::replica_host::dating;
+use crate::node::blocking::blocking;
+use crate::replica_host::replicas::{Replicas, SharedStore};
+
+/// How long a request waits for a replay, and for the store.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+type Outcome = watch::Receiver<Option<Result<(), Refusal>>>;
+
+/// The replay of each replica, until somebody has got its outcome.
+pub(in crate::replica_host::replicas) type Replays = Arc<Mutex<BTreeMap<VmId, (Which, Outcome)>>>;
+
+impl Replicas {
+    /// Answers [`Make`](landfall_proto::message::rewind::RewindRequest::Make).
+    pub(crate) async fn make_point(&self, vm: VmId, which: Which) -> Result<RewindAnswer, Refusal> {
+        let (_reading, under_way) = (self.read(vm), self.replays.lock().get(&vm).cloned());
+        if let Some((of, mut outcome)) = under_way {
+            if timeout(PATIENCE, outcome.wait_for(Option::is_some)).await.is_err() {
+                return Ok(RewindAnswer::Making);
+            }
+            self.replays.lock().retain(|_, (_, other)| !other.same_channel(&outcome));
+            outcome.borrow().clone().filter(|_| of == which).transpose()?;
+        }
+        let replica = self.history(vm).await?;
+        let shared = self.store(&replica).await?;
+        let Ok(mut store) = timeout(PATIENCE, Arc::clone(&shared).lock_owned()).await else {
+            return Ok(RewindAnswer::Making);
+        };
+        let this = self.clone();
+        blocking(move || {
+            if this.replays.lock().contains_key(&vm) {
+                return Ok(RewindAnswer::Making);
+            }
+            let sequence = match which {
+                Which::Number(sequence) => sequence,
+                Which::Before(time) => this.newest_before(&replica, &store, time)?,
+            };
+            if let Some(replay) = store.begin_replay(sequence)? {
+                this.replay(&replica, shared, (which, sequence), replay);
+                return Ok(RewindAnswer::Making);
+            }
+            this.chosen.hold(vm, sequence, Instant::now());
+            let entry = store.pin(Some(sequence))?.entry().clone();
+            let mut point =
+                this.points(&store).into_iter().find(|one| one.sequence == sequence).unwrap_or(entry.point());
+            point.taken_at = dating::instant(&this.node.state(), vm, &point);
+            Ok(RewindAnswer::Point(point, entry.specs()))
+        })
+        .await
+    }
+
+    fn replay(&self, replica: &Replica, store: SharedStore, (which, sequence): (Which, u64), replay: Replay) {
+        let (vm, this, (done, outcome)) = (replica.vm.id, self.clone(), watch::channel(None));
+        self.replays.lock().insert(vm, (which, outcome));
+        let (reading, epoch) = (self.read(vm), replica.epoch);
+        let listed = blocking(move || {
+            let (_reading, replayed) = (reading, replay.run()?);
+            let mut store = wait(store.lock());
+            this.chosen.hold(vm, sequence, Instant::now());
+            store.list_replayed(replayed)?;
+            if this.node.state().replicas.contains(&vm) {
+                this.record(vm, epoch, &store);
+            }
+            Ok(())
+        });
+        self.node.tasks.spawn(async move { _ = done.send_replace(Some(listed.await)) });
+    }
+
+    /// The number of the newest point or tick that had arrived by `time`. Blocks.
+    fn newest_before(&self, replica: &Replica, store: &ReplicaStore, time: UnixMillis) -> Result<u64, Refusal> {
+        let (vm, state, points) = (store.manifest().vm, self.node.state(), store.points());
+        let point = dating::newest_before(&state, vm, &points, Some(time), self.seen_by(vm, time).ok());
+        let tick = self.own_tick(replica, &store.trail(), &store.sound_points(), time)?;
+        let is_chosen = |point: &&Point| tick.is_none_or(|tick| tick.tip.sequence <= point.sequence);
+        if let Some(point) = point.filter(is_chosen) {
+            dating::refuse_set_aside(&state, vm, &points, time, point)?;
+        }
+        point.map(|point| point.sequence).max(tick.map(|tick| tick.tip.sequence)).ok_or_else(|| {
+            let oldest = points.first().map(|point| format!("; the oldest is from {}", Utc(point.taken_at)));
+            let message =
+                format!("the VM has no recovery point from before {}{}", Utc(time), oldest.unwrap_or_default());
+            Refusal::new(Class::NotFound, codes::NO_POINT, message)
+                .field("before")
+                .remedy(format!("run `landfall point list {vm}` to see the available recovery points"))
+        })
+    }
+}

@@ -1,0 +1,91 @@
+//! The holder's part in a restore at the primary. See `store/src/state/restore_targets.rs`.
+
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::internal::RecoveryStep;
+use landfall_proto::model::{Label, PointName};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+use landfall_store::internal::{is_relisting, pinned_points};
+use tokio::time::timeout;
+
+use crate::codes;
+use crate::decide::replica_host::dating::name_of;
+use crate::node::blocking::blocking;
+use crate::replica_host::replicas::Replicas;
+
+/// The primary starts its VM if it gets no answer, and the target must not be listed after that.
+const RELIST_DEADLINE: Duration = Duration::from_secs(3);
+
+impl Replicas {
+    fn in_days(&self, days: u64) -> UnixMillis {
+        UnixMillis(self.node.outside.clock.wall().0 + days * self.node.config.testing.day_ms())
+    }
+
+    /// Keeps `point`, which was just made or asked for. The restore renews that with each session.
+    pub(crate) async fn pin_target(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
+        let listed = self.figures(vm).await.map(|figures| figures.points).unwrap_or_default();
+        listed
+            .iter()
+            .find(|one| name_of(one) == point)
+            .ok_or_else(|| Refusal::not_found("point", &point.sequence.to_string()))?;
+        let state = self.node.state();
+        if let Some(replica) =
+            state.replicas.get(&vm).filter(|_| pinned_points(&state, vm).all(|pinned| pinned != point))
+        {
+            let message = format!(
+                "{} is downloading recovery point {} of {} for a restore",
+                replica.primary, point.sequence, replica.vm.name
+            );
+            self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
+        }
+        if planted::is(Bug::TargetNotPinned) {
+            return Ok(());
+        }
+        self.node.proposer.commit(RecoveryStep::Pin(point, self.in_days(Label::DAYS_MAX)).command(vm)).await.map(drop)
+    }
+
+    /// Lets the pin on `point` end now, or after so many `days`.
+    pub(crate) async fn release_target(&self, vm: VmId, point: PointName, days: Option<u64>) -> Result<(), Refusal> {
+        if pinned_points(&self.node.state(), vm).all(|pinned| pinned != point) {
+            return Ok(());
+        }
+        let until = days.map(|days| self.in_days(days)).unwrap_or_default();
+        self.node.proposer.commit(RecoveryStep::Pin(point, until).command(vm)).await.map(drop)
+    }
+
+    /// Lists the pinned point `from` again as the newest.
+    pub(crate) async fn relist_target(&self, vm: VmId, from: PointName) -> Result<(), Refusal> {
+        let replica = self.history(vm).await?;
+        let busy = |_| Refusal::new(Class::Failed, codes::POINT_IN_USE, "the replica is busy receiving changes");
+        // Held over the commit: a change set in between would take the number.
+        let numbered = async {
+            let mut store = self.forked(&replica).await?;
+            blocking(move || store.fork_number().map(|number| (store, number))).await
+        };
+        let (store, number) = timeout(RELIST_DEADLINE, numbered).await.map_err(busy)??;
+        let points = store.points();
+        let previous = points.last().map(name_of).filter(|_| points.iter().any(|point| name_of(point) == from));
+        let previous = previous.ok_or_else(|| Refusal::not_found("point", &from.sequence.to_string()))?;
+        if self
+            .node
+            .state()
+            .fork_of(vm)
+            .is_some_and(|fork| is_relisting(&fork) && (fork.from, fork.number) == (from, previous.sequence))
+        {
+            return Ok(());
+        }
+        let step =
+            RecoveryStep::Relist { epoch: replica.epoch, from, number, previous, until: self.in_days(Label::DAYS) };
+        self.node.proposer.commit(step.command(vm)).await?;
+        drop(store);
+        let message = format!(
+            "{} restored {} to recovery point {}, which is now also point {number}",
+            replica.primary, replica.vm.name, from.sequence
+        );
+        self.node.events.record(Happening::info("point_restored", message).vm(vm).node(&self.node.name));
+        self.forked(&replica).await.map(drop)
+    }
+}

@@ -1,0 +1,247 @@
+//! The trails of this node: what they hold, their giving way to everything else, and what operators are to know of them.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::Utc;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::message::control::{Point, PointState};
+use landfall_proto::message::data::Tip;
+use landfall_proto::message::reading::Note;
+use landfall_proto::message::rewind::{TrailListing, Window};
+use landfall_proto::model::Replica;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::trail::{Leg, Tick, Trail};
+use landfall_store::State;
+use tokio::time::sleep;
+
+use crate::codes;
+use crate::decide::operations::causes::span;
+use crate::decide::replica_host::holds;
+use crate::decide::replica_host::share::Limit;
+use crate::node::blocking::blocking;
+use crate::replica_host::replicas::Replicas;
+
+/// So many intervals without a tick are a gap.
+const PAUSE_INTERVALS: u64 = 3;
+/// Trails leave this part of a quota free: a holder cannot shorten those of other nodes when it needs the room.
+const QUOTA_PART: u64 = 20;
+
+/// What becomes of trails whose logs are smaller than the room that is lacking.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::replica_host::replicas) enum IfTooSmall {
+    /// Their bases may free the rest.
+    Remove,
+    Spare,
+}
+
+fn sound(points: &[Point]) -> Vec<Tip> {
+    let listed = points.iter().filter(|point| point.state == PointState::Listed);
+    listed.map(|point| Tip { sequence: point.sequence, root: point.root }).collect()
+}
+
+impl Replicas {
+    /// The replica of `vm`, its folder and its points, without waiting for a change set that is being applied.
+    async fn past(&self, vm: VmId) -> Result<(Replica, PathBuf, Vec<Point>), Refusal> {
+        let replica = self.history(vm).await?;
+        let points = match self.figures(vm).await {
+            Some(figures) => figures.points,
+            None => self.former_points(vm).await?.1,
+        };
+        self.folder(&replica.storage, vm).map(|folder| (replica, folder, points))
+    }
+
+    pub(crate) async fn list_trail(&self, vm: VmId, window: Window) -> Result<TrailListing, Refusal> {
+        let (replica, folder, points) = self.past(vm).await?;
+        let pause_ms = self.pause_ms(&replica);
+        let (state, sound) = (self.node.state(), sound(&points));
+        Ok(TrailListing {
+            node: self.node.name.clone(),
+            rewind_seconds: state.rewind_span().map(|span| span.as_secs()),
+            trail: blocking(move || Ok(Trail::of(&folder).figures(window, &sound, pause_ms))).await?,
+            points,
+            labels: state.site.labels_of(vm, self.node.outside.clock.wall()).cloned().collect(),
+        })
+    }
+
+    fn pause_ms(&self, replica: &Replica) -> u64 {
+        let interval = self.node.config.testing.interval.map(|interval| interval.as_millis() as u64);
+        PAUSE_INTERVALS * interval.unwrap_or(u64::from(u32::from(replica.frequency)) * 1000)
+    }
+
+    /// The newest tick of the VM's own lineage that had arrived by `time`. Blocks.
+    pub(in crate::replica_host::replicas) fn own_tick(
+        &self,
+        replica: &Replica,
+        trail: &Trail,
+        sound: &[Tip],
+        time: UnixMillis,
+    ) -> Result<Option<Tick>, Refusal> {
+        let vm = replica.vm.id;
+        if trail.has_shown_twice(time, self.pause_ms(replica)) {
+            let message = format!(
+                "the time is ambiguous because the clock of {} was set back and passed {} twice",
+                self.node.name,
+                Utc(time)
+            );
+            let remedy = format!(
+                "run `landfall point list {vm} --from {}` to see the points in order, then choose one by number \
+                 with --point",
+                Utc(time)
+            );
+            return Err(Refusal::new(Class::Refused, codes::TIME_SHOWN_TWICE, message).field("before").remedy(remedy));
+        }
+        let abandoned = holds::abandoned(&self.node.state(), vm, Some(time));
+        Ok(trail.before(time, sound, |sequence| !abandoned(sequence)))
+    }
+
+    /// The same, without waiting for the store.
+    pub(crate) async fn tick_before(&self, vm: VmId, time: UnixMillis) -> Result<Point, Refusal> {
+        let (replica, folder, points) = self.past(vm).await?;
+        let this = self.clone();
+        let tick = blocking(move || this.own_tick(&replica, &Trail::of(&folder), &sound(&points), time)).await?;
+        tick.map(|tick| tick.point()).ok_or_else(|| Refusal::not_found("point", "for the requested time"))
+    }
+
+    /// The trails at the storage locations that `count`, also those that former replicas have left. Blocks.
+    fn trails(&self, count: impl Fn(&landfall_proto::id::StorageName) -> bool) -> Vec<(VmId, Trail)> {
+        let locations = self.node.config.storage.iter().filter(|at| count(&at.name));
+        let folders = locations.flat_map(|at| std::fs::read_dir(&at.path)).flatten().flatten();
+        folders.filter_map(|one| Some((one.file_name().to_str()?.parse().ok()?, Trail::of(&one.path())))).collect()
+    }
+
+    /// Removes the oldest legs that count against `limit`, until `replica` has got `bytes`, or will get them from
+    /// merges. Those cost no history, so replication waits for them. Blocks.
+    pub(in crate::replica_host::replicas) fn shorten_trails(
+        &self,
+        replica: &Replica,
+        limit: &Limit,
+        mut bytes: u64,
+        if_too_small: IfTooSmall,
+    ) {
+        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
+        let counts = |vm: VmId| {
+            let is_of_primary = state.replicas.get(&vm).is_some_and(|one| one.primary == replica.primary);
+            // A run or a command may be about to make one of its ticks.
+            let is_needed = state.site.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
+                || self.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.borrow().is_none());
+            (is_of_primary || matches!(limit, Limit::Reserve(_))) && !is_needed
+        };
+        let trails = self.trails(|storage| *storage == replica.storage || matches!(limit, Limit::Quota(_)));
+        let legs = trails.iter().filter(|(vm, _)| counts(*vm));
+        let mut legs: Vec<(VmId, &Leg)> =
+            legs.flat_map(|(vm, trail)| trail.legs_that_take_room().iter().map(|leg| (*vm, leg))).collect();
+        // The ticks from before a failover may be the clean history, so those of the failed-over VM give way first.
+        let is_own = |vm: VmId, leg: &Leg| state.is_own_point(vm, leg.base);
+        if state.makes_own_points(replica.vm.id) {
+            legs.retain(|(vm, leg)| is_own(*vm, leg) || !state.vm(*vm).is_failed_over());
+        }
+        if if_too_small == IfTooSmall::Spare && legs.iter().map(|(_, leg)| leg.stored_bytes()).sum::<u64>() < bytes {
+            return;
+        }
+        legs.sort_by_key(|(vm, leg)| (!is_own(*vm, leg), leg.first.at));
+        let is_limited = |other: &Replica| {
+            (other.primary == replica.primary || matches!(limit, Limit::Reserve(_)))
+                && (other.storage == replica.storage || matches!(limit, Limit::Quota(_)))
+        };
+        // By their sizes: some file systems show freed room only later.
+        for (vm, leg) in legs {
+            if bytes <= self.bytes_being_merged(is_limited) {
+                return;
+            }
+            if let Err(refusal) = leg.give_way(now) {
+                tracing::warn!(%vm, %refusal, "failed to prune a rewind journal to free disk space");
+                continue;
+            }
+            bytes = bytes.saturating_sub(leg.stored_bytes());
+            self.merge_queue.add_shortened(vm);
+            let message = format!(
+                "disk space is low, so the rewind points of {vm} up to {} were pruned early; add disk space or \
+                 lower the `rewind` setting",
+                Utc(leg.last.at)
+            );
+            self.node.events.record(Happening::warning("trail_short", message).vm(vm).node(&self.node.name));
+        }
+    }
+
+    /// Keeps the trails within their room, and removes them when `rewind` is turned off. Never ends.
+    pub(crate) async fn watch_trails(&self) {
+        let mut states = self.node.consensus.watch_state();
+        while states.wait_for(|state| state.rewind_span().is_some()).await.is_ok() {
+            loop {
+                sleep(Duration::from_millis(self.node.config.testing.minute_ms() / 6)).await;
+                if !self.node.consensus.has_caught_up() {
+                    continue;
+                }
+                let (this, state) = (self.clone(), self.node.state());
+                let is_off = state.rewind_span().is_none();
+                match blocking(move || this.check_trails(&state)).await {
+                    Ok(notes) => *self.node.vms.trails.lock() = notes,
+                    Err(refusal) => tracing::warn!(%refusal, "failed to prune a rewind journal; retrying"),
+                }
+                if is_off {
+                    break;
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn check_trails(&self, state: &State) -> Result<Vec<Note>, Refusal> {
+        let Some(rewind) = state.rewind_span() else {
+            return self.trails(|_| true).iter().try_for_each(|(_, trail)| trail.remove()).map(|()| Vec::new());
+        };
+        let (mut shares, mut notes) = (BTreeSet::new(), Vec::new());
+        for replica in state.replicas.values().filter(|replica| replica.is_kept_at(self.node.me)) {
+            if shares.insert((&replica.primary, &replica.storage)) {
+                self.give_way(replica, IfTooSmall::Remove, |limit| {
+                    if let Limit::Quota(quota) = limit { quota / QUOTA_PART } else { 1 }
+                });
+            }
+            let Ok(folder) = self.folder(&replica.storage, replica.vm.id) else { continue };
+            let trail = Trail::of(&folder);
+            notes.extend(short(replica, &trail, rewind, self.node.outside.clock.wall()));
+            notes.extend(damaged(replica.vm.id, &trail));
+        }
+        Ok(notes)
+    }
+}
+
+/// A trail that is only young is no finding.
+fn short(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixMillis) -> Option<Note> {
+    let age = |at: UnixMillis| now.0.saturating_sub(at.0) / 1000;
+    let (vm, cut_at) = (replica.vm.id, trail.cut_at().filter(|at| age(*at) < rewind.as_secs())?);
+    let reach = span(trail.legs.first().map_or(0, |leg| age(leg.first.at)));
+    Some(Note {
+        vm,
+        code: codes::TRAIL_SHORT.to_owned(),
+        message: format!(
+            "the VM's rewind points were removed early for lack of disk space, most recently at {}; they cover \
+             {reach} instead of {}",
+            Utc(cut_at),
+            span(rewind.as_secs())
+        ),
+        remedy: format!(
+            "run `landfall point list {vm} --from 1h` to check for unusually heavy writes, which can indicate \
+             ransomware; otherwise add disk space, raise the quota of {}, or lower `rewind`",
+            replica.primary
+        ),
+    })
+}
+
+fn damaged(vm: VmId, trail: &Trail) -> Option<Note> {
+    let tick = trail.legs.iter().find_map(|leg| leg.damaged().pop_first())?;
+    Some(Note {
+        vm,
+        code: codes::TRAIL_DAMAGED.to_owned(),
+        message: format!(
+            "the VM's rewind journal is damaged at point {tick}, so the rewind points from that one to the next \
+             recovery point are lost"
+        ),
+        remedy: format!(
+            "check the host's disk for errors, and run `landfall point list {vm}` to see which points remain"
+        ),
+    })
+}

@@ -1,0 +1,106 @@
+//! When this node first saw each point. The holder commits these times, so that they outlive it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::message::control::{Point, PointState};
+use landfall_store::State;
+use parking_lot::Mutex;
+
+use crate::decide::replica_host::dating::{Sighting, latest_date, name_of};
+use crate::decide::replica_host::holds;
+use crate::replica_host::replicas::Replicas;
+
+/// The hosts of a site may differ by so much, and a clock may be corrected by so much, without counting as behind.
+const SLACK_MS: u64 = 60_000;
+
+/// What this node has seen of each open replica.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sightings(Arc<Mutex<BTreeMap<VmId, Seen>>>);
+
+#[derive(Debug, Default)]
+struct Seen {
+    /// The listed points, oldest first, without those that have come while the clock was behind.
+    listed: Vec<Sighting>,
+    /// The last point that it has seen, which may be listed no more.
+    last: Option<Sighting>,
+}
+
+impl Sightings {
+    /// The replica lists `points` at `now`.
+    pub(in crate::replica_host::replicas) fn see(&self, state: &State, vm: VmId, points: &[Point], now: UnixMillis) {
+        let mut all = self.0.lock();
+        let was_open = all.contains_key(&vm);
+        let before = all.remove(&vm).unwrap_or_default();
+        let is_behind = now.0.saturating_add(SLACK_MS) < latest_date(state, vm, points, before.last.as_slice()).0;
+        let is_dated =
+            |point: &Point| state.site.dates_of(vm).into_iter().flatten().any(|(dated, _)| *dated == name_of(point));
+        let seen = |point: &Point| {
+            let known = before.listed.iter().find(|known| known.point == name_of(point)).copied();
+            // A dated point must stay in sight, or its date would be dropped.
+            let new = || Sighting::of(point, if is_behind { UnixMillis(u64::MAX) } else { now }, !was_open);
+            known.or_else(|| (!is_behind || is_dated(point)).then(new))
+        };
+        let listed: Vec<Sighting> =
+            points.iter().filter(|point| point.state != PointState::Unreachable).filter_map(seen).collect();
+        let last = if is_behind { before.last } else { listed.last().copied() };
+        all.insert(vm, Seen { listed, last });
+    }
+
+    pub(crate) fn of(&self, vm: VmId) -> Vec<Sighting> {
+        self.0.lock().get(&vm).map(|seen| seen.listed.clone()).unwrap_or_default()
+    }
+
+    pub(in crate::replica_host::replicas) fn forget(&self, vm: VmId) {
+        self.0.lock().remove(&vm);
+    }
+}
+
+impl Replicas {
+    /// The number of the newest point that this node had seen by `time`, and that is not abandoned.
+    pub(crate) fn seen_by(&self, vm: VmId, time: UnixMillis) -> Result<u64, Refusal> {
+        let is_abandoned = holds::abandoned(&self.node.state(), vm, Some(time));
+        let newest =
+            self.sightings.of(vm).into_iter().rfind(|seen| seen.at <= time && !is_abandoned(seen.point.sequence));
+        newest.map(|seen| seen.point.sequence).ok_or_else(|| Refusal::not_found("point", "for the requested time"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::Root;
+    use landfall_proto::message::control::Consistency;
+
+    use super::*;
+
+    const HOUR: u64 = 3_600_000;
+
+    /// The dates that the newest point gets, if one comes each hour and the holder's clock shows these `hours`.
+    fn dates(hours: &[u64]) -> Vec<Option<u64>> {
+        let (sightings, vm) = (Sightings::default(), VmId(uuid::Uuid::nil()));
+        let see = |(sequence, hour): (u64, &u64)| {
+            let point = Point {
+                sequence,
+                taken_at: UnixMillis(sequence * HOUR),
+                consistency: Consistency::Crash,
+                bytes: 0,
+                root: Root([0; 32]),
+                copies: Vec::new(),
+                state: PointState::Listed,
+                stays: true,
+                verified_at: None,
+            };
+            sightings.see(&State::default(), vm, &[point], UnixMillis(hour * HOUR));
+            sightings.of(vm).last().map(|seen| seen.at.0 / HOUR)
+        };
+        (10..).zip(hours).map(see).collect()
+    }
+
+    #[test]
+    fn a_clock_that_is_behind_dates_nothing_and_one_that_was_far_ahead_holds_nothing_up() {
+        assert_eq!(dates(&[10, 3, 4, 13]), [Some(10), None, None, Some(13)]);
+        assert_eq!(dates(&[10, 9000, 12]), [Some(10), Some(9000), Some(12)]);
+    }
+}

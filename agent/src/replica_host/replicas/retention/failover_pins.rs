@@ -1,0 +1,119 @@
+//! Keeps the point that a failover has chosen until the failover is committed. While its primary sends, the next change
+//! set would replace the newest point.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::message::control::PointState;
+use landfall_proto::model::{Hold, HoldReason};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::decide::vms::verb::no_replica;
+use crate::replica_host::replicas::Replicas;
+
+/// How long a choice lasts after it was made or its point was read back: enough for a commit across an election.
+const CHOSEN_FOR: Duration = Duration::from_secs(20);
+
+/// How long a point stays that was asked for by a time, or for a restore: a person looks at it, and then uses it.
+const HELD_FOR: Duration = Duration::from_secs(15 * 60);
+/// How many of those stay for each replica.
+const HELD_MAX: usize = 4;
+
+type ByReplica<T> = Arc<Mutex<BTreeMap<VmId, T>>>;
+
+/// By replica: the chosen point, and the held ones; each with the time until which it stays.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Chosen(ByReplica<(u64, Instant)>, ByReplica<Vec<(u64, Instant)>>);
+
+impl Chosen {
+    fn choose(&self, vm: VmId, sequence: u64, now: Instant) {
+        self.0.lock().insert(vm, (sequence, now + CHOSEN_FOR));
+    }
+
+    /// Begins the time anew if `sequence` is the chosen point: reading it back may have taken hours.
+    pub(crate) fn renew(&self, vm: VmId, sequence: u64, now: Instant) {
+        if let Some((_, until)) = self.0.lock().get_mut(&vm).filter(|(chosen, _)| *chosen == sequence) {
+            *until = now + CHOSEN_FOR;
+        }
+        let mut all = self.1.lock();
+        let held = all.get_mut(&vm).into_iter().flatten().filter(|(point, _)| *point == sequence);
+        held.for_each(|(_, until)| *until = now + HELD_FOR);
+    }
+
+    pub(in crate::replica_host::replicas) fn hold(&self, vm: VmId, sequence: u64, now: Instant) {
+        let mut all = self.1.lock();
+        let held = all.entry(vm).or_default();
+        held.retain(|(point, _)| *point != sequence);
+        held.drain(..held.len().saturating_sub(HELD_MAX - 1));
+        held.push((sequence, now + HELD_FOR));
+    }
+
+    /// Why the point `sequence` stays `now`, which is `wall` by the clock.
+    pub(in crate::replica_host::replicas) fn holds(
+        &self,
+        vm: VmId,
+        sequence: u64,
+        now: Instant,
+        wall: UnixMillis,
+    ) -> Vec<Hold> {
+        let asked = self
+            .1
+            .lock()
+            .get(&vm)
+            .into_iter()
+            .flatten()
+            .find(|(point, until)| *point == sequence && now < *until)
+            .copied();
+        let asked =
+            asked.map(|(_, until)| HoldReason::Asked.until(UnixMillis(wall.0 + (until - now).as_millis() as u64)));
+        asked.into_iter().chain(self.keeps(vm, sequence, now).then_some(HoldReason::Chosen.undated())).collect()
+    }
+
+    fn keeps(&self, vm: VmId, sequence: u64, now: Instant) -> bool {
+        self.0.lock().get(&vm).is_some_and(|(chosen, until)| *chosen == sequence && now < *until)
+    }
+
+    /// Ends the choice: the committed failover keeps its point from now on.
+    pub(crate) fn forget(&self, vm: VmId) {
+        self.0.lock().remove(&vm);
+    }
+}
+
+impl Replicas {
+    /// Chooses the newest point, once a change set that is being applied is listed, and returns its number.
+    pub(crate) async fn choose_newest(&self, vm: VmId) -> Result<u64, Refusal> {
+        let state = self.node.state();
+        let replica = state.replicas.get(&vm).filter(|replica| replica.holder == self.node.me);
+        let store = self.store(replica.ok_or_else(|| no_replica(vm))?).await?;
+        let store = store.lock().await;
+        let mut points = store.points();
+        points.retain(|point| point.state != PointState::Unreachable);
+        crate::replica_host::replicas::points::forks::hide_cancelled(&self.node.state(), vm, &mut points);
+        let newest = points.last().ok_or_else(|| Refusal::not_found("point", "newest"))?.sequence;
+        self.chosen.choose(vm, newest, Instant::now());
+        Ok(newest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_choice_ends_by_itself_and_begins_anew_when_its_point_was_read() {
+        let (chosen, vm, then) = (Chosen::default(), VmId(uuid::Uuid::nil()), Instant::now());
+        let later = then + 100 * CHOSEN_FOR;
+        chosen.choose(vm, 7, then);
+        assert_eq!([(7, then), (6, then), (7, later)].map(|(at, now)| chosen.keeps(vm, at, now)), [true, false, false]);
+        chosen.renew(vm, 6, later);
+        assert!(!chosen.keeps(vm, 6, later) && !chosen.keeps(vm, 7, later));
+        chosen.renew(vm, 7, later);
+        assert!(chosen.keeps(vm, 7, later));
+        chosen.forget(vm);
+        assert!(!chosen.keeps(vm, 7, later));
+    }
+}

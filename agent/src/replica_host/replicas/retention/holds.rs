@@ -1,0 +1,96 @@
+//! Tells a replica's store why its points stay, as far as its folder does not show that.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::level::Level;
+use landfall_proto::model::{Hold, HoldReason};
+use landfall_proto::seam::Clock;
+use landfall_replica::folder::layout::Pulse;
+use landfall_replica::folder::pins::Wants;
+use landfall_store::consensus::Consensus;
+use tokio::time::Instant;
+
+use super::failover_pins::Chosen;
+use super::merge::{MergeQueue, SLICE_BYTES};
+use crate::decide::replica_host::{holds, reserve};
+use crate::replica_host::replicas::Replicas;
+
+/// How long after its start a node without the committed state drops no point: longer than an election takes. After
+/// that it drops points anyway, because they would become too many.
+const UNKNOWING: Duration = Duration::from_secs(30);
+
+/// What the committed state says of one VM.
+#[derive(Debug)]
+pub(in crate::replica_host::replicas) struct Committed {
+    consensus: Consensus,
+    clock: Arc<dyn Clock>,
+    vm: VmId,
+    day_ms: u64,
+    since: Instant,
+    pulse: Pulse,
+    chosen: Chosen,
+    merge_queue: MergeQueue,
+    /// The newest point when the replica was opened. Until the state is known, any point up to it may be a kept one.
+    pub(in crate::replica_host::replicas) opened_with: OnceLock<u64>,
+}
+
+impl Committed {
+    pub(in crate::replica_host::replicas) fn of(replicas: &Replicas, vm: VmId) -> Self {
+        let node = &replicas.node;
+        Self {
+            consensus: node.consensus.clone(),
+            clock: Arc::clone(&node.outside.clock),
+            vm,
+            day_ms: node.config.testing.day_ms(),
+            since: node.since,
+            pulse: replicas.pulse(vm),
+            chosen: replicas.chosen.clone(),
+            merge_queue: replicas.merge_queue.clone(),
+            opened_with: OnceLock::new(),
+        }
+    }
+}
+
+impl Wants for Committed {
+    fn holds(&self, sequence: u64) -> Vec<Hold> {
+        let state = self.consensus.state();
+        let now = self.clock.wall();
+        let mut holds = holds::committed(&state, self.vm, sequence, now, self.day_ms);
+        holds.extend(self.chosen.holds(self.vm, sequence, Instant::now(), now));
+        if !self.consensus.has_caught_up() {
+            let may_be_kept = self.opened_with.get().is_none_or(|newest| sequence <= *newest);
+            holds.extend((self.since.elapsed() < UNKNOWING).then_some(HoldReason::Chosen.undated()));
+            holds.extend(may_be_kept.then_some(HoldReason::Kept.undated()));
+        } else if !state.replicas.contains(&self.vm) {
+            // Reading the points of a former replica must not cost any of them.
+            holds.push(HoldReason::Former.undated());
+        }
+        holds
+    }
+
+    fn rewind(&self) -> Option<Duration> {
+        self.consensus.has_caught_up().then(|| self.consensus.state().rewind_span().unwrap_or_default())
+    }
+
+    fn level(&self) -> Level {
+        self.consensus.state().level
+    }
+
+    fn pulse(&self) -> Pulse {
+        self.pulse.clone()
+    }
+
+    fn slice_bytes(&self) -> Option<u64> {
+        Some(SLICE_BYTES)
+    }
+
+    fn merge_later(&self) {
+        self.merge_queue.add(self.vm);
+    }
+
+    fn failover_reserve(&self, total: u64) -> u64 {
+        reserve::of(self.consensus.state().settings_values(), total)
+    }
+}

@@ -1,0 +1,128 @@
+//! Watches the room of the VMs that are failed over to this node, and gives them that of their own points at last.
+//!
+//! A second copy keeps its points: unlike this node, its node does not have the VM's images.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::id::VmId;
+use landfall_proto::model::Replica;
+use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::folder::{OwnPoints, ReplicaStore};
+use landfall_store::State;
+use tokio::time::{sleep, timeout};
+
+use crate::decide::replica_host::reserve;
+use crate::decide::replica_host::share::size;
+use crate::node::blocking::blocking;
+use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::points::trails::IfTooSmall;
+
+/// How often the room is measured, and how long one busy store holds up the others.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Replicas {
+    /// Never ends.
+    pub(crate) async fn watch_room_of_guests(&self) {
+        let mut states = self.node.consensus.watch_state();
+        while states.wait_for(|state| !self.with_own_points(state).is_empty()).await.is_ok() {
+            sleep(CHECK_INTERVAL).await;
+            let this = self.clone();
+            let short = blocking(move || {
+                let mut replicas = this.with_own_points(&this.node.state());
+                replicas.retain(|replica| this.missed_room(replica).is_some());
+                Ok(replicas)
+            });
+            let mut weighed = Vec::new();
+            for replica in short.await.unwrap_or_default() {
+                let surplus = self.with_store(&replica, |_, _, store, own| store.surplus(own)).await;
+                weighed.extend(surplus.map(|surplus| (surplus.bytes, replica)));
+            }
+            // The largest first, so that the fewest VMs lose their points.
+            weighed.sort_by_key(|(bytes, _)| Reverse(*bytes));
+            for (_, replica) in weighed {
+                // One a round: some file systems show freed room only later.
+                if self.with_store(&replica, Self::give_points_up).await == Some(true) {
+                    break;
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn with_own_points(&self, state: &State) -> Vec<Replica> {
+        let own = state.failovers().filter(|vm| self.own_points(state, vm.id).is_some());
+        own.filter_map(|vm| vm.replica.cloned()).collect()
+    }
+
+    /// The points of `vm` that may give way here. A run or a restart may be about to choose any of them.
+    fn own_points(&self, state: &State, vm: VmId) -> Option<OwnPoints> {
+        let is_here = state.replicas.get(&vm)?.holder == self.node.me && state.makes_own_points(vm);
+        // The rounds of a failback may take days, and can begin anew from any point.
+        let is_in_rounds = state.outbound(vm).is_some() && state.stops_for_failback(vm).is_none();
+        let is_moving = (state.site.run_of(vm).is_some() && !is_in_rounds) || state.planned_restart(vm).is_some();
+        let fork = state.fork_of(vm).filter(|_| is_here && !is_moving)?;
+        Some(OwnPoints { first: fork.first, fork: fork.number, start: fork.from })
+    }
+
+    /// The room that the guest of `replica` should have at least, if it has less. Blocks.
+    fn missed_room(&self, replica: &Replica) -> Option<u64> {
+        let balance = self.balance(replica)?;
+        let last = reserve::last_of(self.node.state().settings_values(), balance.total).max(balance.kept);
+        (balance.free < last).then_some(last)
+    }
+
+    /// Does `work` if the store is free, and its VM still makes points. Otherwise the next round tries again.
+    async fn with_store<T: Send + 'static>(
+        &self,
+        replica: &Replica,
+        work: fn(&Self, &Replica, &mut ReplicaStore, OwnPoints) -> Result<T, Refusal>,
+    ) -> Option<T> {
+        let vm = replica.vm.id;
+        let mut store = timeout(CHECK_INTERVAL, self.store(replica).await.ok()?.lock_owned()).await.ok()?;
+        let own = self.own_points(&self.node.state(), vm).filter(|own| store.has_fork(own.fork))?;
+        let this = self.clone();
+        let replica = replica.clone();
+        let done = blocking(move || work(&this, &replica, &mut store, own)).await;
+        done.inspect_err(|refusal| tracing::warn!(%vm, %refusal, "failed to prune recovery points to free disk space for a failed-over VM")).ok()
+    }
+
+    /// Returns whether points have gone. Blocks.
+    fn give_points_up(&self, replica: &Replica, store: &mut ReplicaStore, own: OwnPoints) -> Result<bool, Refusal> {
+        let vm = replica.vm.id;
+        // Trails go first, and then parts.
+        self.give_way(replica, IfTooSmall::Remove, |_| 1);
+        if self.missed_room(replica).is_some() {
+            store.drop_parts()?;
+        }
+        let surplus = store.surplus(own)?;
+        if !self.missed_room(replica).is_some_and(|last| reserve::is_worth_giving_up(surplus.bytes, last)) {
+            return Ok(false);
+        }
+        let outcome = store.give_way(own);
+        self.record(vm, replica.epoch, store);
+        // Once they are off the list, the alert is due whatever has failed after that.
+        if store.last_part().is_some() || surplus.points.iter().any(|point| store.manifest().point(*point).is_some()) {
+            return outcome.map(|_| false);
+        }
+        let message = format!(
+            "storage on {} is nearly full; to keep {} running, Landfall deleted {} of recovery points created \
+             since the VM's failover",
+            self.node.name,
+            replica.vm.name,
+            size(surplus.bytes)
+        );
+        self.node.events.record(Happening::critical("points_gave_way", message.clone()).vm(vm).node(&self.node.name));
+        // Once for the change set, and once for the point.
+        let needed = surplus.bytes.saturating_mul(2);
+        let remedy = format!(
+            "add disk space, or run `landfall storage list` to see what uses it. Recovery points resume once {} \
+             is free in addition to the failover reserve",
+            size(needed)
+        );
+        let refusal = Refusal::new(Class::Failed, Code::DiskFull.word(), message).field("failover_reserve");
+        self.record_giving_way(vm, own.fork, needed, refusal.remedy(remedy));
+        outcome.map(|_| true)
+    }
+}

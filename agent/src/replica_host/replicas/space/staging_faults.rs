@@ -1,0 +1,67 @@
+//! Replicas that a disk fault keeps from staging here. This node reports the fault until staging works again.
+//!
+//! The sender's next change set shows whether the disk has recovered. If none comes (the primary is paused or gone), a
+//! probe file is written and synced beside the replica's files.
+
+use std::io::Write;
+use std::path::Path;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::Replica;
+use landfall_replica::image::durable::{self, fault};
+use landfall_replica::image::room;
+
+use crate::node::blocking::blocking;
+use crate::replica_host::replicas::Replicas;
+
+/// What is written: as much as a change set of a quiet VM.
+const PROBE_BYTES: usize = 1 << 20;
+
+/// The probe's unique name. Opening a replica removes it like any incomplete file.
+const PROBE: &str = "room";
+
+/// This node probes after so many times `node_down_after` without a try by the sender. By then the owner has acted, if
+/// another node could take over.
+const PATIENCE: u32 = 2;
+
+impl Replicas {
+    /// Records how the last staging ended. A fault is reported until staging succeeds.
+    pub fn record_staging(&self, vm: VmId, refusal: Option<&Refusal>) {
+        let now = self.node.outside.clock.now();
+        match refusal {
+            Some(refusal) if durable::is_fault(refusal) => {
+                self.unstaged.lock().insert(vm, (now, refusal.clone()));
+            }
+            // Whatever else was wrong was not this node's disk.
+            Some(_) => {}
+            None => {
+                self.unstaged.lock().remove(&vm);
+            }
+        }
+    }
+
+    /// Probes whether staging works again for a replica that no sender has tried for a while.
+    pub(in crate::replica_host::replicas) async fn check_room(&self, replica: &Replica) {
+        let vm = replica.vm.id;
+        let Some((tried, _)) = self.unstaged.lock().get(&vm).cloned() else { return };
+        let patience = self.node.state().resolved_settings().node_down_after * PATIENCE;
+        if self.node.outside.clock.now().since(tried) < patience {
+            return;
+        }
+        let Ok(folder) = self.folder(&replica.storage, vm) else { return };
+        let this = self.clone();
+        let looked = blocking(move || this.check_share(vm).and_then(|()| write_probe(&folder))).await;
+        self.record_staging(vm, looked.as_ref().err());
+    }
+}
+
+fn write_probe(folder: &Path) -> Result<(), Refusal> {
+    let _room = room::reserve(folder, "a change set", PROBE_BYTES as u64)?;
+    let path = durable::temporary(&folder.join(PROBE));
+    let mut file = durable::create(&path)?;
+    let written = file.write_all(&vec![0xa5; PROBE_BYTES]).map_err(|error| fault("write", &path, &error));
+    let synced = written.and_then(|()| durable::sync(&file, &path));
+    let removed = durable::remove(&path);
+    synced.and(removed)
+}

@@ -1,0 +1,92 @@
+//! Fetches a VM's kept and labelled points into its new replica.
+//!
+//! When a VM leaves this site again, its replica is made on the host that ran it last. If that host had no copy of the former
+//! replica, it copies one first. The points then remain part of the replica, and expire as usual.
+
+use landfall_api::events::Happening;
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::model::{PointName, Replica};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_replica::folder::leftover::manifest_of;
+use landfall_replica::folder::{Import, Manifest};
+
+use super::take::Copy;
+use crate::codes;
+use crate::node::Node;
+use crate::node::blocking::blocking;
+use crate::replica_host::replicas::Replicas;
+
+/// For how many minutes failures are retried. The VM has no replica meanwhile, which matters more in the end.
+const RETRY_MINUTES: u64 = 3;
+
+/// The points of `vm` that this site has promised to retain.
+fn promised(node: &Node, vm: VmId) -> Vec<PointName> {
+    let state = node.state();
+    let kept = state.site.kept_of(vm).map(|(sequence, kept)| PointName { sequence, root: kept.root });
+    kept.chain(state.site.labels_of(vm, node.outside.clock.wall()).map(|label| label.point)).collect()
+}
+
+fn has(manifest: &Manifest, point: &PointName) -> bool {
+    manifest.point(point.sequence).is_some_and(|listed| listed.root == point.root)
+}
+
+/// Replaces this host's folder of `replica` with another host's, if that one has more of the promised points.
+pub(crate) async fn fetch_kept_points(replicas: &Replicas, replica: &Replica) -> Result<(), Refusal> {
+    let node = replicas.node();
+    let vm = replica.vm.id;
+    let state = node.state();
+    let mut failure = None;
+    for host in state.members.values().filter(|member| !member.witness && member.id != node.me) {
+        let folder = replicas.folder(&replica.storage, vm)?;
+        let local = blocking(move || Ok(manifest_of(&folder, vm))).await?;
+        let (present, missing): (Vec<_>, Vec<_>) =
+            promised(node, vm).into_iter().partition(|point| local.as_ref().is_some_and(|local| has(local, point)));
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let is_better = |theirs: &Manifest| {
+            present.iter().all(|point| has(theirs, point)) && missing.iter().any(|point| has(theirs, point))
+        };
+        match copy_from(replicas, replica, host.id, is_better).await {
+            Ok(Some(copied)) if missing.iter().all(|point| has(&copied, point)) => return Ok(()),
+            Err(why) if why.code != codes::NO_POINT && state.level >= feature::FORMER_POINTS => {
+                failure = Some((&host.node, why))
+            }
+            _ => {}
+        }
+        super::discard(replicas, replica).await;
+    }
+    let Some((host, why)) = failure else { return Ok(()) };
+    let message =
+        format!("the retained recovery points of {} cannot be copied from {host}: {}", replica.vm.name, why.message);
+    if node.outside.clock.wall().0.abs_diff(replica.created_at.0) < RETRY_MINUTES * node.config.testing.minute_ms() {
+        return Err(Refusal::new(Class::Unreachable, codes::RETURNING, message));
+    }
+    node.events.record(
+        Happening::warning("kept_points_missing", format!("{message}. The VM's new replica starts without them"))
+            .vm(vm),
+    );
+    Ok(())
+}
+
+/// Returns the manifest of `host` if its files were copied.
+async fn copy_from(
+    replicas: &Replicas,
+    replica: &Replica,
+    host: MemberId,
+    is_better: impl Fn(&Manifest) -> bool,
+) -> Result<Option<Manifest>, Refusal> {
+    let vm = replica.vm.id;
+    let mut copy = Copy::open(replicas, replica, host).await?;
+    let listing = copy.list(false).await?;
+    let theirs = copy.manifest(&listing).await?;
+    if !is_better(&theirs) {
+        return Ok(None);
+    }
+    let folder = replicas.folder(&replica.storage, vm)?;
+    let import = copy.beside(move || Import::begin(&folder, vm, listing)).await?;
+    let import = copy.skip_holes(import).await?;
+    let mut import = copy.fetch(import).await?;
+    let import = copy.beside(move || import.check().map(|_| import)).await?;
+    replicas.while_closed(vm, move || import.finish()).await.map(|_| Some(theirs))
+}

@@ -1,0 +1,404 @@
+//! The node that copies: it fetches the holder's files in passes and proves every point.
+//!
+//! The event `replica_moved` reports how long the primary had to wait for the last pass (`frozen_ms`).
+
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::calls::Session;
+use landfall_proto::frame::{self, FrameError};
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::control::ProofFigures;
+use landfall_proto::message::data::{
+    CopyAnswer, CopyListing, CopyRequest, DIGEST_BYTES, DIGESTS_MAX, EXTENT_MAX, Hello, RUNS_MAX,
+};
+use landfall_proto::model::Replica;
+use landfall_proto::refusal::Class;
+use landfall_proto::{Refusal, feature};
+use landfall_replica::folder::layout::MANIFEST;
+use landfall_replica::folder::{Import, Manifest, Similar};
+use landfall_replica::image::Ranges;
+use landfall_store::State;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Purpose, STALL};
+use crate::codes;
+use crate::node::answers::mismatched;
+use crate::node::blocking::blocking;
+use crate::node::targets::data_target;
+use crate::node::{Node, question};
+use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::space::meter::Meter;
+
+/// Pieces that are asked for ahead of their answers: 8 MiB in flight.
+const PIECES_AHEAD: usize = 16;
+
+/// How often the holder gets a message during work that needs no answer: often enough for [`STALL`].
+const SIGN_OF_LIFE: Duration = Duration::from_secs(STALL.as_secs() / 3);
+
+/// What the pass that the primary waits for should carry at most: at the 100 MB/s of a gigabit link less than a second,
+/// well within the shortest cycle.
+const FROZEN_BYTES_AIM: u64 = 64 << 20;
+
+/// Passes before the one that the primary waits for. Each carries what was written during the one before; if that is
+/// still large after so many, the guest writes about as fast as the copy goes and more would not help.
+const UNFROZEN_PASSES: u32 = 4;
+
+/// How often the holder is asked how far it is with reading a point back.
+const PROOF_CHECK: Duration = Duration::from_millis(500);
+
+/// One replica that is copied to this node.
+pub(super) struct Copying<'a> {
+    pub(super) node: &'a Node,
+    pub(super) replicas: &'a Replicas,
+    pub(super) replica: &'a Replica,
+    pub(super) purpose: Purpose,
+    /// Existing local files are ignored.
+    pub(super) anew: bool,
+}
+
+impl Copying<'_> {
+    /// Copies the replica from its holder, checks it, and has this node hold it or join the in-sync set.
+    pub(super) async fn take(&self) -> Result<(), Refusal> {
+        let Self { node, replicas, replica, .. } = self;
+        let vm = replica.vm.id;
+        if self.purpose == Purpose::Join {
+            replicas.check_reserve(replica, 1)?;
+        }
+        replicas.close(vm).await;
+        let began = node.outside.clock.now();
+        let mut copy = Copy::open(replicas, replica, replica.holder).await?;
+        let mut import = self.passes(&mut copy).await?;
+        let froze = node.outside.clock.now();
+        import = copy.again(import, true).await?;
+        import = copy.fetch(import).await?;
+        let bytes = import.received();
+        let damaged = copy.beside(move || import.finish()).await?;
+        let answer = match copy.ask(&CopyRequest::Complete).await {
+            Err(broken) if broken.class == Class::Unreachable => self.became(broken).await,
+            answer => answer,
+        };
+        let event = match (answer?, self.purpose) {
+            (CopyAnswer::Handed(epoch), Purpose::Hold) => {
+                // Until this node has applied it, it would take the replica for one that is still to be taken over.
+                let applied = node.proposer.applied(epoch.0, Instant::now() + STALL).await;
+                open_early(node, replicas, vm, applied.ok());
+                let message =
+                    format!("the replica of {} has moved to this host ({bytes} bytes copied)", replica.vm.name);
+                Happening::info("replica_moved", message).with("epoch", &epoch)
+            }
+            (CopyAnswer::Admitted, Purpose::Join) => {
+                let mut states = node.consensus.watch_state();
+                let joined = states.wait_for(|state| {
+                    state.replicas.get(&vm).is_none_or(|replica| !Purpose::Join.wants(replica, node.me))
+                });
+                drop(timeout(STALL, joined).await);
+                let message =
+                    format!("this host now has a copy of the replica of {} ({bytes} bytes copied)", replica.vm.name);
+                Happening::info("copy_joined", message)
+            }
+            (other, _) => return Err(unexpected(other)),
+        };
+        let now = node.outside.clock.now();
+        self.tell_damaged(&damaged);
+        let event = event.vm(vm).node(&node.name).with("bytes", &bytes).with("took_ms", &now.since(began).as_millis());
+        node.events.record(event.with("frozen_ms", &now.since(froze).as_millis()));
+        Ok(())
+    }
+
+    /// This node's outcome if the session broke off (`broken`) before the holder answered. The files are in place, and
+    /// the holder was notified and may already wait for this node. Starting again would obstruct what it sends.
+    async fn became(&self, broken: Refusal) -> Result<CopyAnswer, Refusal> {
+        let (vm, me, purpose) = (self.replica.vm.id, self.node.me, self.purpose);
+        tracing::info!(vm = %self.replica.vm.name, %broken, "the copy is complete; waiting for the replica host to commit it");
+        let mut states = self.node.consensus.watch_state();
+        let settled =
+            states.wait_for(|state| state.replicas.get(&vm).is_none_or(|replica| !purpose.wants(replica, me)));
+        drop(timeout(STALL, settled).await);
+        match self.node.state().replicas.get(&vm) {
+            Some(now) if purpose == Purpose::Hold && now.holder == me => Ok(CopyAnswer::Handed(now.epoch)),
+            Some(now) if purpose == Purpose::Join && now.in_sync.contains(&me) => Ok(CopyAnswer::Admitted),
+            _ => Err(broken),
+        }
+    }
+
+    /// The passes during which the holder goes on.
+    async fn passes(&self, copy: &mut Copy) -> Result<Import, Refusal> {
+        let Self { replica, anew, .. } = *self;
+        let (vm, folder) = (replica.vm.id, self.replicas.folder(&replica.storage, replica.vm.id)?);
+        let listing = copy.list(false).await?;
+        let theirs = Arc::new(copy.manifest(&listing).await?);
+        let listed = Arc::clone(&theirs);
+        let begun = move || {
+            let mut import = Import::begin(&folder, vm, listing)?;
+            if !anew {
+                let reused = import.reuse(&listed)?;
+                tracing::info!(%vm, reused, "reusing replica files that are already on this host");
+            }
+            Ok(import)
+        };
+        let import = copy.beside(begun).await?;
+        let mut import = copy.skip_holes(import).await?;
+        if !anew {
+            for similar in import.similar(&theirs) {
+                import = copy.compare(import, similar).await?;
+            }
+        }
+        let (mut pass, mut before) = (1, 0);
+        loop {
+            import = copy.fetch(import).await?;
+            let found;
+            (import, found) = copy.beside(move || import.check().map(|found| (import, found))).await?;
+            let carried = import.received() - before;
+            tracing::info!(vm = %replica.vm.name, pass, carried, "finished one pass of copying a replica; replication continues meanwhile");
+            for point in &found {
+                self.holder_finds(copy, *point).await?;
+            }
+            if found.is_empty() && (carried <= FROZEN_BYTES_AIM || pass >= UNFROZEN_PASSES) {
+                return Ok(import);
+            }
+            (pass, before) = (pass + 1, import.received());
+            import = copy.again(import, false).await?;
+        }
+    }
+
+    /// Asks the holder to read back a point that arrived damaged, so that its next listing names the damage. If the
+    /// holder finds the point whole, this copy is useless.
+    async fn holder_finds(&self, copy: &mut Copy, point: u64) -> Result<(), Refusal> {
+        tracing::warn!(vm = %self.replica.vm.name, point, "a copied recovery point is damaged; asking the replica host to verify the original");
+        let (mut begin, mut last, mut moved) = (true, 0, Instant::now());
+        loop {
+            let figures = self.proof(point, begin).await?;
+            begin = false;
+            if figures.damage.is_some() {
+                return Ok(());
+            }
+            if figures.verified_at.is_some() {
+                let message = format!(
+                    "the copy of recovery point {point} is damaged, but the original on the replica host is intact"
+                );
+                return Err(Refusal::new(Class::Failed, codes::DAMAGED, message)
+                    .remedy("no action is needed: the point is copied again automatically"));
+            }
+            if figures.read_bytes > last {
+                (last, moved) = (figures.read_bytes, Instant::now());
+            } else if moved.elapsed() > STALL {
+                let message = format!("verification of recovery point {point} has stalled on the replica host");
+                return Err(Refusal::new(Class::Unreachable, codes::COPY_BROKEN, message));
+            }
+            copy.sign_of_life().await?;
+            sleep(PROOF_CHECK).await;
+        }
+    }
+
+    async fn proof(&self, point: u64, begin: bool) -> Result<ProofFigures, Refusal> {
+        let holder = self.replica.holder;
+        question::prove(self.replica.vm.id, point, begin).ask_member(self.node, holder, STALL, codes::COPY_BROKEN).await
+    }
+
+    /// Reports the points that are damaged here because they were damaged at the source.
+    fn tell_damaged(&self, damaged: &[u64]) {
+        if damaged.is_empty() {
+            return;
+        }
+        let points: Vec<String> = damaged.iter().map(u64::to_string).collect();
+        let points = points.join(", ");
+        let message =
+            format!("the replica of {} was copied to this host with damaged points: {points}", self.replica.vm.name);
+        let event = Happening::critical("point_damaged", message).vm(self.replica.vm.id).node(&self.node.name);
+        self.node.events.record(event.with("points", &points));
+    }
+}
+
+/// Opens a newly copied replica, so that the first sender need not wait for the merges that the copy delayed. If
+/// opening fails, the first session reports why.
+fn open_early(node: &Node, replicas: &Replicas, vm: VmId, state: Option<Arc<State>>) {
+    let mine = |replica: &Replica| replica.receiver() == node.me;
+    let Some(replica) = state.and_then(|state| state.replicas.get(&vm).cloned()).filter(mine) else { return };
+    let replicas = replicas.clone();
+    node.tasks.spawn(async move { drop(replicas.store(&replica).await) });
+}
+
+pub(super) struct Copy {
+    session: Session,
+    replicas: Replicas,
+    vm: VmId,
+}
+
+impl Copy {
+    /// Opens a session with the host `from`.
+    pub(super) async fn open(replicas: &Replicas, replica: &Replica, from: MemberId) -> Result<Self, Refusal> {
+        let node = replicas.node();
+        let vm = replica.vm.id;
+        let target = data_target(&node.state(), from).ok_or_else(|| Refusal::not_found("node", &from.to_string()))?;
+        let mut copy =
+            Self { session: node.calls.open(&target, Alpn::Data, STALL).await?, replicas: replicas.clone(), vm };
+        copy.send(&Hello::Copy { vm, epoch: replica.epoch }).await.map(|()| copy)
+    }
+
+    async fn send<T: serde::Serialize>(&mut self, message: &T) -> Result<(), Refusal> {
+        let sent = timeout(STALL, frame::send(&mut self.session.send, message, Alpn::Data.frame_max()));
+        sent.await.unwrap_or(Err(FrameError::Late(STALL))).map_err(|error| broken(&error))
+    }
+
+    async fn receive(&mut self) -> Result<CopyAnswer, Refusal> {
+        let received = timeout(STALL, frame::receive(&mut self.session.receive, Alpn::Data.frame_max()));
+        received.await.unwrap_or(Err(FrameError::Late(STALL))).map_err(|error| broken(&error))
+    }
+
+    pub(super) async fn list(&mut self, freeze: bool) -> Result<CopyListing, Refusal> {
+        match self.ask(&CopyRequest::List { freeze }).await? {
+            CopyAnswer::Files(listing) => Ok(listing),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// The holder's manifest, as of the last listing.
+    pub(super) async fn manifest(&mut self, listing: &CopyListing) -> Result<Manifest, Refusal> {
+        let size = listing.files.iter().find(|(name, _)| name == MANIFEST).map_or(0, |(_, size)| *size);
+        let mut bytes = Vec::new();
+        while (bytes.len() as u64) < size.min(Manifest::BYTES_MAX) {
+            let offset = bytes.len() as u64;
+            let length = (size - offset).min(EXTENT_MAX as u64) as u32;
+            match self.ask(&CopyRequest::Read { file: MANIFEST.to_owned(), offset, length }).await? {
+                CopyAnswer::Piece(piece) if !piece.is_empty() => bytes.extend(piece),
+                other => return Err(unexpected(other)),
+            }
+        }
+        Manifest::decode(&bytes, Path::new(MANIFEST))
+    }
+
+    /// Begins the next pass.
+    async fn again(&mut self, mut import: Import, freeze: bool) -> Result<Import, Refusal> {
+        let listing = self.list(freeze).await?;
+        let import = self.beside(move || import.again(listing).map(|()| import)).await?;
+        self.skip_holes(import).await
+    }
+
+    /// Finds out where the large files of a pass have holes, if the holder can tell.
+    pub(super) async fn skip_holes(&mut self, mut import: Import) -> Result<Import, Refusal> {
+        if self.session.link.level() < feature::THIN_REPLICAS {
+            return Ok(import);
+        }
+        for (file, bytes) in import.large_files() {
+            let (mut data, mut next) = (Ranges::new(bytes), Some(0));
+            while let Some(offset) = next {
+                let runs = match self.ask(&CopyRequest::Runs { form: Form, file: file.clone(), offset }).await? {
+                    CopyAnswer::Runs(_, runs)
+                        if runs.iter().all(|(start, end)| start < end && offset < *end && *end <= bytes) =>
+                    {
+                        runs
+                    }
+                    other => return Err(unexpected(other)),
+                };
+                next = runs.last().map(|(_, end)| *end).filter(|_| runs.len() >= RUNS_MAX);
+                runs.into_iter().for_each(|(start, end)| data.push(start..end));
+            }
+            import = blocking(move || import.skip_holes(&file, bytes, data).map(|()| import)).await?;
+        }
+        Ok(import)
+    }
+
+    /// Finds out which pieces of one file are here already.
+    async fn compare(&mut self, mut import: Import, similar: Similar) -> Result<Import, Refusal> {
+        for part in import.data_of(&similar) {
+            let mut offset = part.start;
+            while offset < part.end {
+                let count = (part.end - offset).div_ceil(DIGEST_BYTES).min(DIGESTS_MAX.into()) as u32;
+                let digests =
+                    match self.ask(&CopyRequest::Digests { file: similar.name.clone(), offset, count }).await? {
+                        CopyAnswer::Digests(digests) if (1..=count as usize).contains(&digests.len()) => digests,
+                        other => return Err(unexpected(other)),
+                    };
+                let (of, next) = (similar.clone(), offset + digests.len() as u64 * DIGEST_BYTES);
+                import = blocking(move || import.compare(&of, offset, &digests).map(|()| import)).await?;
+                offset = next;
+            }
+        }
+        Ok(import)
+    }
+
+    /// Fetches what a pass still lacks: the listed files, then the logs of the trail.
+    pub(super) async fn fetch(&mut self, mut import: Import) -> Result<Import, Refusal> {
+        let mut ahead = 0;
+        let mut meter = Meter::of_copy(self.replicas.clone(), self.vm);
+        loop {
+            while ahead < PIECES_AHEAD
+                && let Some(step) = import.next_step()
+            {
+                self.send(&CopyRequest::Read { file: step.file, offset: step.offset, length: step.length }).await?;
+                ahead += 1;
+            }
+            if ahead == 0 {
+                let has_more;
+                (has_more, import) = self.beside(move || Ok((import.next_logs()?, import))).await?;
+                if has_more {
+                    continue;
+                }
+                return Ok(import);
+            }
+            let piece = match self.receive().await? {
+                CopyAnswer::Piece(piece) => piece,
+                other => return Err(unexpected(other)),
+            };
+            ahead -= 1;
+            (import, meter) = blocking(move || {
+                meter.fill(piece.len() as u64)?;
+                import.feed(&piece).map(|()| (import, meter))
+            })
+            .await?;
+        }
+    }
+
+    /// Does `work`, which may take long, and sends signs of life meanwhile, because the other side ends a silent
+    /// session.
+    pub(super) async fn beside<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let mut work = pin!(blocking(work));
+        loop {
+            tokio::select! {
+                done = &mut work => return done,
+                () = sleep(SIGN_OF_LIFE) => {}
+            }
+            let Err(silent) = self.sign_of_life().await else { continue };
+            // The next try must not meet this one's work in its folder.
+            drop(work.await);
+            return Err(silent);
+        }
+    }
+
+    async fn sign_of_life(&mut self) -> Result<(), Refusal> {
+        let sign = CopyRequest::Read { file: MANIFEST.to_owned(), offset: 0, length: 1 };
+        match self.ask(&sign).await? {
+            CopyAnswer::Piece(_) => Ok(()),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    async fn ask(&mut self, request: &CopyRequest) -> Result<CopyAnswer, Refusal> {
+        self.send(request).await?;
+        self.receive().await
+    }
+}
+
+fn broken(error: &FrameError) -> Refusal {
+    Refusal::new(
+        Class::Unreachable,
+        codes::COPY_BROKEN,
+        format!("copying the replica between hosts was interrupted: {error}"),
+    )
+}
+
+fn unexpected(answer: CopyAnswer) -> Refusal {
+    match answer {
+        CopyAnswer::Refused(refusal) => refusal,
+        _ => mismatched("the replica host"),
+    }
+}

@@ -1,0 +1,207 @@
+//! The plan of a move or a failback at the site that the VMs come to.
+
+use std::collections::BTreeMap;
+
+use landfall_proto::id::{Fqdn, MemberId, VmId};
+use landfall_proto::internal::RunChoices;
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
+use landfall_proto::model::{Command, DiskSpec, Goal, RunVm, SiteRun};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::internal::{choices_of, refuse_takeover};
+use landfall_store::state::VmRecord;
+
+use super::failover;
+use super::failover::Selection;
+use super::planned_move::{DEADLINE, related};
+use crate::codes;
+use crate::decide::failover::admission;
+use crate::decide::failover::hosts::host_of_images;
+use crate::failover::admission::Start;
+use crate::node::answers::fits;
+use crate::node::{member_view, vm_locations};
+use crate::site::ask_node;
+use crate::site::run::batching;
+use crate::site::run::batching::in_turns;
+use crate::vms::context::AgentContext;
+use crate::vms::peer::release;
+use crate::vms::status::census::name;
+
+/// The most blockers in a plan for the other site.
+const BLOCKERS_MAX: usize = 8;
+
+/// Of another site's run only the goal, the time and the list of VMs count.
+pub(in crate::site) fn own_half(from: &Fqdn, theirs: &SiteRun) -> SiteRun {
+    let by: String = theirs.by.chars().filter(|letter| !letter.is_control()).take(80).collect();
+    let options = landfall_proto::model::RunOptions {
+        start_at: theirs.options.start_at,
+        force: theirs.options.force,
+        keep: theirs.options.keep && theirs.goal == Goal::Move,
+        ..Default::default()
+    };
+    let (peer, by, vms) = (from.clone(), format!("{by} of {from}"), Vec::new());
+    SiteRun {
+        peer,
+        by,
+        options,
+        vms,
+        arrives: true,
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        findings: None,
+        ..*theirs
+    }
+}
+
+pub(in crate::site) fn within_a_frame(mut plan: RunPlan) -> RunPlan {
+    plan.blockers.truncate(BLOCKERS_MAX);
+    plan.notes.truncate(fits(&plan.notes));
+    plan
+}
+
+/// Plans the half of the site that the VMs of `from` come to. A `check` has the disks of those that are not sent now.
+/// Without one it begins, unless something blocks it.
+pub(in crate::site) async fn arrive(
+    context: &AgentContext,
+    from: &Fqdn,
+    theirs: SiteRun,
+    check: Option<Vec<(VmId, Vec<DiskSpec>)>>,
+) -> Result<RunPlan, Refusal> {
+    let theirs_by_vm: BTreeMap<VmId, &RunVm> = theirs.taking_part().map(|row| (row.vm, row)).collect();
+    if theirs_by_vm.keys().any(|vm| context.node.state().vm(*vm).peer().is_none()) {
+        // Its replica may have been placed a moment ago; the probe brings this node's state up to date.
+        context.node.proposer.commit(Command::Probe).await?;
+    }
+    let state = context.node.state();
+    let coming: Vec<VmRecord<'_>> =
+        related(&state, from).into_iter().filter(|vm| theirs_by_vm.contains_key(&vm.id)).collect();
+    if !theirs.goal.has_two_halves() || coming.is_empty() || coming.len() != theirs.taking_part().count() {
+        let here = state.cap().unwrap_or(from);
+        let refusal = Refusal::new(
+            Class::NotFound,
+            codes::NOT_REPLICATED,
+            format!("{here} has no record of some of the VMs to be moved"),
+        );
+        return Err(refusal.remedy("compare `landfall vm list` at both sites, and skip the missing VMs with --except"));
+    }
+    let row = |vm: &VmRecord<'_>| {
+        let mut row = Selection::default().row(&state, vm.spec()?);
+        let in_rounds = theirs.plans_rounds(theirs_by_vm.get(&vm.id)?) && state.inbound_host(vm.id).is_some();
+        row.progress.point = theirs_by_vm.get(&vm.id)?.progress.point.filter(|_| in_rounds);
+        // This site has no plan yet for a VM that has just been placed.
+        let boot = Some(theirs_by_vm.get(&vm.id)?.boot)
+            .filter(|boot| boot.check().is_ok() && !state.site.plans.contains(&vm.id));
+        Some(RunVm { boot: boot.unwrap_or(row.boot), ..row })
+    };
+    let mut vms: Vec<RunVm> = coming.iter().filter_map(row).collect();
+    vms.sort_by_key(|row| row.boot.order);
+    let mut plan = RunPlan {
+        run: SiteRun { vms, ..own_half(from, &theirs) },
+        notes: Vec::new(),
+        warnings: Vec::new(),
+        blockers: Vec::new(),
+    };
+    // The admission refuses a VM that fits nowhere.
+    failover::give_nodes(context, &state, &mut plan, true, |vm| state.replicas.get(&vm));
+    for row in &mut plan.run.vms {
+        // At home it goes to the node that has its images.
+        row.progress.node.take_if(|_| state.homes.contains(&row.vm));
+    }
+    if state.site.half(from, theirs.token).is_none() {
+        plan.blockers.extend(coming.iter().filter_map(|vm| refuse_takeover(&state, vm.id).err()).take(BLOCKERS_MAX));
+        super::last_run::describe_versions(context, &mut plan.blockers).await;
+        plan.blockers.extend(failed_over_here(&state, from, &coming));
+        plan.blockers.extend(state.refuse_run(from, theirs.goal).err());
+    }
+    if let Some(disks) = check.map(BTreeMap::from_iter) {
+        plan.warnings.extend(failover::short_room(context).await);
+        plan.warnings.extend(vm_locations::silence(&context.node).await);
+        for found in
+            in_turns(coming.iter().map(|vm| notes(context, &state, from, vm, disks.get(&vm.id))).collect()).await
+        {
+            found.map_or_else(|why| plan.blockers.push(why), |notes| plan.notes.extend(notes));
+        }
+        super::failback_rounds::accept(context, &state, &mut plan, &disks).await;
+        admit(context, &state, &theirs, &mut plan).await;
+    } else if plan.blockers.is_empty() {
+        batching::begin(&context.node, plan.run.clone(), &RunChoices::default()).await?;
+    }
+    Ok(within_a_frame(plan))
+}
+
+/// The site `from` may have just returned, and not know yet that its VMs were failed over.
+fn failed_over_here(state: &State, from: &Fqdn, coming: &[VmRecord<'_>]) -> Option<Refusal> {
+    let vm = coming.iter().find(|vm| vm.is_failed_over())?.spec()?;
+    let here = state.cap().unwrap_or(from);
+    let refusal =
+        Refusal::new(Class::Refused, codes::BRANCHED, format!("{} is already failed over to {here}", vm.name));
+    Some(refusal.remedy(format!("run `landfall site failback` at {here}")))
+}
+
+/// Adds to `plan` what the hosts say that would start its VMs. Each is asked again before the first VM stops.
+async fn admit(context: &AgentContext, state: &State, theirs: &SiteRun, plan: &mut RunPlan) {
+    let start = |row: &RunVm| {
+        let chosen = row.progress.node.as_ref().and_then(|node| state.member_named(node));
+        let host = chosen.map(|member| member.id).or_else(|| host_for(context, state, &state.vm(row.vm)))?;
+        Some(Start { vm: row.vm, host, stays_off: theirs.row(row.vm)?.progress.stays_off })
+    };
+    let starts: Vec<Start> = plan.run.vms.iter().filter_map(start).collect();
+    for (start, admitted) in
+        starts.iter().zip(context.failover.admit(&starts, choices_of(&context.node.state(), theirs).overcommit).await)
+    {
+        let Some(row) = plan.run.row(start.vm) else { continue };
+        plan.notes.extend(admission::warnings(&admitted).into_iter().map(|text| (row.vm, text)));
+        let named = |why: Refusal| Refusal { message: format!("{}: {}", row.name, why.message), ..why };
+        plan.blockers.extend(admitted.obstacles.into_iter().map(named));
+    }
+}
+
+/// The node that has the old copy of a VM that comes here, or else its replica.
+pub(in crate::site) fn host_for(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Option<MemberId> {
+    let live = member_view::offers(&context.node).into_keys().collect();
+    let of_replica = vm.replica.map(|replica| host_of_images(state, vm.id, &live).unwrap_or(replica.holder));
+    vm.primary.and_then(|primary| primary.sender).or(of_replica)
+}
+
+/// What happens to the old copy of a VM that comes here. Refused if that needs a consent.
+pub(in crate::site) async fn notes(
+    context: &AgentContext,
+    state: &State,
+    from: &Fqdn,
+    vm: &VmRecord<'_>,
+    disks: Option<&Vec<DiskSpec>>,
+) -> Result<Vec<(VmId, String)>, Refusal> {
+    if refuse_takeover(state, vm.id).is_err() {
+        return Ok(Vec::new());
+    }
+    let mut notes = Vec::new();
+    if vm.primary.is_some()
+        && release::runs(context, from, vm.id).await
+            == landfall_proto::message::control::ControlAnswer::Runs(Some(true))
+    {
+        notes.push("the VM's old copy is running at the destination and will be stopped".to_owned());
+    }
+    let node = host_for(context, state, vm);
+    if let Some((node, spec)) = node.zip(vm.spec()).filter(|_| vm.is_home) {
+        let asked = MemberRequest::OldImages(Form, vm.id, disks.unwrap_or(&spec.disks).clone());
+        match ask_node(context, node, asked, DEADLINE / 2).await {
+            Ok(MemberAnswer::Notes(_, said)) => notes.extend(said),
+            Err(why) if why.code == codes::CONSENT_NEEDED => {
+                return Err(Refusal { message: format!("{}: {}", spec.name, why.message), ..why });
+            }
+            _ => notes.push(format!(
+                "{} did not confirm that the VM's original disk images can be reused",
+                name(state, node)
+            )),
+        }
+    }
+    if vm.primary.is_some() && node.is_none() {
+        notes.push(
+            "no host has the VM's old copy any more, so its disks will be copied in full to new images".to_owned(),
+        );
+    }
+
+    Ok(notes.into_iter().map(|note| (vm.id, note)).collect())
+}

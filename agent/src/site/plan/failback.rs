@@ -1,0 +1,143 @@
+//! Which VMs a failback takes, where to, and at which site it begins.
+
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::message::site::RunPlan;
+use landfall_proto::model::{Progress, RunStep, SiteRun};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use super::failover::Selection;
+use super::{arrival, planned_move};
+use crate::codes;
+use crate::decide::site::{home_again, named};
+use crate::site::commands::the_peer;
+use crate::site::protection::rule;
+use crate::site::run::batching::in_turns;
+use crate::vms::context::AgentContext;
+
+/// What an operator has asked of a failback beside its selection.
+#[derive(Clone, Debug, Default)]
+pub(in crate::site) struct Homeward {
+    /// The VMs' new home.
+    pub(in crate::site) to: Option<Fqdn>,
+    /// With a new home: the only former one whose VMs go there.
+    pub(in crate::site) from: Option<Fqdn>,
+    /// VMs of this site that go along.
+    pub(in crate::site) with: Vec<VmId>,
+    /// Whether the other site has asked. It gets only VMs that it has had.
+    pub(in crate::site) is_called: bool,
+}
+
+impl Homeward {
+    /// The other site of the failback.
+    pub(in crate::site) fn peer(&self, state: &State) -> Result<Fqdn, Refusal> {
+        if self.to.is_some() {
+            return the_peer(state, self.to.as_ref(), "to", |_| true);
+        }
+        let own =
+            || state.homes.keys().map(|vm| state.vm(*vm)).filter(|vm| vm.lineage.is_some() || vm.is_in_failover());
+        let is_abroad = |cap: &Fqdn| {
+            let is_away =
+                own().any(|vm| vm.peer() == Some(cap) && (vm.replica.is_some() || vm.is_leaving_or_branched()));
+            is_away || state.guests().any(|(_, home)| home == cap)
+        };
+        let lost = state.guests().map(|(_, home)| home).next().filter(|_| self.from.is_none());
+        match lost.filter(|_| !state.peers.keys().any(is_abroad)) {
+            Some(home) => Err(not_paired(home)),
+            None => the_peer(state, self.from.as_ref(), "peer", is_abroad),
+        }
+    }
+
+    /// The VMs that run here and would go to `peer`.
+    pub(in crate::site) fn leaving(&self, state: &State, peer: &Fqdn) -> Vec<VmId> {
+        let goes =
+            |home: &Fqdn| home == peer || (self.to.is_some() && self.from.as_ref().is_none_or(|from| from == home));
+        let guests = state.guests().filter(|(vm, home)| goes(home) && !self.with.contains(vm));
+        guests.map(|(vm, _)| vm).chain(self.with.iter().copied()).collect()
+    }
+
+    /// Refuses what only an operator of this site may begin, or of the other one.
+    pub(in crate::site) fn refuse(&self, state: &State, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
+        let (here, peer) = (state.cap().unwrap_or(&run.peer), &run.peer);
+        let rows = || run.taking_part().map(|row| row.vm);
+        if self.is_called
+            && rows().any(|vm| {
+                state.is_home_founded_again(vm) || (unknown.contains(&vm) && !state.has_idle_replica(vm, peer))
+            })
+        {
+            let message = format!(
+                "the failback cannot be started from {peer}, which no longer has a record of some of the \
+                 failed-over VMs"
+            );
+            return Err(Refusal::new(Class::Refused, codes::ONLY_FROM_AWAY, message)
+                .remedy(format!("run `landfall site failback` at {here}")));
+        }
+        if rows().all(|vm| state.vm(vm).rival.is_some_and(|rival| rival.from == *peer)) {
+            let message = format!("the VMs are running at {peer} again, and {here} has only outdated copies of them");
+            return Err(Refusal::new(Class::Refused, codes::BRANCHED, message)
+                .remedy(format!("run `landfall site failback` at {peer}")));
+        }
+        Ok(())
+    }
+}
+
+fn not_paired(home: &Fqdn) -> Refusal {
+    Refusal::new(
+        Class::NotFound,
+        codes::UNKNOWN_PEER,
+        format!("the VMs' home site {home} is not paired with this site"),
+    )
+    .remedy(
+        "pair the sites again with `landfall peer invite --authorize`, choose a new home site with --to, or run \
+         `landfall site adopt` to keep the VMs here",
+    )
+}
+
+/// The offer to take along the VMs that would stay behind without a replica.
+pub(in crate::site) async fn offer(context: &AgentContext, run: &SiteRun) -> Option<String> {
+    let staying = rule::unprotected(&context.node).await.into_iter();
+    let names: Vec<String> =
+        staying.filter(|vm| !vm.is_exempt && run.row(vm.uuid).is_none()).map(|vm| vm.name).collect();
+    let here = context.node.state().cap()?.clone();
+    (!names.is_empty()).then(|| {
+        format!(
+            "These VMs will remain at {here} without a replica: {}. To include one in the failback, run \
+             `landfall site failback --with VM` at that site.",
+            named(&names)
+        )
+    })
+}
+
+/// The plan for VMs that run at home again since their other site failed. `None` if there is no such VM.
+pub(in crate::site) async fn protect_again(
+    context: &AgentContext,
+    run: &SiteRun,
+    selection: &Selection,
+) -> Option<RunPlan> {
+    let state = context.node.state();
+    let row = |vm: VmId| {
+        let (mut row, promotion) = (selection.row(&state, state.vm(vm).spec()?), state.vm(vm).promotion?);
+        let node = state.members.get(&promotion.holder).map(|member| member.node.clone());
+        if row.progress.step == RunStep::Waiting {
+            let step = if state.may_move_in(vm) { RunStep::Waiting } else { RunStep::Finishing };
+            row.progress = Progress { step, failover: Some(promotion.id), node, ..Progress::default() };
+        }
+        Some(row)
+    };
+    let mut run = SiteRun { vms: home_again(&state, &run.peer).filter_map(row).collect(), ..run.clone() };
+    run.taking_part().next()?;
+    run.vms.sort_by_key(|row| row.boot.order);
+    let asked = run.taking_part().map(|row| planned_move::blockers(context, &state, row, &run.peer));
+    let mut blockers: Vec<Refusal> =
+        in_turns(asked.collect()).await.into_iter().flat_map(|prospect| prospect.blockers).collect();
+    let moving_in: Vec<_> = run.vms.iter().filter(|row| run.is_moving_in(row)).map(|row| state.vm(row.vm)).collect();
+    let asked = moving_in.iter().map(|vm| arrival::notes(context, &state, &run.peer, vm, None));
+    let mut notes = Vec::new();
+    for found in in_turns(asked.collect()).await {
+        found.map_or_else(|why| blockers.push(why), |found| notes.extend(found));
+    }
+    let warning = "The VMs will restart at this site to switch from the replica files to their original disk images. \
+         Replication then resumes."
+        .to_owned();
+    Some(RunPlan { warnings: Vec::from_iter(run.moves_in().then_some(warning)), run, notes, blockers })
+}

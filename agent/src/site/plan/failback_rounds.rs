@@ -1,0 +1,136 @@
+//! Which VMs of a failback come home in rounds, and which ones a failover starts from their last round.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{MemberRequest, RunPlan};
+use landfall_proto::model::{DiskSpec, Goal, RunStep, RunVm, SiteRun};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
+use landfall_store::internal::takeover_here;
+
+use super::failover::{Selection, leave_out};
+use super::planned_move::DEADLINE;
+use crate::codes;
+use crate::node::{question, vm_locations};
+use crate::site::ask_node;
+use crate::site::run::batching::in_turns;
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::name;
+
+/// Marks the rows of the VMs that could leave this site in rounds.
+pub(in crate::site) async fn propose(context: &AgentContext, state: &State, run: &mut SiteRun) {
+    if run.goal != Goal::Failback || state.level_with(&run.peer) < feature::ROUNDS {
+        return;
+    }
+    let hosts = vm_locations::recent(&context.node, Duration::ZERO).await;
+    for row in run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting) {
+        let vm = state.vm(row.vm);
+        // One that somebody has migrated gets no points.
+        let seen = hosts.of(row.vm);
+        let has_migrated = |holder| {
+            let has_left =
+                !hosts.silent.contains(&holder) && !seen.runs_on.contains(&holder) && !seen.off_on.contains(&holder);
+            seen.runs_on.iter().any(|host| *host != holder) || (has_left && !seen.off_on.is_empty())
+        };
+        let promotion = vm.promotion.filter(|promotion| !has_migrated(promotion.holder));
+        let may = vm.peer() == Some(&run.peer) && state.may_leave_in_rounds(row.vm);
+        row.progress.point = promotion.filter(|_| may).map(|promotion| promotion.point);
+    }
+}
+
+/// At home: takes that mark from the rows whose hosts cannot write rounds, and says why.
+pub(in crate::site) async fn accept(
+    context: &AgentContext,
+    state: &State,
+    plan: &mut RunPlan,
+    disks: &BTreeMap<VmId, Vec<DiskSpec>>,
+) {
+    let ask = async |row: &mut RunVm| {
+        let disks = disks.get(&row.vm).or(state.vm(row.vm).spec().map(|spec| &spec.disks))?.clone();
+        let asked = MemberRequest::TakesRounds(Form, row.vm, disks);
+        // The run waits for a host that is only silent.
+        let why = ask_node(context, state.inbound_host(row.vm)?, asked, DEADLINE / 2)
+            .await
+            .err()
+            .filter(|why| !why.is_retryable() && why.code != codes::CONSENT_NEEDED)?;
+        row.progress.point = None;
+        (why.code != codes::NOT_SUPPORTED)
+            .then(|| (row.vm, format!("the VM needs a replica at the home site to fail back, because {}", why.message)))
+    };
+    let proposed = plan.run.vms.iter_mut().filter(|row| row.progress.point.is_some());
+    plan.notes.extend(in_turns(proposed.map(ask).collect()).await.into_iter().flatten());
+}
+
+/// This site's half of `run` for the other site. That must not start a VM which is failed over here again.
+pub(in crate::site) fn as_told(state: &State, run: &SiteRun) -> SiteRun {
+    let mut told = run.clone().bounded();
+    for row in told.vms.iter_mut().filter(|row| !run.arrives && state.vm(row.vm).is_failed_over()) {
+        row.progress.failover = None;
+    }
+    // That site would start a VM that was given back, although this one has taken it over since.
+    for row in told.vms.iter_mut().filter(|row| run.arrives && takeover_here(state, row.vm).is_some()) {
+        row.progress.fault.take_if(|fault| fault.code == codes::GIVEN_BACK);
+    }
+    told
+}
+
+/// Adds to the `plan` of a failover the VMs whose disks a failback from the lost site was writing here.
+pub(in crate::site) async fn add_inbound(
+    context: &AgentContext,
+    state: &State,
+    plan: &mut RunPlan,
+    selection: &Selection,
+) {
+    let peer = plan.run.peer.clone();
+    let all = state.site.inbound.iter().filter_map(|(vm, inbound)| Some((state.primaries.get(vm)?, inbound)));
+    let all: Vec<_> = all.filter(|(primary, _)| primary.to == peer).collect();
+    let answers =
+        !all.is_empty() && crate::site::ask_peer(&context.node, &peer, &question::clock(), DEADLINE / 4).await.is_ok();
+    for (primary, inbound) in all {
+        let mut row = selection.row(state, &primary.vm);
+        let round = inbound.content.round();
+        let refused = |code, why: String, remedy: &str| Some(Refusal::new(Class::Refused, code, why).remedy(remedy));
+        let why_not = if answers && state.vm(row.vm).is_leaving_or_branched() {
+            refused(
+                codes::PRIMARY_RUNS,
+                format!("the VM is failed over to {peer}, which is reachable"),
+                "run `landfall site failback` to move the VM back without data loss",
+            )
+        } else if plan.run.options.before.is_some_and(|before| round.is_none_or(|round| round.taken_at > before)) {
+            refused(
+                codes::NO_POINT,
+                "this site has no earlier recovery point of the VM, only the state last copied by the unfinished \
+                 failback"
+                    .to_owned(),
+                "repeat the command without --before",
+            )
+        } else if !state.members.contains(&inbound.host) {
+            refused(
+                codes::NO_DISKS,
+                "the host that received the VM's disks during the failback was removed from this site".to_owned(),
+                "bring the other site back online",
+            )
+        } else {
+            state.refuse_torn(row.vm).err()
+        };
+        match why_not {
+            _ if row.progress.step == RunStep::LeftOut => {}
+            Some(why) => leave_out(&mut row, why),
+            None => {
+                let source = match round {
+                    Some(_) => "the last complete state that the unfinished failback copied".to_owned(),
+                    None => format!("its old copy at this site, without any of the changes made at {peer}"),
+                };
+                plan.notes.push((row.vm, format!("the VM will start from {source}")));
+                row.progress.node = Some(name(state, inbound.host));
+                row.progress.point = round.map(|round| round.point);
+                row.progress.taken_at = round.map(|round| round.taken_at);
+            }
+        }
+        plan.run.vms.push(row);
+    }
+    plan.run.vms.sort_by_key(|row| row.boot.order);
+}

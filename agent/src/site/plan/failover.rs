@@ -1,0 +1,409 @@
+//! The plan of a failover or a drill: each VM's point and node, and which VMs take no part.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::control::{Consistency, Point};
+use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
+use landfall_proto::model::{Goal, Progress, Replica, RunStep, RunVm, SiteRun, VmSpec};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::internal::choices_of;
+use tokio::time::Instant;
+
+use crate::codes;
+use crate::decide::replica_host::dating;
+use crate::decide::site;
+use crate::decide::site::capacity;
+use crate::decide::site::run::repeating::{EXCEPTED, may_go_back};
+use crate::decide::vms::verb::runs_from_later;
+use crate::failover::admission::Start;
+use crate::node::{heard, member_view, question};
+use crate::site::report::free_space;
+use crate::site::run::batching::in_turns;
+use crate::site::{ask_node, ask_peer};
+use crate::vms::actions::storage_checks::damage_at;
+use crate::vms::actions::{failover, rewinding};
+use crate::vms::context::AgentContext;
+use crate::vms::peer::release;
+use crate::vms::status::census::{copies, name};
+use crate::vms::status::history;
+
+/// How long the VMs' own site may take to answer.
+const DEADLINE: Duration = Duration::from_secs(3);
+
+/// Which VMs an operator has named.
+#[derive(Clone, Debug, Default)]
+pub(in crate::site) struct Selection {
+    /// All if it is empty.
+    pub(in crate::site) only: Vec<VmId>,
+    pub(in crate::site) except: Vec<VmId>,
+}
+
+impl Selection {
+    /// The row of a VM that waits, or is left out on request.
+    pub(in crate::site) fn row(&self, state: &State, vm: &VmSpec) -> RunVm {
+        let mut row =
+            RunVm { vm: vm.id, name: vm.name.clone(), boot: state.site.boot(vm.id), progress: Progress::default() };
+        if self.except.contains(&vm.id) || !(self.only.is_empty() || self.only.contains(&vm.id)) {
+            leave_out(&mut row, Refusal::new(Class::Refused, EXCEPTED, "on request"));
+        }
+        row
+    }
+}
+
+pub(in crate::site) fn leave_out(row: &mut RunVm, why: Refusal) {
+    (row.progress.step, row.progress.fault) = (RunStep::LeftOut, Some(why));
+}
+
+pub(in crate::site) fn no_point(before: Option<UnixMillis>) -> Refusal {
+    let message = before.map_or("the VM has no recovery point yet".to_owned(), |time| {
+        format!("the VM has no recovery point from before {}", Utc(time))
+    });
+    Refusal::new(Class::Refused, codes::NO_POINT, message)
+        .remedy("run `landfall point list VM` to see the VM's recovery points")
+}
+
+/// The points of a replica, from its other copy if its holder does not answer.
+async fn points(context: &AgentContext, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
+    if !state.replicas.contains(&replica.vm.id) {
+        let mut found = history::former(context, replica.vm.id).await.into_iter();
+        return Ok(found
+            .find(|(former, _)| former.holder == replica.holder)
+            .map(|(_, points)| points)
+            .unwrap_or_default());
+    }
+    match release::holder_of(context, state, replica).await {
+        Ok(holder) => Ok(holder.points),
+        Err(silent) => copies(context, replica).await.pop().map(|(_, copy)| copy.points).ok_or(silent),
+    }
+}
+
+/// The newest point or tick of `replica` that was here by `before`, and whose number is at most `up_to`.
+pub(in crate::site) async fn point_of(
+    context: &AgentContext,
+    state: &State,
+    replica: &Replica,
+    before: Option<UnixMillis>,
+    up_to: Option<u64>,
+) -> Result<Option<Point>, Refusal> {
+    let before = before.filter(|_| !planted::is(Bug::BeforeIgnored));
+    let (vm, mut points) = (replica.vm.id, points(context, state, replica).await?);
+    points.retain(|point| up_to.is_none_or(|up_to| point.sequence <= up_to));
+    let seen = async {
+        match ask_node(context, replica.holder, MemberRequest::SeenBy(Form, vm, before?), DEADLINE).await {
+            Ok(MemberAnswer::Chosen(sequence)) => Some(sequence),
+            _ => None,
+        }
+    };
+    let point = dating::newest_before(state, vm, &points, before, seen.await).cloned();
+    let tick = match before.filter(|_| state.rewind_span().is_some()) {
+        Some(time) => tick_of(context, replica, time).await?,
+        None => None,
+    };
+    let tick = tick.filter(|tick| up_to.is_none_or(|up_to| tick.sequence <= up_to));
+    let chosen = tick.into_iter().chain(point).max_by_key(|point| point.sequence);
+    if let Some((time, point)) = before.zip(chosen.as_ref()) {
+        dating::refuse_set_aside(state, vm, &points, time, point)?;
+    }
+    Ok(chosen)
+}
+
+/// Refused if no node with a trail answers: a listed point may be hours older.
+async fn tick_of(context: &AgentContext, replica: &Replica, time: UnixMillis) -> Result<Option<Point>, Refusal> {
+    let find = |member| rewinding::ask(context, member, replica.vm.id, RewindRequest::Find(time));
+    let found = match (find(replica.holder).await, replica.in_sync.iter().find(|member| **member != replica.holder)) {
+        (Err(silent), Some(copy)) if silent.class == Class::Unreachable => find(*copy).await,
+        (found, _) => found,
+    };
+    match found {
+        Ok(RewindAnswer::Point(tick, _)) => Ok(Some(tick)),
+        Err(why) if why.class == Class::Unreachable || why.code == codes::TIME_SHOWN_TWICE => Err(why),
+        _ => Ok(None),
+    }
+}
+
+/// Where the points of `vm` lie: its replica, or else the first former one.
+pub(in crate::site) async fn source(context: &AgentContext, state: &State, vm: VmId) -> Option<Replica> {
+    match state.replicas.get(&vm) {
+        Some(replica) if state.has_vm_itself(vm) => {
+            Some(Replica { in_sync: [replica.holder].into(), ..replica.clone() })
+        }
+        Some(replica) => Some(replica.clone()),
+        None => history::former(context, vm).await.into_iter().next().map(|(former, _)| former),
+    }
+}
+
+/// Fills in the VMs of `run`. With `--before` these include the other site's VMs that have moved here.
+pub(in crate::site) async fn plan(
+    context: &AgentContext,
+    run: SiteRun,
+    selection: &Selection,
+    overcommit: bool,
+) -> RunPlan {
+    let state = context.node.state();
+    let has_moved =
+        |vm: &&VmId| run.options.before.is_some() && state.lineage(**vm).is_some() && !state.homes.contains(vm);
+    let all = state.replicas.keys().chain(state.primaries.keys().filter(has_moved));
+    let sources = all.filter(|vm| state.vm(**vm).peer() == Some(&run.peer)).map(|vm| source(context, &state, *vm));
+    let mut replicas: Vec<Replica> = in_turns(sources.collect()).await.into_iter().flatten().collect();
+    replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
+    let mut rows =
+        in_turns(replicas.iter().map(|replica| row(context, &state, &run, replica, selection)).collect()).await;
+    let warnings = cut(&state, &mut rows).into_iter().collect();
+    let mut plan = RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings, blockers: Vec::new() };
+    if plan.run.goal == Goal::Failover {
+        ask_own_site(context, &state, &mut plan).await;
+        let stops = |row: &&RunVm| row.progress.point.is_some_and(|point| stops_first(&state, row.vm, point.sequence));
+        let note = "the VM is already at this site, so it is stopped first and its current disks are saved as a branch";
+        plan.notes.extend(plan.run.taking_part().filter(stops).map(|row| (row.vm, note.to_owned())));
+    }
+    // A VM that is here already stays where it is, and only a drill needs memory for it once more.
+    replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
+    give_nodes(context, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
+    if plan.run.goal == Goal::Failover {
+        super::storage_faults::prefer_last_images(&state, &mut plan);
+        super::failback_rounds::add_inbound(context, &state, &mut plan, selection).await;
+    }
+    plan.warnings.extend(short_room(context).await);
+    if plan.run.taking_part().next().is_none() {
+        let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
+        let none = Refusal::new(
+            Class::NotFound,
+            codes::NO_REPLICA,
+            format!("this site has no replicas of VMs from {}", plan.run.peer),
+        );
+        plan.blockers.push(match first {
+            Some((name, why)) => Refusal { message: format!("no VM would start; {name}: {}", why.message), ..why },
+            None => none.remedy("run the command at the site that keeps the replicas"),
+        });
+    }
+    plan
+}
+
+/// The VMs of `run` that have a host, each with that host.
+pub(in crate::site) fn starts(state: &State, run: &SiteRun) -> Vec<Start> {
+    let start = |row: &RunVm| Some(Start::on(state.member_named(row.progress.node.as_ref()?)?.id, row.vm));
+    run.taking_part().filter_map(start).collect()
+}
+
+/// Keeps as many `rows` as a run takes, and says so: at night a part is better than a refusal.
+fn cut(state: &State, rows: &mut Vec<RunVm>) -> Option<String> {
+    let most = SiteRun::vms_max(state.level);
+    if rows.len() > most {
+        rows.retain(|row| row.progress.step != RunStep::LeftOut && !state.vm(row.vm).is_failed_over());
+    }
+    let more = rows.len().checked_sub(most).filter(|more| *more > 0)?;
+    rows.truncate(most);
+    Some(format!(
+        "A site failover is limited to {most} VMs. When this one finishes, run the same command again to start \
+         the remaining {more}."
+    ))
+}
+
+async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Replica, selection: &Selection) -> RunVm {
+    let (vm, before, mut row) = (state.vm(replica.vm.id), run.options.before, selection.row(state, &replica.vm));
+    let refused = |code, why: String| Refusal::new(Class::Refused, code, why);
+    let deleted = site::deleted(state, replica, before.unwrap_or(run.begun_at), context.node.config.testing.day_ms());
+    match (vm.promotion, state.site.ended.get(&vm.id)) {
+        _ if row.progress.step == RunStep::LeftOut => {}
+        (Some(_), _) if run.goal == Goal::Drill && before.is_none() && !state.makes_own_points(vm.id) => {
+            let why = refused(codes::FAILED_OVER, "the VM is failed over".to_owned());
+            leave_out(&mut row, why.remedy("add --before to test one of the VM's older recovery points"));
+        }
+        (Some(promotion), _) if run.goal == Goal::Failover && !may_go_back(state, run, vm.id) => {
+            row.progress.point = Some(promotion.point);
+            row.progress.taken_at = Some(UnixMillis(promotion.started_at.0.saturating_sub(promotion.loss.millis)))
+        }
+        (_, Some(at)) if before.is_none() => {
+            let why = refused(
+                codes::REPLICATION_ENDED,
+                format!("the primary site disabled the VM's replication at {}", Utc(*at)),
+            );
+            leave_out(&mut row, why.remedy("add --before to start the VM from a retained recovery point"));
+        }
+        _ if deleted.is_some() => deleted.into_iter().for_each(|why| leave_out(&mut row, why)),
+        _ if !replica.acknowledged => leave_out(&mut row, no_point(None)),
+        // Without an answer it waits for its node.
+        _ => match point_of(context, state, replica, before, latest_start(state, run, vm.id)).await {
+            Ok(point) if run.goal == Goal::Failover && state.has_vm_itself(vm.id) => {
+                match going_back(context, state, run, vm.id, point).await {
+                    Ok(point) => take(state, &mut row, &point),
+                    Err(why) => (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why)),
+                }
+            }
+            Ok(Some(point)) => choose(context, state, &mut row, &point),
+            Ok(None) => leave_out(&mut row, no_point(before)),
+            Err(why) if why.code == codes::OTHER_LINEAGE => {
+                let remedy = format!(
+                    "choose a recovery point from `landfall point list {0}`, then run `landfall failover \
+                     unplanned {0} --point N`",
+                    vm.id
+                );
+                leave_out(&mut row, why.remedy(remedy));
+            }
+            Err(silent) => row.progress.obstacle = Some((silent, run.begun_at)),
+        },
+    }
+    row
+}
+
+/// The newest point that `run` may start `vm` from. A site's failover does not go back to a failed-over VM's own points.
+fn latest_start(state: &State, run: &SiteRun, vm: VmId) -> Option<u64> {
+    let promotion =
+        state.vm(vm).promotion.filter(|_| run.goal == Goal::Failover && state.first_own_point(vm).is_some());
+    promotion.map(|promotion| promotion.point.sequence)
+}
+
+/// A VM stays off only if it had been off for a day: a UPS shuts all VMs down just before their last point.
+fn choose(context: &AgentContext, state: &State, row: &mut RunVm, point: &Point) {
+    let taken_at = dating::instant(state, row.vm, point);
+    let off_since = state.site.plans.get(&row.vm).and_then(|plan| plan.profile.off_since);
+    let is_long_off = |since: &UnixMillis| taken_at.0.saturating_sub(since.0) >= context.node.config.testing.day_ms();
+    if let Some(since) = off_since.filter(is_long_off).filter(|_| point.consistency == Consistency::Off) {
+        let why = Refusal::new(
+            Class::Refused,
+            codes::STAYS_OFF,
+            format!("the VM has been shut off since {:.10}", Utc(since).to_string()),
+        );
+        leave_out(row, why.remedy(format!("run `landfall failover unplanned {}` to start the VM anyway", row.vm)));
+        row.progress.stays_off = true;
+    } else {
+        take(state, row, point);
+    }
+}
+
+fn take(state: &State, row: &mut RunVm, point: &Point) {
+    row.progress.point = Some(dating::name_of(point));
+    row.progress.taken_at = Some(dating::instant(state, row.vm, point));
+}
+
+/// The point of a VM that is at this site already. To leave it out would report success while its bad data runs on.
+async fn going_back(
+    context: &AgentContext,
+    state: &State,
+    run: &SiteRun,
+    vm: VmId,
+    point: Option<Point>,
+) -> Result<Point, Refusal> {
+    let point = point.ok_or_else(|| no_point(run.options.before))?;
+    if !stops_first(state, vm, point.sequence) {
+        return Ok(point);
+    }
+    if !may_go_back(state, run, vm) {
+        return Err(runs_from_later(state, vm, point.sequence));
+    }
+    let request = FailoverRequest { point: Some(point.sequence), force: true, ..FailoverAction::Unplanned.into() };
+    failover::blockers(context, vm, &request).await.into_iter().next().map_or(Ok(point), Err)
+}
+
+/// Whether `vm` is at this site with a later content than that of the point `sequence`.
+fn stops_first(state: &State, vm: VmId, sequence: u64) -> bool {
+    state.has_vm_itself(vm) && state.vm(vm).promotion.is_none_or(|promotion| sequence < promotion.point.sequence)
+}
+
+/// Short room only warns: a VM that can write little is better than none.
+pub(in crate::site) async fn short_room(context: &AgentContext) -> Vec<String> {
+    free_space::findings(context)
+        .await
+        .into_iter()
+        .map(|short| format!("{}: {}", short.message, short.remedy))
+        .collect()
+}
+
+/// Leaves out the VMs that would run twice.
+async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan) {
+    let (node, site, asked_at) = (&context.node, plan.run.peer.clone(), Instant::now());
+    let planned = format!(
+        "run `landfall site failover {site}` at that site to move the VMs without data loss; with --force they \
+         would run at both sites (split brain)"
+    );
+    if ask_peer(node, &site, &question::clock(), DEADLINE).await.is_err() {
+        let since = context
+            .watch
+            .silent_since(&site)
+            .map_or("does not answer".to_owned(), |since| format!("has been unreachable since {}", Utc(since)));
+        plan.warnings.push(format!(
+            "{site} {since}. Make sure that the site is down. If only the link has failed, these VMs will run at \
+             both sites (split brain)."
+        ));
+        if !choices_of(state, &plan.run).may_run_twice && heard::is_heard(node, &site, asked_at).await {
+            let message = format!(
+                "{site} does not answer requests, but it just sent data to this site, so its VMs may still be \
+                 running"
+            );
+            plan.blockers.push(Refusal::new(Class::Refused, codes::PRIMARY_HEARD, message).remedy(planned));
+        }
+        return;
+    }
+    let (site, force) = (&site, choices_of(state, &plan.run).may_run_twice);
+    let waiting =
+        plan.run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting && !state.has_vm_itself(row.vm));
+    let asked = waiting.map(|row| async {
+        let question = question::runs(row.vm);
+        (tokio::join!(ask_peer(node, site, &question, DEADLINE), damage_at(node, site, row.vm)), row)
+    });
+    for ((runs, damage), row) in in_turns(asked.collect()).await {
+        let note = match runs {
+            Ok(Some(true)) if !force => {
+                let running =
+                    Refusal::new(Class::Refused, codes::PRIMARY_RUNS, format!("the VM is still running at {site}"))
+                        .remedy(&planned);
+                leave_out(row, damage.unwrap_or(running));
+                continue;
+            }
+            Ok(Some(true)) => format!("the VM is still running at {site} and will run at both sites (split brain)"),
+            Ok(Some(false)) => damage.map_or_else(
+                || {
+                    format!(
+                        "the VM is shut off, but {site} is reachable, so a planned failover from that site would \
+                     lose nothing"
+                    )
+                },
+                |why| why.message,
+            ),
+            _ => format!(
+                "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at \
+                 that site"
+            ),
+        };
+        plan.notes.push((row.vm, note));
+    }
+}
+
+/// Gives each VM that has a `replica` its node. One that fits nowhere fails, unless memory is to be overcommitted.
+pub(in crate::site) fn give_nodes<'a>(
+    context: &AgentContext,
+    state: &'a State,
+    plan: &mut RunPlan,
+    overcommit: bool,
+    replica: impl Fn(VmId) -> Option<&'a Replica>,
+) {
+    let offers = member_view::offers(&context.node);
+    let replicas: Vec<&Replica> = plan.run.taking_part().filter_map(|row| replica(row.vm)).collect();
+    let holders: BTreeMap<_, _> = replicas.iter().map(|replica| (replica.vm.id, replica.holder)).collect();
+    let fit = capacity::fit(state, replicas, &offers);
+    for row in &mut plan.run.vms {
+        row.progress.node = fit.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| name(state, *member));
+        if fit.left_over.contains(&row.vm) && !overcommit {
+            let short = Refusal::new(
+                Class::Refused,
+                codes::NO_MEMORY,
+                "no host with a replica of the VM has enough free memory",
+            );
+            let remedy =
+                "stop other VMs at this site, skip some with --except, or add --overcommit to start the VM anyway";
+            (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(short.remedy(remedy)));
+        }
+    }
+    let crowded = fit.crowded(&offers).map(|(member, count)| {
+        format!("{} would be overloaded with {count} vCPUs, so its VMs may be slow.", name(state, member))
+    });
+    plan.warnings.extend(crowded);
+}

@@ -1,0 +1,55 @@
+//! Says when each version of a VM last ran, for the operator who must choose between them.
+
+use std::time::Duration;
+
+use landfall_api::shapes::Utc;
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use landfall_store::State;
+use landfall_vm::service::VmState;
+
+use crate::codes;
+use crate::failover::last_written;
+use crate::node::Node;
+use crate::node::blocking::blocking;
+use crate::site::ask_node;
+use crate::vms::context::AgentContext;
+
+/// How long a host may take to answer.
+const DEADLINE: Duration = Duration::from_secs(3);
+
+/// The answer of this host.
+pub(in crate::site) async fn here(node: &Node, vm: VmId) -> Result<MemberAnswer, Refusal> {
+    let report = node.vms.vm(vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+    blocking(move || Ok(MemberAnswer::LastRun(Form, report.state == VmState::Running, last_written(&report.images))))
+        .await
+}
+
+/// Adds this site's version to each of the `blockers` that is about a takeover. Their field names the VM.
+pub(in crate::site) async fn describe_versions(context: &AgentContext, blockers: &mut [Refusal]) {
+    let state = context.node.state();
+    for blocker in blockers.iter_mut().filter(|blocker| blocker.code == codes::TAKEN_OVER) {
+        let vm = blocker.field.as_deref().and_then(|vm| vm.parse().ok());
+        if let Some((vm, site)) = vm.zip(state.cap()) {
+            blocker.message += &format!(". The version at {site} {}", describe(context, &state, vm).await);
+        }
+    }
+}
+
+async fn describe(context: &AgentContext, state: &State, vm: VmId) -> String {
+    let record = state.vm(vm);
+    let host = record.promotion.map(|promotion| promotion.holder).or(record.primary.and_then(|primary| primary.sender));
+    let answer = ask_node(context, host.unwrap_or(context.node.me), MemberRequest::LastRun(Form, vm), DEADLINE).await;
+    let Ok(MemberAnswer::LastRun(_, is_running, written_at)) = answer else {
+        return "is on a host that does not report its state".to_owned();
+    };
+    // A volume has no modification time.
+    let off_since = || record.primary.and(state.site.plans.get(&vm)?.profile.off_since);
+    match written_at.or_else(off_since) {
+        _ if is_running => "is running".to_owned(),
+        Some(at) => format!("last ran at {}", Utc(at)),
+        None => "is off".to_owned(),
+    }
+}

@@ -1,0 +1,312 @@
+//! `site failover --lost-host`: the failed-over VMs of a host that is dead, or has lost its storage, start from their
+//! newest points.
+//!
+//! A run starts them in boot order. If another run is under way, they all start at once, and that run follows them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
+use landfall_api::shapes::restart::LostHost;
+use landfall_api::shapes::run::{RunSelector, RunStatus};
+use landfall_proto::id::{MemberId, NodeName, VmId};
+use landfall_proto::internal::RunChoices;
+use landfall_proto::level::Form;
+use landfall_proto::message::control::{Consistency, Point};
+use landfall_proto::message::site::{MemberRequest, RunPlan};
+use landfall_proto::model::{
+    Goal, PromotionId, Replica, RunOptions, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
+};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
+
+use super::failover::{Selection, leave_out};
+use crate::codes;
+use crate::decide::failover::own_points::other_hosts;
+use crate::decide::replica_host::dating;
+use crate::decide::vms::next_step::without_copy;
+use crate::decide::vms::verb::{no_replica, stay_command};
+use crate::failover::set_stays_off;
+use crate::node::levels::known_everywhere;
+use crate::node::{Node, member_view, vm_locations};
+use crate::site::ask_node;
+use crate::site::commands::{commit_plan, planned, resolve_all, status};
+use crate::site::run::batching::in_turns;
+use crate::vms::actions::failover;
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::{self, name, newest, replica_at};
+
+/// How long a host that answers may take to look at a VM's images, and to stop that VM.
+const CHECK_DEADLINE: Duration = Duration::from_secs(5);
+const STOP_DEADLINE: Duration = Duration::from_secs(60);
+
+/// Whether the failed-over `vm` was on the lost `host`. After `cluster recover` that is no member, or has joined again.
+fn was_on(state: &State, vm: VmId, host: &NodeName) -> bool {
+    let record = state.vm(vm);
+    let Some(promotion) = record.promotion.filter(|promotion| !promotion.state.is_over()) else { return false };
+    let member = state.member_named(host).map(|member| member.id);
+    match record.unknown_right.is_some_and(|mark| mark.lost_run && mark.decided.is_none()) {
+        true => member.is_none() || state.left_behind_on(vm) == Some(host),
+        false => member == Some(promotion.holder),
+    }
+}
+
+async fn answers(node: &Node, state: &State, host: MemberId) -> bool {
+    let Some(member) = state.members.get(&host) else { return false };
+    host == node.me
+        || member_view::live(node).get(&host) == Some(&true)
+        || census::of_node(node, member).await.is_some()
+}
+
+/// Has `host`, which answers, give its run of `vm` to the host `to`. Without one it only says whether it would.
+async fn give_up(context: &AgentContext, host: MemberId, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
+    let state = context.node.state();
+    let host_name = name(&state, host);
+    let deadline = if to.is_some() { STOP_DEADLINE } else { CHECK_DEADLINE };
+    let asked = async {
+        known_everywhere(&context.node, "--lost-host for a reachable host", feature::ENDED_RUNS)?;
+        ask_node(context, host, MemberRequest::GiveUpRun(Form, vm, to), deadline).await
+    };
+    match asked.await {
+        Err(why) if why.code != codes::NODE_ANSWERS => {
+            let message = format!("{host_name} is reachable and may still be running its VMs: {}", why.message);
+            Err(Refusal::new(Class::Refused, codes::NODE_ANSWERS, message).field("host").remedy(format!(
+                "if {host_name} failed only moments ago, repeat this command; otherwise power the host off first"
+            )))
+        }
+        answer => answer.map(drop),
+    }
+}
+
+fn confirm(request: &LostHost) -> Result<(), Refusal> {
+    let host = &request.host;
+    let message = match request.name.as_deref().map(str::trim) {
+        Some(typed) if !typed.eq_ignore_ascii_case(host.as_str()) => {
+            format!("the host is called {host}, not {}", quoted(typed))
+        }
+        None if !request.yes && !request.dry_run => "this command needs confirmation".to_owned(),
+        _ => return Ok(()),
+    };
+    let remedy = format!("confirm with --name {host} or --yes, or preview the changes with --dry-run");
+    Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).field("name").remedy(remedy))
+}
+
+/// The host on which the VM of `replica` starts, and its newest point there.
+async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> Result<(MemberId, Point), Refusal> {
+    let (node, vm) = (&context.node, replica.vm.id);
+    // Somebody may have migrated it, and then it runs on.
+    if let Some(host) =
+        vm_locations::recent(node, Duration::ZERO).await.of(vm).runs_on.iter().find(|host| **host != replica.holder)
+    {
+        return Err(Refusal::new(
+            Class::Refused,
+            codes::STILL_RUNNING,
+            format!("the VM is still running on {}", name(state, *host)),
+        )
+        .remedy("if the VM is hung because its disks are gone, power it off on that host, then repeat this command"));
+    }
+    let live: BTreeSet<MemberId> =
+        member_view::live(node).into_iter().filter(|(_, is)| *is).map(|(host, _)| host).collect();
+    let recovered = Some(replica.holder).filter(|_| state.vm(vm).is_right_unknown());
+    // A host that was down for a moment has left the in-sync set, and still has its points.
+    let behind = live
+        .iter()
+        .copied()
+        .filter(|host| !replica.in_sync.contains(host) && state.members.get(host).is_some_and(|one| !one.witness));
+    // Its own host may have lost only the images of the run.
+    let in_sync = other_hosts(state, replica, &live).into_iter().chain(live.get(&replica.holder).copied());
+    // A recovery on a host without points has forgotten the fork.
+    let is_own =
+        |point: &&Point| state.fork_of(vm).map_or(state.runs_from(vm).is_none(), |fork| point.sequence >= fork.number);
+    let mut best: Option<(MemberId, Point)> = None;
+    for host in recovered.into_iter().chain(in_sync).chain(behind) {
+        let Some(copy) = replica_at(context, host, vm).await else { continue };
+        let own = newest(&copy.points).filter(is_own);
+        let start = state.runs_from(vm).filter(|_| own.is_none() || !(state.has_forked(vm) || recovered.is_some()));
+        let start = start.map(|start| copy.points.iter().find(|point| dating::name_of(point) == start));
+        let Some(point) = start.unwrap_or(own) else { continue };
+        if replica.in_sync.contains(&host) {
+            return Ok((host, point.clone()));
+        }
+        if best.as_ref().is_none_or(|(_, other)| other.sequence < point.sequence) {
+            best = Some((host, point.clone()));
+        }
+    }
+    let remedy = format!("start the hosts that are down; if no copy is left, {}", without_copy(vm));
+    best.ok_or_else(|| {
+        Refusal::new(Class::Refused, codes::NO_COPY, "no other reachable host has a copy of the VM").remedy(remedy)
+    })
+}
+
+async fn row(context: &AgentContext, state: &State, replica: &Replica, selection: &Selection) -> RunVm {
+    let (vm, mut row) = (replica.vm.id, selection.row(state, &replica.vm));
+    if row.progress.step == RunStep::LeftOut {
+        return row;
+    }
+    let is_after_fork = |point: &Point| state.fork_of(vm).is_some_and(|fork| point.sequence > fork.number);
+    let was_off = |point: &Point| point.consistency == Consistency::Off && is_after_fork(point);
+    match new_start(context, state, replica).await {
+        Ok((_, point)) if was_off(&point) && selection.only.is_empty() && !state.stays_off(vm) => {
+            let host = state.left_behind_on(vm).cloned().unwrap_or_else(|| name(state, replica.holder));
+            let start = format!("run `landfall failover unplanned {} --lost-host {host}` to start it", replica.vm.name);
+            // A run's table shows only the message.
+            leave_out(
+                &mut row,
+                Refusal::new(Class::Refused, codes::VM_OFF, format!("the VM was shut off; {start}")).remedy(start),
+            );
+        }
+        Ok((host, point)) => {
+            // With its failover in the row from the beginning, a run takes the VM to the host that the row names.
+            row.progress.failover = state.vm(vm).promotion.map(|promotion| promotion.id);
+            row.progress.node = Some(name(state, host));
+            row.progress.stays_off = state.stays_off(vm) && selection.only.is_empty();
+            row.progress.point = Some(dating::name_of(&point));
+            row.progress.taken_at = Some(dating::instant(state, vm, &point));
+        }
+        Err(why) => (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why)),
+    }
+    row
+}
+
+/// Starts the failed-over `vm` on the host `to`, because its run is lost.
+pub(in crate::site) async fn restart(context: &AgentContext, vm: VmId, to: MemberId) -> Result<(), Refusal> {
+    let node = &context.node;
+    let state = node.state();
+    let replica = state.replicas.get(&vm).ok_or_else(|| no_replica(vm))?;
+    if member_view::live(node).get(&replica.holder) == Some(&true) {
+        return give_up(context, replica.holder, vm, Some(to)).await;
+    }
+    if replica.holder == to {
+        return Ok(());
+    }
+    let step = StayStep::Restart { epoch: replica.epoch, id: PromotionId(node.outside.random.u128()), to };
+    node.proposer.commit(stay_command(vm, step)).await.map(drop)
+}
+
+/// Leaves out the VMs that `host` does not give up. Refused if that is every one.
+async fn leave_kept_out(context: &AgentContext, host: MemberId, rows: &mut [RunVm]) -> Result<(), Refusal> {
+    let state = context.node.state();
+    let meant = rows.iter_mut().filter(|row| row.progress.step != RunStep::LeftOut);
+    let check = async |row: &mut RunVm| {
+        if state.left_behind_on(row.vm).is_some() {
+            return Ok(());
+        }
+        give_up(context, host, row.vm, None).await.inspect_err(|why| leave_out(row, why.clone()))
+    };
+    in_turns(meant.map(check).collect()).await.into_iter().reduce(Result::or).unwrap_or(Ok(()))
+}
+
+/// Plans that, and begins it.
+pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Result<RunStatus, Refusal> {
+    let (node, state, host) = (&context.node, context.node.state(), &request.host);
+    known_everywhere(node, "--lost-host", feature::OWN_POINTS)?;
+    let selection =
+        Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
+    let member = state.member_named(host).map(|member| member.id);
+    let mut replicas: Vec<&Replica> = state.replicas.values().filter(|one| was_on(&state, one.vm.id, host)).collect();
+    replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
+    let Some(first) = replicas.iter().find(|one| selection.row(&state, &one.vm).progress.step != RunStep::LeftOut)
+    else {
+        return Err(Refusal::new(
+            Class::NotFound,
+            codes::NO_FAILOVER,
+            format!("no matching VM is failed over to {host}"),
+        )
+        .field("host")
+        .remedy("run `landfall vm list` to see each VM's host, or `landfall site status` to see the latest failover"));
+    };
+    let mut rows = in_turns(replicas.iter().map(|replica| row(context, &state, replica, &selection)).collect()).await;
+    let warning = match member.filter(|member| replicas.iter().any(|replica| replica.holder == *member)) {
+        Some(member) if answers(node, &state, member).await => {
+            leave_kept_out(context, member, &mut rows).await?;
+            format!(
+                "{host} is reachable, but the disk images of these VMs are missing. If the storage is merely \
+                 unmounted, mount it instead of failing over."
+            )
+        }
+        _ => format!(
+            "Make sure that {host} is powered off and stays off. If it has only lost its network, these VMs will \
+             run on two hosts at once (split brain)."
+        ),
+    };
+    confirm(&request)?;
+    let run = SiteRun {
+        token: PromotionId(node.outside.random.u128()),
+        goal: Goal::Failover,
+        peer: first.primary.clone(),
+        arrives: true,
+        by,
+        options: RunOptions::default(),
+        begun_at: node.outside.clock.wall(),
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        vms: rows,
+        findings: None,
+    };
+    let failed = run
+        .vms
+        .iter()
+        .filter(|row| row.progress.fault.is_some())
+        .max_by_key(|row| row.progress.step == RunStep::Failed);
+    let nothing = failed.filter(|_| run.vms.iter().all(|row| row.progress.step.is_over()));
+    let blockers = nothing.and_then(|row| {
+        let why = row.progress.fault.clone()?;
+        Some(Refusal { message: format!("no VM would start; {}: {}", row.name, why.message), ..why })
+    });
+    let lacks = what_hosts_lack(context, &state, &run).await;
+    let plan = RunPlan {
+        run,
+        notes: Vec::new(),
+        warnings: [vec![warning], lacks.clone()].concat(),
+        blockers: Vec::from_iter(blockers),
+    };
+    if request.dry_run {
+        return Ok(planned(context, &state, plan));
+    }
+    let mut begun = carry_out(context, &state, plan).await?;
+    begun.warnings.extend(lacks);
+    Ok(begun)
+}
+
+/// What the new hosts lack for the VMs of `run`. They start all the same.
+async fn what_hosts_lack(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<String> {
+    let warnings = context.failover.forewarn(&super::failover::starts(state, run), false).await;
+    warnings.into_iter().filter_map(|(vm, text)| Some(format!("{} {text}.", run.row(vm)?.name))).collect()
+}
+
+async fn carry_out(context: &AgentContext, state: &State, mut plan: RunPlan) -> Result<RunStatus, Refusal> {
+    plan.blockers.pop().map_or(Ok(()), Err)?;
+    let peer = plan.run.peer.clone();
+    if let Some(failback) = plan.run.taking_part().find_map(|row| state.failback_of(row.vm)) {
+        crate::site::commit(&context.node, SiteChange::Cancel(failback, None)).await?;
+    }
+    let state = &context.node.state();
+    let under_way = state.site.active().find(|(_, run)| run.peer == peer && run.goal != Goal::Drill);
+    let under_way = under_way.filter(|_| state.refuse_run(&peer, Goal::Failover).is_err()).map(|(number, _)| number);
+    let is_of_peer = |row: &RunVm| state.vm(row.vm).peer() == Some(&peer);
+    for row in plan.run.vms.iter().filter(|row| row.progress.step == RunStep::Waiting) {
+        let host = row.progress.node.as_ref().and_then(|host| state.member_named(host));
+        set_stays_off(&context.node, row.vm, row.progress.stays_off).await?;
+        let is_holder = |host: MemberId| state.replicas.get(&row.vm).is_some_and(|replica| replica.holder == host);
+        if state.vm(row.vm).is_right_unknown() {
+            let keep = FailoverRequest { keep: Some(Side::Here), yes: true, ..FailoverAction::Resolve.into() };
+            Box::pin(failover::verb(context, &row.vm.into(), keep)).await?;
+        } else if let Some(host) = host.filter(|host| under_way.is_some() || !is_of_peer(row) || is_holder(host.id)) {
+            restart(context, row.vm, host.id).await?;
+        }
+    }
+    match under_way {
+        Some(number) => {
+            let mut run = status(context, RunSelector(Some(number)))?;
+            run.warnings.extend(plan.run.vms.iter().filter_map(|row| {
+                let (host, taken_at) = row.progress.node.as_ref().zip(row.progress.taken_at)?;
+                Some(format!("{} will start on {host} with its data as of {}.", row.name, Utc(taken_at)))
+            }));
+            Ok(run)
+        }
+        None => commit_plan(context, plan, &RunChoices::default()).await,
+    }
+}

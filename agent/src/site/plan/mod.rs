@@ -1,0 +1,13 @@
+//! DESCRIBE
+
+pub(super) mod arrival;
+pub(super) mod failback;
+pub(super) mod failback_rounds;
+pub(super) mod failover;
+pub(super) mod last_run;
+pub mod lost_host;
+pub(crate) mod options;
+pub(super) mod planned_move;
+pub mod restore;
+pub mod space_check;
+pub(super) mod storage_faults;

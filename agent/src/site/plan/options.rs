@@ -1,0 +1,72 @@
+//! Checks the options of a restore or a failback.
+
+use landfall_api::shapes::recovery::FailbackStart;
+use landfall_api::shapes::run::{RunRequest, RunSelector, RunStart, RunStatus};
+use landfall_proto::id::Fqdn;
+use landfall_proto::internal::RunChoices;
+use landfall_proto::model::Goal;
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
+use landfall_store::internal::choices_of;
+
+use crate::codes;
+use crate::site::commands;
+use crate::vms::context::AgentContext;
+
+/// What the plan of a failback says about `--discard-old-copy`.
+pub(in crate::site) const DISCARD_WARNING: &str = "The VMs' original disks at the home site will be overwritten without being saved. Any data on them that was \
+     never replicated will be lost.";
+
+/// The flags among `choices` that came with level 8.
+fn new_flags(choices: &RunChoices) -> Vec<&'static str> {
+    let flags = [
+        ("--no-undo", choices.no_undo),
+        ("--discard-damaged", choices.discard_damaged),
+        ("--image-dir", choices.image_dir.is_some()),
+        ("--discard-old-copy", choices.discard_old_copy),
+    ];
+    flags.into_iter().filter_map(|(flag, is_given)| is_given.then_some(flag)).collect()
+}
+
+/// Refuses the `choices` that a host of this site or of `peer` does not know.
+pub(in crate::site) fn refuse_older(state: &State, peer: &Fqdn, choices: &RunChoices) -> Result<(), Refusal> {
+    let Some(flag) = new_flags(choices).pop().filter(|_| state.level_with(peer) < feature::RECOVERY) else {
+        return Ok(());
+    };
+    let message = format!("{flag} needs Landfall 0.6.0 on every host of this site and of {peer}");
+    Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy(format!(
+        "upgrade the older hosts, or omit {flag}; run `landfall node list` at each site to see the versions"
+    )))
+}
+
+/// Refuses to join the run `number` if it lacks one of the `choices`.
+pub(in crate::site) fn refuse_other_choices(state: &State, number: u64, choices: &RunChoices) -> Result<(), Refusal> {
+    let has = state.site.runs.get(&number).map(|run| new_flags(&choices_of(state, run))).unwrap_or_default();
+    let Some(flag) = new_flags(choices).into_iter().find(|flag| !has.contains(flag)) else { return Ok(()) };
+    Err(Refusal::new(
+        Class::Refused,
+        codes::OTHER_OPTIONS,
+        format!("cannot add {flag} to run {number}, which is already under way"),
+    )
+    .remedy(format!("run `landfall site cancel {number}`, and repeat this command")))
+}
+
+/// Begins a failback with options.
+pub(crate) async fn begin_failback(
+    context: &AgentContext,
+    start: FailbackStart,
+    by: String,
+) -> Result<RunStatus, Refusal> {
+    let FailbackStart { run, overcommit, to, with, in_place, discard_old_copy, .. } = start;
+    let start = RunStart { request: RunRequest { goal: Some(Goal::Failback), ..run }, overcommit, to, with };
+    let status =
+        commands::begin(context, start, RunChoices { in_place, discard_old_copy, ..RunChoices::default() }, by).await?;
+    let state = context.node.state();
+    // A run below level 8, or one that was under way, gets this option afterwards.
+    match status.id.and_then(|number| state.site.runs.get(&number)) {
+        Some(run) if in_place && !choices_of(&state, run).in_place => {
+            commands::allow_in_place(context, RunSelector(status.id)).await
+        }
+        _ => Ok(status),
+    }
+}

@@ -1,0 +1,339 @@
+//! The plan of a move or a failback, which both sites make together. The site that the VMs come to begins its half first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::shapes::failover::FailoverAction;
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::RunChoices;
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
+use landfall_proto::model::{Goal, HistoryStep, Primary, RunStep, RunVm, SiteRun};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
+use landfall_store::state::VmRecord;
+use landfall_vm::service::PACEMAKER_GROUP;
+
+use super::arrival::{own_half, within_a_frame};
+use super::failback::Homeward;
+use super::failover::Selection;
+use super::{failback, failover, space_check, storage_faults};
+use crate::codes;
+use crate::decide::failover::obstacles;
+use crate::decide::site;
+use crate::failover::admission;
+use crate::node::answers::{fits, mismatched};
+use crate::node::levels::known_everywhere;
+use crate::node::{question, vm_locations};
+use crate::site::protection::{destination, rule};
+use crate::site::run::batching;
+use crate::site::run::batching::{for_request, in_turns, scaled};
+use crate::site::{ask_peer, is_new_enough};
+use crate::vms::actions::lost_runs::require_run;
+use crate::vms::actions::old_copy::Prospect;
+use crate::vms::actions::{failover, planned};
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::census;
+use crate::vms::status::notes;
+
+/// How long the other site may take for its plan: it asks its nodes, and perhaps this site.
+pub(in crate::site) const DEADLINE: Duration = Duration::from_secs(20);
+const DEADLINE_A_VM: Duration = Duration::from_millis(100);
+
+/// The VMs that are replicated with `peer`, in boot order.
+pub(in crate::site) fn related<'a>(state: &'a State, peer: &Fqdn) -> Vec<VmRecord<'a>> {
+    let all = state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
+    let mut related: Vec<_> = all.filter(|vm| vm.peer() == Some(peer)).collect();
+    related.sort_by_key(|vm| (state.site.boot(vm.id).order, vm.spec().map(|spec| &spec.name)));
+    related
+}
+
+/// Sends a request that the other site answers with a plan.
+pub(in crate::site) async fn ask_for_plan(
+    context: &AgentContext,
+    peer: &Fqdn,
+    asked: SiteRequest,
+) -> Result<RunPlan, Refusal> {
+    if !is_new_enough(&context.node, peer) {
+        let remedy = "upgrade that site, or move the VMs one at a time by following the steps in `landfall status`";
+        return Err(Refusal::new(
+            Class::Refused,
+            codes::OLDER_VERSION,
+            format!("{peer} runs an older version of Landfall that cannot move a whole site"),
+        )
+        .remedy(remedy));
+    }
+    let state = context.node.state();
+    let deadline = scaled(DEADLINE, DEADLINE_A_VM, state.primaries.len() + state.replicas.len());
+    match ask_peer(&context.node, peer, &question::site(asked), deadline).await? {
+        SiteAnswer::Plan(plan) => Ok(RunPlan { run: plan.run.bounded(), ..plan }),
+        _ => Err(mismatched(peer.as_str())),
+    }
+}
+
+/// The rows of the VMs that `run` would take from this site, in boot order.
+async fn rows(
+    context: &AgentContext,
+    state: &State,
+    run: &SiteRun,
+    (selection, homeward): (&Selection, &Homeward),
+) -> Result<Vec<RunVm>, Refusal> {
+    let vms = match run.goal {
+        Goal::Failback => homeward.leaving(state, &run.peer),
+        _ => state.primaries.values().filter(|primary| primary.to == run.peer).map(|primary| primary.vm.id).collect(),
+    };
+    let local = if homeward.with.is_empty() { BTreeMap::new() } else { census(&context.node).await.local };
+    let mut rows = Vec::new();
+    for vm in vms {
+        let own = state.vm(vm).spec().filter(|_| state.has_vm_itself(vm));
+        let spec = own.or(local.get(&vm).map(|(_, local)| &local.vm));
+        let spec =
+            spec.ok_or_else(|| Refusal::invalid("with", &vm.to_string(), "specify a VM that is running at this site"))?;
+        let mut row = if homeward.with.contains(&vm) {
+            Selection::default().row(state, spec)
+        } else {
+            selection.row(state, spec)
+        };
+        if state.gone_since(vm).is_some() && row.progress.step == RunStep::Waiting {
+            let why = Refusal::new(Class::Refused, codes::VM_GONE, "the VM no longer exists on any host");
+            failover::leave_out(
+                &mut row,
+                why.remedy(format!("run `landfall vm show {vm}` to see how to recover or remove the VM")),
+            );
+        }
+        rows.push(row);
+    }
+    rows.sort_by(|one, other| (one.boot.order, &one.name).cmp(&(other.boot.order, &other.name)));
+    Ok(rows)
+}
+
+/// Plans `run` at the site that the VMs leave. Without `check` both halves begin, unless something blocks them.
+pub(in crate::site) async fn leave(
+    context: &AgentContext,
+    mut run: SiteRun,
+    asked: (&Selection, &Homeward),
+    mut choices: RunChoices,
+    check: bool,
+) -> Result<RunPlan, Refusal> {
+    let (state, peer) = (context.node.state(), run.peer.clone());
+    run.vms = rows(context, &state, &run, asked).await?;
+    run.arrives = false;
+    storage_faults::leave_out_damaged(context, &mut run).await?;
+    if run.taking_part().next().is_none() {
+        let message = format!("{} has no VMs to move to {peer}", state.cap().unwrap_or(&peer));
+        return Err(Refusal::new(Class::NotFound, codes::NOTHING_TO_MOVE, message)
+            .remedy("run `landfall site status` to see where the VMs are running"));
+    }
+    state.refuse_run(&peer, run.goal)?;
+    refuse_too_many(&state, &mut run)?;
+    // A silent site is found out once, and not for each VM.
+    ask_peer(&context.node, &peer, &question::clock(), DEADLINE / 4).await?;
+    let prospects = in_turns(run.taking_part().map(|row| blockers(context, &state, row, &peer)).collect()).await;
+    let unknown = run.taking_part().zip(&prospects).filter(|(_, prospect)| !prospect.has_old_copy);
+    let unknown: Vec<VmId> = unknown.map(|(row, _)| row.vm).collect();
+    if run.goal == Goal::Failback {
+        asked.1.refuse(&state, &run, &unknown)?;
+    }
+    super::failback_rounds::propose(context, &state, &mut run).await;
+    let mut plan = rehearse(context, &state, &run, &unknown).await?;
+    if plan.blockers.iter().any(|blocker| blocker.code == codes::TAKEN_OVER) {
+        // A plan would say that the failback loses nothing.
+        plan.blockers.retain(|blocker| blocker.code == codes::TAKEN_OVER);
+        super::last_run::describe_versions(context, &mut plan.blockers[..1]).await;
+        return Err(plan.blockers.swap_remove(0));
+    }
+    // They replicate back to this site afterwards.
+    plan.blockers
+        .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));
+    Box::pin(space_check::check(context, &state, &mut plan)).await;
+    let run = plan.run.clone();
+    plan.warnings.extend(vm_locations::silence(&context.node).await);
+    plan.warnings.extend(admission::peer::too_old(&state, &peer));
+    plan.notes.extend(stopped_with_them(context, &state, &run).await);
+    plan.notes.extend(ending_snapshots(context, &run).await);
+    if run.goal == Goal::Failback {
+        plan.warnings.extend(failback::offer(context, &run).await);
+        storage_faults::warn_of_failback(context, &mut plan, &mut choices).await;
+    }
+    if !check && plan.blockers.is_empty() {
+        introduce(context, &run, &unknown).await?;
+        let arrive = SiteRequest::Arrive { run: for_request(&run), check: false };
+        plan.blockers = ask_for_plan(context, &peer, arrive).await?.blockers;
+    }
+    if !check && plan.blockers.is_empty() {
+        batching::begin(&context.node, run, &choices).await?;
+    }
+    Ok(plan)
+}
+
+/// What else Pacemaker stops together with the VMs of `run`.
+async fn stopped_with_them(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
+    let of_vm = async |primary: &Primary| {
+        let notes = planned::sender_notes(&context.node, primary).await.into_iter();
+        notes.filter(|note| note.code == PACEMAKER_GROUP).map(|note| (note.vm, note.message)).collect::<Vec<_>>()
+    };
+    let transient = run.taking_part().filter(|row| state.site.transient.contains(&row.vm));
+    in_turns(transient.filter_map(|row| state.primaries.get(&row.vm)).map(of_vm).collect()).await.concat()
+}
+
+async fn ending_snapshots(context: &AgentContext, run: &SiteRun) -> Vec<(VmId, String)> {
+    let of_vm = async |vm: VmId| Some((vm, notes::ending_snapshots(&context.node, vm).await?));
+    in_turns(run.taking_part().map(|row| of_vm(row.vm)).collect()).await.into_iter().flatten().collect()
+}
+
+fn refuse_too_many(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
+    let most = site::run_limit(state, &run.peer);
+    if run.vms.len() > most {
+        run.vms.retain(|row| row.progress.step != RunStep::LeftOut);
+    }
+    if run.vms.len() <= most {
+        return Ok(());
+    }
+    let message =
+        format!("a failover or failback to {} is limited to {most} VMs, but this one has {}", run.peer, run.vms.len());
+    Err(Refusal::new(Class::Refused, codes::RUN_TOO_LARGE, message)
+        .remedy("use --except to move the VMs in smaller groups"))
+}
+
+/// Places the replicas of the VMs that the other site does not know. Its half of the run needs them.
+async fn introduce(context: &AgentContext, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
+    let state = context.node.state();
+    let one = async |vm: VmId| match state.has_vm_itself(vm) {
+        true => destination::place(context, &state, vm, &run.peer).await,
+        false => rule::enable_one(context, &rule::usual_rule(&state, &run.peer), vm).await,
+    };
+    for some in unknown.chunks(rule::AT_ONCE) {
+        join_all(some.iter().map(|vm| one(*vm))).await.into_iter().collect::<Result<(), Refusal>>()?;
+    }
+    Ok(())
+}
+
+/// The plan as the other site sees it. That site does not know the `unknown` VMs, nor the disks of one that it is not sent.
+async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown: &[VmId]) -> Result<RunPlan, Refusal> {
+    let mut known = for_request(run);
+    known.vms.retain(|row| !unknown.contains(&row.vm));
+    let mut accepted = BTreeSet::new();
+    let mut plan = RunPlan { run: run.clone(), notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
+    if known.taking_part().next().is_some() {
+        let asked = if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < feature::ORIGINS) {
+            SiteRequest::Arrive { run: known, check: true }
+        } else {
+            let local = census(&context.node).await.local;
+            for row in &mut known.vms {
+                row.progress.stays_off = local.get(&row.vm).is_some_and(|(_, found)| !found.running);
+            }
+            let unsent = local.into_iter().filter(|(vm, _)| state.vm(*vm).is_failed_over() && known.row(*vm).is_some());
+            let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
+            // Rows fill the frame of a large run.
+            disks.truncate(if known.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { fits(&disks) });
+            SiteRequest::Rehearse(Form, known, disks)
+        };
+        let theirs = ask_for_plan(context, &run.peer, asked).await?;
+        accepted.extend(theirs.run.vms.iter().filter(|row| theirs.run.plans_rounds(row)).map(|row| row.vm));
+        plan = RunPlan { run: run.clone(), ..theirs };
+    }
+    plan.run.vms.iter_mut().for_each(|row| _ = row.progress.point.take_if(|_| !accepted.contains(&row.vm)));
+    let note = |vm: VmId| match state.has_idle_replica(vm, &run.peer) {
+        true => format!("the VM will replicate to {} again; only the differences will be sent", run.peer),
+        false => format!("{} has no copy of the VM, so its disks will be copied in full to new images", run.peer),
+    };
+    plan.notes.extend(unknown.iter().map(|vm| (*vm, note(*vm))));
+    Ok(plan)
+}
+
+/// A host that has just returned needs a few seconds to list its VMs.
+async fn patient_prospect(context: &AgentContext, state: &State, vm: VmId, to: &Fqdn) -> Result<Prospect, Refusal> {
+    let deadline = tokio::time::Instant::now() + DEADLINE / 4;
+    loop {
+        let found = destination::prospect(context, state, vm, to).await?;
+        if found.blockers.iter().all(|why| why.code != codes::PRIMARY_UNKNOWN)
+            || tokio::time::Instant::now() >= deadline
+        {
+            return Ok(found);
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// What keeps the VM of `row` from moving to `to`. One that is sent there counts as having its copy.
+pub(in crate::site) async fn blockers(context: &AgentContext, state: &State, row: &RunVm, to: &Fqdn) -> Prospect {
+    let vm = state.vm(row.vm);
+    let known = |blockers| Prospect { has_old_copy: true, blockers };
+    let mut found = match (vm.promotion, vm.primary) {
+        (Some(promotion), _) if promotion.state.is_over() => known(State::not_final(promotion).into_iter().collect()),
+        (_, Some(primary)) if primary.to == *to => {
+            let mut blockers = failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await;
+            // The half of such a site has no admission.
+            if admission::peer::too_old(state, to).is_some() {
+                blockers.extend(Box::pin(admission::peer::ask(&context.node, state, primary, true)).await.obstacles);
+            }
+            known(blockers)
+        }
+        _ => patient_prospect(context, state, row.vm, to).await.unwrap_or_else(|silent| known(vec![silent])),
+    };
+    if !vm.is_home && (vm.peer() != Some(to) || state.home_of(row.vm) != Some(to)) && state.has_vm_itself(row.vm) {
+        found
+            .blockers
+            .extend(known_everywhere(&context.node, "changing the destination site for a VM", feature::ORIGINS).err());
+        found.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
+    }
+    // The run waits for a host that is only silent.
+    found
+        .blockers
+        .extend(require_run(context, state, row.vm).await.err().filter(|why| why.class != Class::Unreachable));
+    // The run stops an old copy that runs.
+    found.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
+    found.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));
+    // Found only when the VM is to stop, this would have cost the VMs before it a restart.
+    if let Some(sending) = vm.promotion.and_then(|_| state.sending(row.vm)) {
+        found.blockers.extend(obstacles(&sending.vm, planned::sender_notes(&context.node, &sending).await));
+    }
+    found
+}
+
+/// The request of a failback that is typed at home: `run` names the VMs, since the other site makes the plan.
+pub(in crate::site) fn from_home(
+    state: &State,
+    run: &SiteRun,
+    selection: &Selection,
+    choices: RunChoices,
+    check: bool,
+) -> SiteRequest {
+    let own = related(state, &run.peer).into_iter().filter(|vm| vm.is_home);
+    let vms = own.filter_map(|vm| Some(selection.row(state, vm.spec()?))).collect();
+    let run = for_request(&SiteRun { vms, ..run.clone() });
+    if state.level_with(&run.peer) >= feature::RECOVERY {
+        SiteRequest::FailbackWith(Form, run, check, choices)
+    } else {
+        SiteRequest::Failback { run, check }
+    }
+}
+
+/// `home` wants its VMs back.
+pub(in crate::site) async fn called_home(
+    context: &AgentContext,
+    home: &Fqdn,
+    theirs: &SiteRun,
+    RunChoices { in_place, discard_old_copy, .. }: RunChoices,
+    check: bool,
+) -> Result<RunPlan, Refusal> {
+    let state = context.node.state();
+    if let Some((_, run)) = state.site.half(home, theirs.token).filter(|(_, run)| run.goal == Goal::Failback) {
+        // Its request has reached two nodes.
+        return Ok(RunPlan {
+            run: run.clone().bounded(),
+            notes: Vec::new(),
+            warnings: Vec::new(),
+            blockers: Vec::new(),
+        });
+    }
+    let homeward = Homeward { is_called: true, ..Homeward::default() };
+    let concerned = related(&state, home).into_iter().map(|vm| vm.id).chain(homeward.leaving(&state, home));
+    concerned.into_iter().try_for_each(|vm| state.refuse_suspect(vm, "site failback"))?;
+    let left_out = theirs.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
+    let selection = Selection { only: Vec::new(), except: left_out.map(|row| row.vm).collect() };
+    let run = SiteRun { goal: Goal::Failback, ..own_half(home, theirs) };
+    let choices = RunChoices { in_place, discard_old_copy, ..RunChoices::default() };
+    leave(context, run, (&selection, &homeward), choices, check).await.map(within_a_frame)
+}

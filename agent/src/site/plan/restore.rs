@@ -1,0 +1,236 @@
+//! `vm restore`: its plan, and beginning it. No request of a peer leads here.
+//!
+//! | the VM | the point | the way |
+//! |---|---|---|
+//! | is replicated | is at the other site | [`Goal::Restore`]: the differences are written into its images |
+//! | is failed over, or has moved here since | is at this site | [`Goal::Rewind`]: it starts again from that point |
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::rewind::{PointChoice, VmRestore};
+use landfall_api::shapes::run::{RunSelector, RunStatus};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::internal::{RestoreRequest, RunChoices};
+use landfall_proto::level::Form;
+use landfall_proto::message::control::{Point, PointState};
+use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Which};
+use landfall_proto::message::site::RunPlan;
+use landfall_proto::model::{Goal, HistoryStep, Progress, PromotionId, RunOptions, SiteRun};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
+use landfall_store::internal::check_restore;
+
+use super::failover::Selection;
+use super::options::{refuse_older, refuse_other_choices};
+use crate::codes;
+use crate::decide::failover::own_disks::NO_UNDO_NOTE;
+use crate::decide::replica_host::dating;
+use crate::decide::replica_host::dating::name_of;
+use crate::decide::site::way_back::{self, Arrival};
+use crate::decide::vms::verb::no_replica;
+use crate::node::answers::mismatched;
+use crate::node::levels::known_everywhere;
+use crate::node::{Node, rewind};
+use crate::site::commands::{commit_plan, planned, status};
+use crate::vms::actions::failover::{confirm_name, history};
+use crate::vms::actions::rewinding;
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::{name, resolve};
+
+/// How a VM gets a point.
+struct Way {
+    goal: Goal,
+    /// The point, and the node that does the work.
+    progress: Progress,
+    /// What that node says of the VM's disks.
+    notes: Vec<String>,
+}
+
+/// Plans a restore and begins it. If the same one is under way, that is the answer.
+pub async fn begin(
+    context: &AgentContext,
+    vm: &VmSelector,
+    request: VmRestore,
+    choices: RunChoices,
+    by: String,
+) -> Result<RunStatus, Refusal> {
+    let node = &context.node;
+    known_everywhere(node, "`vm restore`", feature::HISTORY)?;
+    let before = request.before.map(|time| time.0);
+    let which =
+        PointChoice { before: request.before.filter(|_| request.point.is_none()), point: request.point }.which()?;
+    let vm = resolve(node, vm).await?;
+    let state = node.state();
+    let now = node.outside.clock.wall();
+    if let Some(time) = before.filter(|time| *time > now) {
+        return Err(Refusal::invalid("before", &Utc(time).to_string(), "specify a time in the past"));
+    }
+    if let Some(number) = way_back::under_way(&state, vm, request.point, before)? {
+        refuse_other_choices(&state, number, &choices)?;
+        return status(context, RunSelector(Some(number)));
+    }
+    let arrival = way_back::arrival(&state, vm).filter(|arrival| arrival.may_have(before));
+    if arrival.is_none() {
+        rewinding::sent(&state, vm, "vm restore")?;
+        check_restore(&state, vm, &choices)?;
+    }
+    let (spec, peer) = state.vm(vm).spec().zip(state.vm(vm).peer()).ok_or_else(|| no_replica(vm))?;
+    refuse_older(&state, peer, &choices)?;
+    confirm_name(spec.name.as_str(), request.name.as_deref(), request.yes || request.dry_run)?;
+    let way = match arrival {
+        Some(arrival) => Box::pin(from_here(context, &state, vm, arrival, which, &choices)).await?,
+        None => Box::pin(from_there(context, &state, vm, which, &choices)).await?,
+    };
+    let in_place = choices.in_place && way.goal == Goal::Restore;
+    if in_place && state.level_with(peer) < feature::ROUNDS {
+        let message = format!("--in-place needs Landfall 0.5.0 on every host of this site and of {peer}");
+        return Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy(
+            "upgrade the older hosts, or omit --in-place; run `landfall node list` at each site to see the \
+                 versions",
+        ));
+    }
+    let mut row = Selection::default().row(&state, spec);
+    row.progress = way.progress;
+    let run = SiteRun {
+        token: PromotionId(node.outside.random.u128()),
+        goal: way.goal,
+        peer: peer.clone(),
+        arrives: true,
+        by,
+        options: RunOptions { before, force: in_place, ..RunOptions::default() },
+        begun_at: now,
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        vms: vec![row],
+        findings: None,
+    };
+    let notes = way.notes.into_iter().map(|note| (vm, note)).collect();
+    let plan = RunPlan { run, notes, warnings: Vec::new(), blockers: Vec::new() };
+    if request.dry_run {
+        return Ok(describe(context, &state, plan));
+    }
+    pin_target(node, &plan.run).await?;
+    commit_plan(context, plan, &choices).await
+}
+
+fn describe(context: &AgentContext, state: &State, plan: RunPlan) -> RunStatus {
+    let has_undo = plan.run.goal == Goal::Restore && plan.notes.iter().all(|(_, note)| note != NO_UNDO_NOTE);
+    let undo = has_undo.then(|| format!(" The VM's current state is saved at {} for a week.", plan.run.peer));
+    let mut status = planned(context, state, plan);
+    status.summary.extend(undo);
+    status
+}
+
+/// Before the run begins, because its undo point would displace the target.
+async fn pin_target(node: &Node, run: &SiteRun) -> Result<(), Refusal> {
+    let state = node.state();
+    let pins = run.goal == Goal::Restore && state.level_with(&run.peer) >= feature::RECOVERY;
+    let target = run.vms.first().and_then(|row| state.primaries.get(&row.vm).zip(row.progress.point));
+    let Some((primary, point)) = target.filter(|_| pins) else { return Ok(()) };
+    rewind::tell(node, primary, RestoreRequest::Pin(point)).await
+}
+
+fn progress_to(point: &Point) -> Progress {
+    Progress { point: Some(name_of(point)), taken_at: Some(point.taken_at), ..Progress::default() }
+}
+
+/// A point of the other site.
+async fn from_there(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    which: Which,
+    choices: &RunChoices,
+) -> Result<Way, Refusal> {
+    let primary = rewinding::sent(state, vm, "vm restore")?;
+    let sender = primary.sender.unwrap_or(context.node.me);
+    if !choices.no_undo {
+        rewinding::check_label(context, primary, true).await?;
+    }
+    let (point, disks) = rewind::made(which, |asked| rewind::ask(&context.node, primary, asked)).await?;
+    if point.state == PointState::Damaged {
+        return Err(Refusal::new(
+            Class::Refused,
+            codes::DAMAGED,
+            format!("recovery point {} is damaged", point.sequence),
+        )
+        .remedy(format!("choose another recovery point from `landfall point list {vm}`")));
+    }
+    let asked = match state.level_with(&primary.to) >= feature::RECOVERY {
+        true => RewindRequest::Restore(Form, RestoreRequest::Plan(disks, choices.clone())),
+        false => RewindRequest::Plan(disks),
+    };
+    let RewindAnswer::Notes(notes) = rewinding::ask(context, sender, vm, asked).await? else {
+        return Err(mismatched("the VM's host"));
+    };
+    Ok(Way {
+        goal: Goal::Restore,
+        progress: Progress { node: Some(name(state, sender)), ..progress_to(&point) },
+        notes,
+    })
+}
+
+/// A point that this site has from before the VM's `arrival`.
+async fn from_here(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    arrival: Arrival,
+    which: Which,
+    choices: &RunChoices,
+) -> Result<Way, Refusal> {
+    let point = match which {
+        Which::Before(time) => own_point(context, state, vm, arrival, time).await,
+        Which::Number(_) => rewinding::made_here(context, vm, which).await,
+    };
+    let point = match point {
+        // The other site may have had points of it before.
+        Err(none) if none.class == Class::NotFound && !arrival.is_failed_over && matches!(which, Which::Before(_)) => {
+            check_restore(state, vm, choices)?;
+            return from_there(context, state, vm, which, choices).await;
+        }
+        found => found?,
+    };
+    known_everywhere(&context.node, "`vm restore` to a recovery point stored at this site", feature::RESTORE_ANYWHERE)?;
+    state.refuse_rewind(vm)?;
+    let rewind = history::rewind(context, vm, point.sequence, false).await?;
+    let node = Some(name(state, rewind.node));
+    state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
+    let mut notes = rewinding::left_behind(context, vm, point.sequence).await?;
+    notes.extend(state.third_destination(vm).map(|to| {
+        format!(
+            "the VM's initial replication to {to} will stop; after the restore, run `landfall site protect --to \
+             {to}` to resume it"
+        )
+    }));
+    if let Which::Before(time) = which {
+        notes.extend(dating::skipped_states(state, vm, time, &point));
+    }
+    Ok(Way { goal: Goal::Rewind, progress: Progress { node, ..progress_to(&point) }, notes })
+}
+
+/// The newest point by `time` that the VM descends from.
+async fn own_point(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    arrival: Arrival,
+    time: UnixMillis,
+) -> Result<Point, Refusal> {
+    let found = rewinding::made_here(context, vm, Which::Before(time)).await;
+    if let Ok(point) = &found
+        && state.first_own_point(vm).is_some_and(|first| point.sequence >= first)
+    {
+        return found;
+    }
+    arrival.refuse_later(vm, time)?;
+    dating::refuse_given_up_stay(state, vm, time)?;
+    let point = found?;
+    dating::refuse_during_stay(state, vm, time, &point)?;
+    // What a failover has left behind at the VM's own site may be encrypted. It can be read by time, but is restored only by number.
+    match state.own_stays(vm).into_iter().find(|stay| stay.abandons(point.sequence)) {
+        Some(stay) => rewinding::made_here(context, vm, Which::Number(stay.from)).await,
+        None => Ok(point),
+    }
+}

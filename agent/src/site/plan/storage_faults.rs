@@ -1,0 +1,61 @@
+//! What damaged or full storage means for the plan of a failover, a move or a failback.
+
+use landfall_proto::id::VmId;
+use landfall_proto::internal::RunChoices;
+use landfall_proto::message::site::RunPlan;
+use landfall_proto::model::{RunStep, RunVm, SiteRun};
+use landfall_proto::{Refusal, feature};
+use landfall_store::State;
+use landfall_store::internal::images_to_resume;
+
+use super::failover::leave_out;
+use super::options::DISCARD_WARNING;
+use crate::codes;
+use crate::site::run::batching::in_turns;
+use crate::vms::actions::storage_checks::{ask_host, damage, last_images_note};
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::name;
+
+/// Leaves the VMs with unreadable disks out of a move, so that the others do not wait for them. Refused if none remains.
+pub(in crate::site) async fn leave_out_damaged(context: &AgentContext, run: &mut SiteRun) -> Result<(), Refusal> {
+    let rows = run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting);
+    let mut last = None;
+    for (why, row) in in_turns(rows.map(|row| async { (damage(context, row.vm).await, row) }).collect()).await {
+        let Some(why) = why else { continue };
+        last = Some(Refusal { message: format!("{}: {}", row.name, why.message), ..why.clone() });
+        leave_out(row, why);
+    }
+    last.filter(|_| run.taking_part().next().is_none()).map_or(Ok(()), Err)
+}
+
+/// Tells the `plan` of a failback what it does without: the old copies, or recovery points at a full site.
+pub(in crate::site) async fn warn_of_failback(context: &AgentContext, plan: &mut RunPlan, choices: &mut RunChoices) {
+    if context.node.state().level_with(&plan.run.peer) < feature::RECOVERY {
+        return;
+    }
+    let (in_rounds, others): (Vec<&RunVm>, Vec<&RunVm>) =
+        plan.run.taking_part().partition(|row| plan.run.plans_rounds(row));
+    if choices.discard_old_copy {
+        plan.warnings.extend(in_rounds.first().map(|_| DISCARD_WARNING.to_owned()));
+        let note =
+            "the home site keeps this VM's old copy; to delete it, run `landfall failover discard` at the home site";
+        plan.notes.extend(others.iter().map(|row| (row.vm, note.to_owned())));
+    }
+    let ask = async |vm: VmId| ask_host(context, vm, codes::DISK_FULL).await.map(|_| vm);
+    for vm in in_turns(in_rounds.iter().map(|row| ask(row.vm)).collect()).await.into_iter().flatten() {
+        choices.reads_live_disks = true;
+        let note = "there is no disk space for a recovery point, so the VM's live disks are copied. The home site \
+             cannot start the VM until the copy has caught up";
+        plan.notes.push((vm, note.to_owned()));
+    }
+}
+
+/// Has the VMs of a failover start from those images, and so on their host.
+pub(in crate::site) fn prefer_last_images(state: &State, plan: &mut RunPlan) {
+    for RunVm { vm, progress, .. } in plan.run.vms.iter_mut().filter(|_| plan.run.options.before.is_none()) {
+        plan.notes.extend(last_images_note(state, *vm).map(|note| (*vm, note)));
+        if let Some(images) = progress.point.and_then(|point| images_to_resume(state, *vm, point.sequence)) {
+            (progress.node, progress.taken_at) = (Some(name(state, images.host)), Some(images.at));
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! DESCRIBE
+
+pub mod removal;
+pub(super) mod retention;

@@ -1,0 +1,77 @@
+//! The holder dates the points of its replicas by this site's clock, and commits which are kept.
+
+use std::time::Duration;
+
+use landfall_proto::level::Form;
+use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
+use landfall_proto::{Refusal, feature};
+
+use crate::decide::replica_host::dating;
+use crate::decide::replica_host::kept::Keeping;
+use crate::node::answers::fits;
+use crate::node::workers::Wake;
+use crate::site::commit;
+use crate::vms::context::AgentContext;
+
+/// How often the newest points are looked at.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a node commits dates at most, however many replicas it holds.
+const DATE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Commits when the points of this node's replicas have arrived.
+pub(in crate::site) fn start_dating(context: &AgentContext) {
+    context
+        .node
+        .start_worker("point-dates", Wake::every(DATE_INTERVAL), context, |context, ()| Box::pin(date(context)));
+}
+
+async fn date(context: &AgentContext) -> Result<(), Refusal> {
+    let node = &context.node;
+    let (state, now) = (node.state(), node.outside.clock.wall());
+    let held = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= feature::HISTORY);
+    let due = |replica: &Replica| {
+        let seen = context.replicas.sightings.of(replica.vm.id);
+        dating::due(&state, replica, &seen, now, node.config.testing.minute_ms())
+    };
+    let mut datings: Vec<Dating> = held.filter(|replica| replica.seeding.is_none()).filter_map(due).collect();
+    while !datings.is_empty() {
+        let rest = datings.split_off(fits(&datings).max(1));
+        commit(node, SiteChange::Dated(Form, node.me, datings)).await?;
+        datings = rest;
+    }
+    Ok(())
+}
+
+/// Commits which points are kept.
+pub(in crate::site) fn start_keeping(context: &AgentContext) {
+    context
+        .node
+        .start_worker("kept-points", Wake::every(CHECK_INTERVAL), context, |context, ()| Box::pin(keep(context)));
+}
+
+async fn keep(context: &AgentContext) {
+    let node = &context.node;
+    let state = node.state();
+    let keeping = Keeping { days: state.resolved_settings().keep_days, day_ms: node.config.testing.day_ms() };
+    for replica in state.replicas.values().filter(|replica| replica.holder == node.me && replica.acknowledged) {
+        let vm = replica.vm.id;
+        let is_concerned = keeping.days > 0 || state.site.kept_of(vm).next().is_some();
+        let is_receiving = state.makes_own_points(vm) || !(state.vm(vm).is_pinned() || state.must_fork_back(vm));
+        if is_concerned && is_receiving && replica.seeding.is_none() {
+            drop(keep_one(context, replica, keeping).await);
+        }
+    }
+}
+
+async fn keep_one(context: &AgentContext, replica: &Replica, keeping: Keeping) -> Result<(), Refusal> {
+    let (node, vm, store) = (&context.node, replica.vm.id, context.replicas.store(replica).await?);
+    // Held until the commit: the next change set would take the place of this point.
+    let Ok(store) = store.try_lock() else { return Ok(()) };
+    let Some(newest) = store.points().pop() else { return Ok(()) };
+    let Some(arrival) = keeping.arrival(&node.state().site, vm, &newest, node.outside.clock.wall()) else {
+        return Ok(());
+    };
+    let point = PointName { sequence: newest.sequence, root: newest.root };
+    commit(node, SiteChange::Arrived { vm, epoch: replica.epoch, point, keep: arrival.keep, drop: arrival.drop }).await
+}

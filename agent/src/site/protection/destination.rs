@@ -1,0 +1,119 @@
+//! Gives a VM that runs here another destination. That site has an old copy of it, a replica from before, or nothing.
+
+use std::time::Duration;
+
+use landfall_api::shapes::vm::VmEnable;
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::model::{HistoryStep, OldCopy};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
+
+use crate::codes;
+use crate::decide::vms::verb::command_of;
+use crate::node::levels::known_everywhere;
+use crate::node::question;
+use crate::site::ask_peer;
+use crate::vms::actions::lost_runs::require_run;
+use crate::vms::actions::old_copy::{Prospect, once_yielded};
+use crate::vms::actions::{placing, resolving};
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::name;
+use crate::vms::status::places;
+
+/// How long the other site may take: it asks the node that has the old copy.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+/// Asks `to` to keep the replica instead of its `old` copy; with `check` only whether it would.
+async fn ask(context: &AgentContext, vm: VmId, old: &OldCopy, check: bool) -> Result<Prospect, Refusal> {
+    let asked = question::reverse(vm, old.back, old.parent, check);
+    ask_peer(&context.node, &old.site, &asked, DEADLINE).await.map(Prospect::of)
+}
+
+pub(in crate::site) async fn prospect(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    to: &Fqdn,
+) -> Result<Prospect, Refusal> {
+    let Some(old) = state.old_copy_at(vm, to) else {
+        return Ok(Prospect { has_old_copy: false, blockers: Vec::new() });
+    };
+    match ask(context, vm, &old, true).await {
+        Err(why) if why.code == codes::NOT_ALLOWED => {
+            Ok(Prospect { has_old_copy: false, blockers: vec![other_peer(vm, to)] })
+        }
+        answer => answer,
+    }
+}
+
+fn other_peer(vm: VmId, to: &Fqdn) -> Refusal {
+    Refusal::new(Class::Refused, codes::OTHER_PEER, format!("{to} already replicates this VM with a third site"))
+        .remedy(format!(
+            "if `landfall vm list` at {to} shows a replica, run `landfall vm disable {vm}` at {to}; otherwise run \
+         `landfall authorization add` at {to} to put this site in the third site's trust group"
+        ))
+}
+
+/// Has `to` keep a replica of `vm`, which may be there already. Nothing is sent yet.
+pub(in crate::site) async fn place(context: &AgentContext, state: &State, vm: VmId, to: &Fqdn) -> Result<(), Refusal> {
+    let record = state.vm(vm);
+    let of_primary = record.primary.map(|one| (&one.vm, one.frequency, one.recovery_points, one.sender));
+    let of_replica = record.replica.map(|one| (&one.vm, one.frequency, one.recovery_points, Some(one.holder)));
+    let (spec, frequency, points, host) =
+        of_primary.or(of_replica).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+    let images = match host {
+        Some(host) => places::images(context, &name(state, host), vm).await,
+        None => Vec::new(),
+    };
+    placing::place(context, &request(to, frequency, points)?, spec, &images).await.map(drop)
+}
+
+/// A request for replication without further options.
+pub(in crate::site) fn request(
+    to: &Fqdn,
+    frequency: landfall_proto::model::Frequency,
+    points: u8,
+) -> Result<VmEnable, Refusal> {
+    Ok(VmEnable {
+        to: to.clone(),
+        frequency_seconds: frequency,
+        recovery_points: u64::from(points).try_into()?,
+        start_at: None,
+        limit: None,
+        exclude: Vec::new(),
+        take_over: false,
+        untracked: false,
+        decrypted: false,
+        wait_seconds: None,
+    })
+}
+
+/// Makes `to` the destination of `vm`, and with `is_home` its home. Only then an old copy that runs there is stopped.
+pub(in crate::site) async fn reroute(
+    context: &AgentContext,
+    vm: VmId,
+    to: &Fqdn,
+    is_home: bool,
+) -> Result<(), Refusal> {
+    let (node, state) = (&context.node, context.node.state());
+    known_everywhere(node, "changing the destination site for a VM", feature::HISTORY)?;
+    let step = if is_home { HistoryStep::Rehome(to.clone()) } else { HistoryStep::Redirect(to.clone()) };
+    state.check_history(vm, &step)?;
+    require_run(context, &state, vm).await?;
+    let mut is_kept = state.primaries.get(&vm).is_some_and(|primary| primary.to == *to);
+    if let Some((old, peer)) = state.old_copy_at(vm, to).zip(state.peers.get(to)) {
+        if is_home && old.back.branch {
+            let given_up = resolving::give_up_at(context, peer, vm, (old.back.id, old.parent, old.back.point)).await;
+            given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
+        }
+        let asking = || ask(context, vm, &old, false);
+        // A failback repeats this step by itself.
+        let Prospect { has_old_copy, blockers } = if is_home { asking().await? } else { once_yielded(asking).await? };
+        blockers.into_iter().next().map_or(Ok(()), Err)?;
+        is_kept |= has_old_copy;
+    }
+    if !is_kept {
+        place(context, &state, vm, to).await?;
+    }
+    node.proposer.commit(command_of(vm, step)).await.map(drop)
+}

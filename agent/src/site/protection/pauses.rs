@@ -1,0 +1,176 @@
+//! `vm pause` and `vm disable`. Both can wait until other programs can work on the VM, and a pause can end by itself.
+
+use std::time::Duration;
+
+use landfall_api::shapes::disabled::VmDisabled;
+use landfall_api::shapes::pause::VmPause;
+use landfall_api::shapes::vm::{VmDetail, VmSelector};
+use landfall_api::shapes::wait::{WaitSeconds, timed_out};
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::MemberRequest;
+use landfall_proto::model::{Command, SiteChange};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_vm::standstill::Standstill;
+use tokio::time::{sleep, timeout};
+
+use crate::codes;
+use crate::node::levels::known_everywhere;
+use crate::node::member_view;
+use crate::node::workers::Wake;
+use crate::site::{ask_node, commit};
+use crate::vms::actions::pausing::{self, record_event};
+use crate::vms::actions::relationships;
+use crate::vms::context::AgentContext;
+use crate::vms::status::show;
+
+/// How often the owner looks for pauses that have had their time.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the VM's host is asked whether the VM is free.
+const ASK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long `vm disable --wait` waits for the removal of the bitmaps.
+const REMOVAL_DEADLINE: Duration = Duration::from_secs(20);
+
+/// Pauses a VM at this side.
+pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) -> Result<VmDetail, Refusal> {
+    if request != VmPause::default() {
+        known_everywhere(&context.node, "this option of `vm pause`", feature::TIMED_PAUSES)?;
+    }
+    // Only the site that reads the VM can tell when it is free.
+    let id = match request.wait() {
+        Some(_) => pausing::sending(context, vm).await?.vm.id,
+        None => pausing::replicated(context, vm).await?,
+    };
+    let timed =
+        |time: WaitSeconds| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, u64::from(time) * 1000)));
+    pausing::refuse_without_record(context, id)?;
+    context.node.proposer.commit(request.for_seconds.map_or(Command::Pause(id), timed)).await?;
+    record_event(context, id, "replication_paused", "had its replication paused at this site");
+    if let Some(wait) = request.wait() {
+        let asked =
+            if request.drop_bitmaps { MemberRequest::DropBitmaps(Form, id) } else { MemberRequest::IsFree(Form, id) };
+        until_done(context, id, asked, wait).await?;
+    }
+    let mut shown = show(context, &id.into()).await?;
+    let state = context.node.state();
+    if request.for_seconds.is_some() && state.paused_since(id).is_some() && state.paused_until(id).is_none() {
+        shown
+            .notes
+            .insert(0, "replication was already paused indefinitely, so --for does not end the pause".to_owned());
+    }
+    Ok(shown)
+}
+
+/// Repeats `asked` at whichever host sends `vm`, until that succeeds or the pause ends.
+async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait: WaitSeconds) -> Result<(), Refusal> {
+    let mut obstacle = None;
+    let is_paused = || context.node.state().paused_since(vm).is_some();
+    let is_done = async {
+        loop {
+            match context.node.state().sending(vm).and_then(|sending| sending.sender) {
+                Some(host) => match ask_node(context, host, asked.clone(), wait.duration()).await {
+                    Ok(_) => return true,
+                    Err(refusal) if is_paused() || obstacle.is_none() => obstacle = Some(refusal),
+                    // The end of the pause must not hide what was in the way until then.
+                    Err(_) => {}
+                },
+                None if matches!(asked, MemberRequest::IsFree(..)) => return true,
+                None => {}
+            }
+            if !is_paused() {
+                return false;
+            }
+            sleep(ASK_INTERVAL).await;
+        }
+    };
+    if timeout(wait.duration(), is_done).await == Ok(true) {
+        return Ok(());
+    }
+    let silence = || Refusal::new(Class::Failed, codes::NO_SENDER, "the host that replicates the VM did not answer");
+    let Refusal { message, remedy, .. } = obstacle.unwrap_or_else(silence);
+    let remedy = remedy.unwrap_or_else(|| "repeat the command".to_owned());
+    if !is_paused() {
+        let over = Refusal::new(
+            Class::Failed,
+            codes::TIMED_OUT,
+            format!("the pause is over, and the VM's disks were not released in time: {message}"),
+        );
+        return Err(over.remedy(format!("{remedy}; a pause ends when --for expires or someone runs `vm resume`")));
+    }
+    let remedy = format!("{remedy}; run `landfall vm resume {vm}` to end the pause");
+    Err(timed_out("replication is paused", &message, wait).remedy(remedy))
+}
+
+/// Ends the replication of a VM. With `wait`, it returns once the VM's host has removed the dirty bitmaps: libvirt forgets
+/// a transient VM when it stops, and nothing could find its bitmaps then.
+pub async fn disable(
+    context: &AgentContext,
+    vm: &VmSelector,
+    wait: Option<WaitSeconds>,
+) -> Result<VmDisabled, Refusal> {
+    let node = &context.node;
+    let state = node.state();
+    let disabled = relationships::disable(context, vm).await?;
+    let sender = state.primaries.get(&disabled.uuid).and_then(|primary| primary.sender);
+    let can_ask = |host: &MemberId| {
+        *host == node.me || (state.level >= feature::BITMAP_REMOVAL && member_view::live(node).get(host) == Some(&true))
+    };
+    if let Some((host, wait)) = sender.filter(can_ask).zip(wait) {
+        let deadline = wait.duration().min(REMOVAL_DEADLINE);
+        let request = MemberRequest::DropBitmaps(Form, disabled.uuid);
+        let removal = async {
+            while ask_node(context, host, request.clone(), deadline)
+                .await
+                .is_err_and(|why| why.class != Class::NotFound)
+            {
+                sleep(ASK_INTERVAL).await;
+            }
+        };
+        // The replication has ended either way, and the host keeps trying in the background.
+        _ = timeout(deadline, removal).await;
+    }
+    Ok(disabled)
+}
+
+/// Refuses until this node knows that `vm` is paused or no longer replicated, and has ended its last reading of it.
+pub(in crate::site) async fn check_free(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
+    let node = &context.node;
+    let state = node.state();
+    let is_suspended = state.paused_since(vm).is_some() || state.vm(vm).spec().is_none();
+    if is_suspended && context.senders.is_at_rest(vm) && !Standstill::is_open(node.vms.service()?, vm) {
+        let released = node.vms.service()?.check_released(vm).await;
+        return released.map_err(|why| Refusal { message: format!("on {}: {}", node.name, why.message), ..why });
+    }
+    Err(Refusal::new(Class::Failed, codes::VM_FROZEN, format!("{} is still reading the VM's disks", node.name)))
+}
+
+/// Removes the bitmaps of `vm`, which is paused or no longer replicated. Refuses while any is left that would hinder a revert.
+pub(in crate::site) async fn drop_bitmaps(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
+    check_free(context, vm).await?;
+    let service = context.node.vms.service()?;
+    service.forget_marks(vm).await?;
+    let notes = service.notes().await?;
+    match notes.into_iter().find(|note| note.vm == vm && note.code == codes::INTERNAL_SNAPSHOTS) {
+        Some(note) => Err(Refusal::new(Class::Failed, codes::INTERNAL_SNAPSHOTS, note.message).remedy(note.remedy)),
+        None => Ok(()),
+    }
+}
+
+/// Has the owner end the pauses that have had their time.
+pub(in crate::site) fn start(context: &AgentContext) {
+    let wake = Wake::after(CHECK_INTERVAL).while_owner();
+    context.node.start_worker("timed-pauses", wake, context, |context, ()| Box::pin(end_due(context)));
+}
+
+async fn end_due(context: &AgentContext) -> Result<(), Refusal> {
+    let node = &context.node;
+    let state = node.state();
+    for vm in Vec::from_iter(state.pauses_over(node.outside.clock.wall())) {
+        commit(node, SiteChange::EndPause(Form, vm)).await?;
+        if state.paused_until(vm).is_some() && node.state().paused_since(vm).is_none() {
+            record_event(context, vm, "replication_resumed", "resumed replication because the timed pause expired");
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,286 @@
+//! `site protect`: the rule that every VM is replicated, also those that come later.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::events::Happening;
+use landfall_api::shapes::failure::ErrorBody;
+use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteRule, UnprotectedVm};
+use landfall_proto::id::{Fqdn, NodeName, VmId};
+use landfall_proto::message::control::LocalVm;
+use landfall_proto::model::{Frequency, Protection, SiteChange, VmSpec};
+use landfall_proto::{Class, Code, Refusal, feature};
+use landfall_store::State;
+use landfall_store::state::VmRecord;
+use landfall_vm::launching::is_disk_of_guest;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::destination;
+use crate::codes;
+use crate::decide::site;
+use crate::node::Node;
+use crate::node::levels::{check_frequency, known_everywhere};
+use crate::node::workers::Wake;
+use crate::site::commands::{resolve_all, the_peer};
+use crate::site::{commit, minutes};
+use crate::vms::actions::{placing, reaching, relationships};
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::{Census, census, complete_census};
+
+/// Half a day of hourly points, unless the operator says otherwise.
+const POINTS: u8 = 12;
+/// The minutes after which a new VM is enabled: by then it is installed, or gone again.
+const NEW_MINUTES: u64 = 10;
+/// How long the nodes may take to claim the VMs before the command answers all the same.
+const CLAIM_WAIT: Duration = Duration::from_secs(3);
+/// How long the command waits for a host that does not report its VMs.
+const BUSY_HOST_WAIT: Duration = Duration::from_secs(60);
+/// How many VMs are enabled at a time.
+pub(in crate::site) const AT_ONCE: usize = 8;
+
+pub(in crate::site) fn shown(rule: &Protection) -> SiteRule {
+    SiteRule { to: rule.to.clone(), frequency_seconds: rule.frequency, recovery_points: rule.recovery_points }
+}
+
+/// The VMs of the nodes that answer which have no replica, by name.
+pub(in crate::site) async fn unprotected(node: &Node) -> Vec<UnprotectedVm> {
+    among(&census(node).await, &node.state())
+}
+
+fn among(census: &Census, state: &State) -> Vec<UnprotectedVm> {
+    let own = census.local.values().map(|(_, local)| local).filter(|local| state.vm(local.vm.id).peer().is_none());
+    let mut vms: Vec<UnprotectedVm> = own
+        .filter(|local| local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM))
+        .map(|local| UnprotectedVm {
+            uuid: local.vm.id,
+            name: local.vm.name.to_string(),
+            bytes: guest_bytes(&local.vm),
+            is_exempt: state.site.exempt.contains(&local.vm.id),
+            fault: local.fault.clone().filter(|fault| Code::of(fault) != Some(Code::NotMeasured)).map(Into::into),
+        })
+        .collect();
+    vms.sort_by(|a, b| (&a.name, a.uuid).cmp(&(&b.name, b.uuid)));
+    vms
+}
+
+/// How many points the rule that there is keeps, or the usual one.
+pub(in crate::site) fn usual_points(state: &State) -> u8 {
+    state.site.protection.as_ref().map_or(POINTS, |rule| rule.recovery_points)
+}
+
+/// The rule that there is, or the usual one, for the site `to`.
+pub(in crate::site) fn usual_rule(state: &State, to: &Fqdn) -> Protection {
+    let frequency = state.site.protection.as_ref().map_or(Frequency::FiveMinutes, |rule| rule.frequency);
+    Protection { to: to.clone(), frequency, recovery_points: usual_points(state) }
+}
+
+/// Commits the rule, and enables the VMs that exist.
+pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<SiteProtected, Refusal> {
+    let (node, state) = (&context.node, context.node.state());
+    known_everywhere(node, "`site protect`", feature::RUNS)?;
+    let named = request.to.as_ref().or(state.site.protection.as_ref().map(|rule| &rule.to));
+    let to = the_peer(&state, named, "to", |cap| state.primaries.values().any(|primary| primary.to == *cap))?;
+    let mut rule = usual_rule(&state, &to);
+    rule.frequency = request.frequency_seconds.unwrap_or(rule.frequency);
+    rule.recovery_points = request.recovery_points.map_or(rule.recovery_points, |points| points.get());
+    check_frequency(node, &rule.to, rule.frequency)?;
+    let census = complete_census(node).await;
+    let except = resolve_all(node, &request.except).await?;
+    let mut vms = among(&census, &state);
+    vms.iter_mut().for_each(|vm| vm.is_exempt |= except.contains(&vm.uuid));
+    let mut stranded = if request.to.is_some() { stranded(context, &state, &to) } else { Vec::new() };
+    stranded.retain(|vm| !except.contains(&vm.uuid));
+    let replicated = state.primaries.keys().filter(|vm| stranded.iter().all(|one| one.uuid != **vm)).count() as u32;
+    vms.splice(..0, stranded);
+    refuse_past_limit(&state, &to, &mut vms);
+    if !request.dry_run {
+        for vm in except {
+            commit(node, SiteChange::Exempt(vm)).await?;
+        }
+        commit(node, SiteChange::Protect(Some(rule.clone()))).await?;
+        enable_in_rounds(context, &rule, census, &mut vms).await;
+    }
+    let (enabled, unprotected): (Vec<_>, _) = vms.into_iter().partition(is_due);
+    let no_way_home =
+        state.permit(&to).err().map(|why| format!("the VMs would be unable to fail back after a failover: {why}"));
+    let is_failed_over = enabled.iter().any(|vm| state.vm(vm.uuid).is_failed_over());
+    let is_final = is_failed_over.then(|| {
+        let points = match state.level_with(&to) >= feature::SENDING_AHEAD {
+            true => format!("The VMs keep their recovery points here until {to} has one"),
+            false => format!("The VMs get no new recovery points until the initial replication to {to} is complete"),
+        };
+        format!(
+            "the failovers become final and can no longer be cancelled. {points}. Their home site does not \
+             change; run `landfall site failback` later to move them back"
+        )
+    });
+    let warnings = no_way_home.into_iter().chain(is_final).collect();
+    Ok(SiteProtected { protection: shown(&rule), enabled, replicated, unprotected, warnings })
+}
+
+fn is_due(vm: &UnprotectedVm) -> bool {
+    !vm.is_exempt && vm.fault.is_none()
+}
+
+/// The VMs that run here, and are failed over from another site than `to` or replicate to one that is silent.
+fn stranded(context: &AgentContext, state: &State, to: &Fqdn) -> Vec<UnprotectedVm> {
+    let is_lost = |peer: &Fqdn| !state.peers.contains(peer) || context.watch.silent_since(peer).is_some();
+    let failed_over = state.failovers().filter(|vm| vm.promotion.is_some());
+    let here = failed_over.chain(state.primaries.keys().map(|vm| state.vm(*vm)));
+    let is_stranded = |vm: &VmRecord<'_>| {
+        let peer = state.destination(vm.id).or(vm.peer());
+        peer.is_some_and(|peer| peer != to && (vm.is_failed_over() || is_lost(peer)))
+    };
+    let shown = |vm: &VmSpec| UnprotectedVm {
+        uuid: vm.id,
+        name: vm.name.to_string(),
+        bytes: guest_bytes(vm),
+        is_exempt: false,
+        fault: None,
+    };
+    here.filter(is_stranded).filter_map(|vm| vm.spec()).map(shown).collect()
+}
+
+fn guest_bytes(vm: &VmSpec) -> u64 {
+    let own = vm.disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
+    own.fold(0, |sum, disk| sum.saturating_add(disk.bytes))
+}
+
+/// Gives a fault to those of `vms` that one run could not start any more.
+fn refuse_past_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
+    let most = site::run_limit(state, to);
+    let sent = state.primaries.values().filter(|primary| primary.to == *to).count();
+    let refusal =
+        Refusal::new(Class::Refused, codes::RUN_TOO_LARGE, format!("a site failover to {to} is limited to {most} VMs"));
+    let refusal = refusal.remedy(site::past_limit(most));
+    for vm in vms.iter_mut().filter(|vm| is_due(vm)).skip(most.saturating_sub(sent)) {
+        vm.fault = Some(refusal.clone().into());
+    }
+}
+
+/// A busy host reports some VMs late, or with a fault that passes. So those are tried again while any round enables one.
+async fn enable_in_rounds(context: &AgentContext, rule: &Protection, mut found: Census, vms: &mut [UnprotectedVm]) {
+    let (node, mut progress_at) = (&context.node, Instant::now());
+    let mut open: Vec<&mut UnprotectedVm> = vms.iter_mut().filter(|vm| !vm.is_exempt).collect();
+    loop {
+        enable_all(context, rule, &found, &mut open).await;
+        let has_enabled = open.iter().any(|vm| is_due(vm));
+        let has_fault_at_host = |vm: VmId| found.local.get(&vm).is_some_and(|(_, local)| local.fault.is_some());
+        open.retain(|vm| !is_due(vm) && (is_unreported(vm) || has_fault_at_host(vm.uuid)));
+        if has_enabled {
+            progress_at = Instant::now();
+        } else if open.iter().any(|vm| is_unreported(vm)) && progress_at.elapsed() < BUSY_HOST_WAIT {
+            sleep(Duration::from_secs(1)).await;
+        } else {
+            return;
+        }
+        if open.is_empty() {
+            return;
+        }
+        found = census(node).await;
+        // Somebody else may have enabled it meanwhile.
+        open.extract_if(.., |vm| node.state().primaries.contains(&vm.uuid)).for_each(|vm| vm.fault = None);
+        let mut now = among(&found, &node.state());
+        now.retain(|vm| open.iter().any(|one| one.uuid == vm.uuid));
+        refuse_past_limit(&node.state(), &rule.to, &mut now);
+        for vm in &mut open {
+            let unlisted = || Some(not_listed(vm.uuid).into());
+            vm.fault = now.iter().find(|one| one.uuid == vm.uuid).map_or_else(unlisted, |one| one.fault.clone());
+        }
+    }
+}
+
+fn not_listed(vm: VmId) -> Refusal {
+    Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("VM {vm} was not found on any reachable host of this site"))
+        .field("vm")
+        .remedy("check the VM's host with `landfall node list`, then repeat the command")
+}
+
+/// Whether the host of `vm` has not yet said what it is.
+fn is_unreported(vm: &UnprotectedVm) -> bool {
+    let is_missing = |fault: &ErrorBody| fault.class == Class::NotFound && fault.field.as_deref() == Some("vm");
+    vm.fault.as_ref().is_some_and(|fault| fault.code == Code::NotMeasured.word() || is_missing(fault))
+}
+
+/// Enables those of `vms` that are due, and records why not. The nodes are asked for their VMs only once.
+async fn enable_all(context: &AgentContext, rule: &Protection, census: &Census, vms: &mut [&mut UnprotectedVm]) {
+    let node = &context.node;
+    let is_here = |vm: VmId| census.local.get(&vm).is_some_and(|(host, _)| *host == node.name);
+    let ports = match vms.iter().find(|vm| is_due(vm) && is_here(vm.uuid)) {
+        Some(vm) => reaching::check_data_ports(&context.node, vm.uuid, &rule.to).await,
+        None => Ok(()),
+    };
+    let one = async |vm: VmId| {
+        ports.clone().or_else(|closed| if is_here(vm) { Err(closed) } else { Ok(()) })?;
+        let fault = census.local.get(&vm).and_then(|(_, local)| local.fault.clone());
+        fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)).map_or(Ok(()), Err)?;
+        match node.state().has_vm_itself(vm) {
+            true => destination::reroute(context, vm, &rule.to, false).await,
+            false => enable(context, rule, vm, census.local.get(&vm)).await,
+        }
+    };
+    let mut due: Vec<_> = vms.iter_mut().filter(|vm| is_due(vm)).collect();
+    for some in due.chunks_mut(AT_ONCE) {
+        let done = join_all(some.iter().map(|vm| Box::pin(one(vm.uuid)))).await;
+        some.iter_mut().zip(done).for_each(|(vm, done)| vm.fault = done.err().map(Into::into));
+    }
+    // Until a node has claimed it, a VM is shown as if none had it.
+    let are_claimed =
+        |state: &Arc<State>| due.iter().all(|vm| state.primaries.get(&vm.uuid).is_none_or(|one| one.sender.is_some()));
+    drop(timeout(CLAIM_WAIT, node.consensus.watch_state().wait_for(are_claimed)).await);
+}
+
+pub(in crate::site) async fn enable_one(context: &AgentContext, rule: &Protection, vm: VmId) -> Result<(), Refusal> {
+    reaching::check_data_ports(&context.node, vm, &rule.to).await?;
+    Box::pin(enable(context, rule, vm, None)).await
+}
+
+/// Enables `vm`, which may have been `found` on a node, with the points and exclusions that it has had before.
+async fn enable(
+    context: &AgentContext,
+    rule: &Protection,
+    vm: VmId,
+    found: Option<&(NodeName, LocalVm)>,
+) -> Result<(), Refusal> {
+    let former = context.node.state().former_options(vm).cloned();
+    let points = placing::points_of_replica(context, vm, &rule.to).await?.get().max(rule.recovery_points);
+    let mut request = destination::request(&rule.to, rule.frequency, points)?;
+    let (host, local) = match found.filter(|(_, local)| local.fault.is_none()) {
+        Some(found) => found.clone(),
+        None => relationships::measured(&context.node, &vm.into(), vm, &request).await?,
+    };
+    request.exclude = former.map(|former| former.excluded).unwrap_or_default();
+    request.exclude.retain(|target| local.vm.disks.iter().any(|disk| disk.target == *target));
+    relationships::begin(context, &host, &local, &request).await.map(drop)
+}
+
+/// Has the owner enable new VMs under the rule. One that is refused is tried again as if it were new.
+pub(in crate::site) fn start(context: &AgentContext) {
+    let wake = Wake::after(minutes(&context.node, 1)).while_owner().only_if(|state| state.site.protection.is_some());
+    context.node.start_worker("new-vms", wake, context, |context, seen| Box::pin(protect_new_vms(context, seen)));
+}
+
+async fn protect_new_vms(context: &AgentContext, seen: &mut BTreeMap<VmId, Instant>) {
+    let node = &context.node;
+    let mut vms = unprotected(node).await;
+    let state = node.state();
+    state.site.protection.iter().for_each(|rule| refuse_past_limit(&state, &rule.to, &mut vms));
+    seen.retain(|vm, _| vms.iter().any(|found| found.uuid == *vm));
+    for vm in vms.iter().filter(|vm| vm.fault.is_none()) {
+        let (state, since) = (node.state(), seen.entry(vm.uuid).or_insert_with(Instant::now));
+        let rule = state.site.protection.as_ref().filter(|_| state.site.protects(vm.uuid));
+        let Some(rule) = rule.filter(|_| since.elapsed() >= minutes(node, NEW_MINUTES)) else { continue };
+        *since = Instant::now();
+        if let Err(refusal) = enable_one(context, rule, vm.uuid).await {
+            node.events.record(
+                Happening::warning(
+                    "vm_unprotected",
+                    format!("could not enable replication for {} (will retry): {refusal}", vm.name),
+                )
+                .vm(vm.uuid),
+            );
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Keeps the plan before the night: each node commits what its VMs need.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use landfall_api::shapes::site::{BootSet, VmBoot};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::SiteRequest;
+use landfall_proto::model::{Attachment, Boot, Profile, SiteChange};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
+use landfall_vm::service::{PACEMAKER, VmReport, VmRole, VmState};
+use landfall_vm::site::{GuestQuestion, VmResources};
+use tokio::time::Instant;
+
+use crate::codes;
+use crate::decide::send::disk_size::needs_a_person;
+use crate::decide::site::capacity::Offer;
+use crate::failover::last_written;
+use crate::node::blocking::blocking;
+use crate::node::levels::known_everywhere;
+use crate::node::workers::Wake;
+use crate::node::{Node, question};
+use crate::site::{ask_peer, commit, is_new_enough, minutes};
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::resolve;
+
+/// How often a change is looked for.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the other site may take.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+/// `vm set --order --port`, at either site. The other one is asked first, so that both have the same plan.
+pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
+    let (node, state) = (&context.node, context.node.state());
+    known_everywhere(node, "a boot order", feature::RUNS)?;
+    let record = state.vm(resolve(node, vm).await?);
+    let (spec, peer) = record.spec().zip(record.peer()).ok_or_else(|| {
+        let refusal =
+            Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated")).field("vm");
+        refusal.remedy("run `landfall vm enable VM --to CAP` to enable replication first")
+    })?;
+    let before = state.site.boot(spec.id);
+    let port = request.port.map_or(before.port, |port| Some(port).filter(|port| *port > 0));
+    let boot = Boot { order: request.order.unwrap_or(before.order), port };
+    boot.check()?;
+    // At night the order must be changeable without the dead site.
+    if is_new_enough(node, peer) && context.watch.silent_since(peer).is_none() {
+        ask_peer(node, peer, &question::site_done(SiteRequest::Boot(spec.id, boot)), DEADLINE).await?;
+    }
+    commit(node, SiteChange::Boot(spec.id, boot)).await?;
+    Ok(VmBoot { uuid: spec.id, name: spec.name.to_string(), order: boot.order, port })
+}
+
+/// One VM of this node.
+#[derive(PartialEq)]
+struct Observed {
+    vm: VmId,
+    state: VmState,
+    is_sent: bool,
+    is_stuck: bool,
+}
+
+/// What the worker remembers between its steps.
+#[derive(Default)]
+struct Memory {
+    before: Vec<Observed>,
+    /// When the VM service is asked although nothing has changed.
+    due: Option<Instant>,
+    asked: BTreeMap<VmId, (Instant, u32)>,
+}
+
+/// Works out what this node offers, and commits what has changed of the VMs that it sends.
+pub(in crate::site) fn start(context: &AgentContext) {
+    context.node.start_worker("profiles", Wake::every(CHECK_INTERVAL), context, |context, memory| {
+        Box::pin(observe(context, memory))
+    });
+}
+
+async fn observe(context: &AgentContext, memory: &mut Memory) {
+    let Memory { before, due, asked } = memory;
+    let node = &context.node;
+    let Ok(service) = node.vms.service() else { return };
+    let (state, Some(reports)) = (node.state(), node.vms.vms()) else { return };
+    let is_sent = |vm: VmId| state.primaries.get(&vm).is_some_and(|primary| primary.sender == Some(node.me));
+    let own = || reports.iter().filter(|report| matches!(report.role, VmRole::Primary | VmRole::FailedOver));
+    let is_stuck =
+        |vm| context.senders.figures(vm).and_then(|sender| sender.fault).as_ref().is_some_and(needs_a_person);
+    let now: Vec<_> = own()
+        .map(|report| Observed {
+            vm: report.vm.id,
+            state: report.state,
+            is_sent: is_sent(report.vm.id),
+            is_stuck: is_stuck(report.vm.id),
+        })
+        .collect();
+    if now == *before && Some(Instant::now()) < *due {
+        return;
+    }
+    let Ok(resources) = service.resources().await else { return };
+    let running: BTreeSet<VmId> = own().filter(|one| one.state == VmState::Running).map(|one| one.vm.id).collect();
+    let taken = resources.vms.iter().filter(|vm| running.contains(&vm.vm)).map(|vm| vm.memory).sum();
+    *node.vms.offer.lock() = (resources.memory > 0).then(|| Offer::of(resources.memory, taken, resources.threads));
+    asked.retain(|vm, _| running.contains(vm));
+    for report in own().filter(|report| is_sent(report.vm.id)) {
+        let (vm, known) = (report.vm.id, state.site.plans.get(&report.vm.id).map(|plan| &plan.profile));
+        let has_run = before.iter().any(|seen| seen.vm == vm && seen.state == VmState::Running);
+        let needs = resources.vms.iter().find(|needs| needs.vm == vm);
+        let mut profile = profile(node, report, needs, known, has_run).await;
+        if report.state == VmState::Running {
+            look_up_addresses(node, vm, &mut profile, asked.entry(vm).or_insert((Instant::now(), 0))).await;
+        }
+        if known.map_or(profile != Profile::default(), |known| *known != profile) {
+            drop(commit(node, SiteChange::Profile(vm, profile)).await);
+        }
+    }
+    if state.level >= feature::HISTORY {
+        let notes = service.notes().await;
+        for Observed { vm, is_stuck, .. } in now.iter().filter(|seen| seen.is_sent) {
+            let is_transient = notes.as_ref().ok().map(|notes| {
+                notes.iter().any(|one| one.vm == *vm && [codes::VM_TRANSIENT, PACEMAKER].contains(&&*one.code))
+            });
+            record_marks(node, &state, *vm, *is_stuck, is_transient).await;
+        }
+    }
+    *before = now;
+    *due = Some(Instant::now() + minutes(node, 1));
+}
+
+/// Commits what has changed of what only the sender of `vm` knows. A failed commit is repeated within a minute.
+async fn record_marks(node: &Node, state: &State, vm: VmId, is_stuck: bool, is_transient: Option<bool>) {
+    let stuck = (is_stuck != state.site.stuck.contains(&vm)).then_some(SiteChange::Stuck(Form, vm, is_stuck));
+    let transient = is_transient
+        .filter(|is| *is != state.site.transient.contains(&vm))
+        .map(|is| SiteChange::Transient(Form, vm, is));
+    for change in stuck.into_iter().chain(transient) {
+        drop(commit(node, change).await);
+    }
+}
+
+async fn profile(
+    node: &Node,
+    report: &VmReport,
+    needs: Option<&VmResources>,
+    known: Option<&Profile>,
+    has_run: bool,
+) -> Profile {
+    let now = node.outside.clock.wall();
+    let off_since = match known {
+        _ if report.state == VmState::Running => None,
+        Some(known) => known.off_since.or(Some(now)),
+        None if has_run => Some(now),
+        None => {
+            let images = report.images.clone();
+            let written: Option<UnixMillis> = blocking(move || Ok(last_written(&images))).await.ok().flatten();
+            Some(written.map_or(now, |written| written.min(now)))
+        }
+    };
+    let attached = |(mac, network): &(String, String)| {
+        let before = known.iter().flat_map(|known| &known.adapters).find(|adapter| adapter.mac == *mac);
+        Attachment {
+            mac: mac.clone(),
+            network: network.clone(),
+            addresses: before.map(|one| one.addresses.clone()).unwrap_or_default(),
+        }
+    };
+    let (memory, processors) = needs.map_or((0, 0), |needs| (needs.memory, needs.processors));
+    Profile {
+        memory,
+        processors,
+        adapters: needs.iter().flat_map(|needs| &needs.networks).map(attached).collect(),
+        off_since,
+    }
+    .bounded()
+}
+
+/// A guest gets its addresses soon after its start, so it is asked ever more rarely. Those that it had stay until it has others.
+async fn look_up_addresses(node: &Node, vm: VmId, profile: &mut Profile, (due, count): &mut (Instant, u32)) {
+    let Some(service) = node.vms.service().ok().filter(|_| !profile.adapters.is_empty() && *due <= Instant::now())
+    else {
+        return;
+    };
+    (*due, *count) = (Instant::now() + minutes(node, 1 << (*count).min(6)), *count + 1);
+    let guest =
+        service.guest(vm, &GuestQuestion { addresses: true, ..GuestQuestion::default() }).await.unwrap_or_default();
+    for adapter in &mut profile.adapters {
+        let found = guest.addresses.iter().filter(|(mac, _)| *mac == adapter.mac).map(|(_, address)| *address);
+        let found: Vec<_> = found.take(4).collect();
+        adapter.addresses = if found.is_empty() { std::mem::take(&mut adapter.addresses) } else { found };
+    }
+}

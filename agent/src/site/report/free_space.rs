@@ -1,0 +1,42 @@
+//! Asks the nodes how much room VMs would have, or have, after a failover.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::shapes::doctor::Finding;
+use landfall_proto::feature;
+use landfall_proto::id::MemberId;
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use tokio::time::timeout;
+
+use crate::decide::replica_host::reserve;
+use crate::node::member_view;
+use crate::site::ask_node;
+use crate::vms::context::AgentContext;
+
+/// How long a node may take. One that is silent, or whose disk hangs, is reported elsewhere.
+const DEADLINE: Duration = Duration::from_secs(2);
+
+/// The storage locations with less room than their reserve.
+pub async fn findings(context: &AgentContext) -> Vec<Finding> {
+    let state = context.node.state();
+    let is_asked = |member: MemberId| {
+        (member == context.node.me || state.level >= feature::HISTORY)
+            && state.replicas.values().any(|one| one.is_kept_at(member))
+    };
+    let of = async |member: MemberId| match timeout(
+        DEADLINE,
+        ask_node(context, member, MemberRequest::Room(Form), DEADLINE),
+    )
+    .await
+    {
+        Ok(Ok(MemberAnswer::Room(_, rooms))) => {
+            rooms.iter().filter_map(|room| reserve::finding(&state, member, room)).collect()
+        }
+        _ => Vec::new(),
+    };
+    let live = member_view::live(&context.node).into_iter().filter(|(member, is_live)| *is_live && is_asked(*member));
+    let asked: Vec<_> = live.map(|(member, _)| of(member)).collect();
+    join_all(asked).await.concat()
+}

@@ -1,0 +1,5 @@
+//! DESCRIBE
+
+pub mod charts;
+pub mod free_space;
+pub mod overview;

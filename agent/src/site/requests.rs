@@ -1,0 +1,233 @@
+//! Answers other nodes about a run, and the other site about the plan and its half of a run.
+
+use std::path::PathBuf;
+
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::RunChoices;
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{FilesRequest, FoundFiles, MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
+use landfall_proto::model::SiteChange;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::site::FilesQuestion;
+
+use super::commit;
+use super::plan::{arrival, planned_move, space_check};
+use super::points::removal;
+use super::protection::{estimate, pauses};
+use super::report::charts;
+use super::run::{drill_connections, hook_scripts, screenshots, vm_probes};
+use crate::codes;
+use crate::failover::admission;
+use crate::failover::split_brain::takeover;
+use crate::node::blocking::blocking;
+use crate::node::peers;
+use crate::vms::actions::rewinding;
+use crate::vms::context::AgentContext;
+
+fn unknown_request() -> Refusal {
+    Refusal::new(Class::Refused, codes::OLDER_VERSION, "this host's version of Landfall does not support the request")
+        .remedy("upgrade Landfall on the host")
+}
+
+/// For a request whose asker expects an answer.
+fn done() -> MemberAnswer {
+    MemberAnswer::Notes(Form, Vec::new())
+}
+
+/// `None` means done.
+pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
+    Ok(Some(match asked {
+        MemberRequest::Signs(vms) => {
+            MemberAnswer::Signs(vms.into_iter().map(|vm| vm_probes::of(context, vm)).collect())
+        }
+        MemberRequest::Screenshot { run, vm, offset } => {
+            MemberAnswer::Bytes(screenshots::part(&context.node, run, vm, offset).await?)
+        }
+        MemberRequest::Frames(drill, frames) => {
+            context.failover.test_networks.take(drill, &frames);
+            return Ok(None);
+        }
+        MemberRequest::History(vm) => MemberAnswer::History(charts::here(context, vm)),
+        MemberRequest::Guest(vm) => MemberAnswer::Guest(vm_probes::of_test(context, vm).await?),
+        MemberRequest::Files(asked) => MemberAnswer::Files(files(context, asked).await?),
+        MemberRequest::Choose(vm) => MemberAnswer::Chosen(context.replicas.choose_newest(vm).await?),
+        MemberRequest::OldImages(_, vm, disks) => {
+            MemberAnswer::Notes(Form, context.failover.plan_homecoming(vm, disks).await?)
+        }
+        MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(context.replicas.seen_by(vm, time)?),
+        MemberRequest::Former(_, vm) => {
+            let (storage, points) = context.replicas.former_points(vm).await?;
+            MemberAnswer::Former(Form, storage, points)
+        }
+        MemberRequest::ExportBranch(_, vm, id, folder) => {
+            MemberAnswer::Notes(Form, context.replicas.export_branch(vm, id, folder.into()).await?)
+        }
+        MemberRequest::BeginFrom(_, vm, id, run) => context.replicas.begin_from(vm, id, run).await.map(|()| done())?,
+        MemberRequest::GiveUpRun(_, vm, to) => Box::pin(context.failover.give_up_run(vm, to)).await.map(|()| done())?,
+        MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, context.replicas.branches_of(vm).await?),
+        MemberRequest::RemovePoints(_, vm, points) => {
+            MemberAnswer::Freed(Form, removal::here(context, vm, points).await?)
+        }
+        MemberRequest::Room(_) => {
+            let replicas = context.replicas.clone();
+            MemberAnswer::Room(Form, blocking(move || Ok(replicas.storage_rooms())).await?)
+        }
+        MemberRequest::Exports(_, vm) => MemberAnswer::Exports(Form, context.node.exports.figures(vm)),
+        MemberRequest::StopExports(_, vm) => MemberAnswer::Exports(Form, context.node.exports.stop(vm)),
+        MemberRequest::Steps(_) => MemberAnswer::Steps(Form, hook_scripts::list(&context.node).await),
+        MemberRequest::Connection(_, vm, verb) => {
+            MemberAnswer::Connection(Form, drill_connections::here(context, vm, verb).await?)
+        }
+        MemberRequest::Rewind(_, vm, asked) => {
+            MemberAnswer::Rewind(Form, Box::pin(rewinding::here(context, vm, asked)).await?)
+        }
+        MemberRequest::Departure(_, vm, to) => {
+            let (load, needs) = context.failover.needs_of_departure(vm, to).await?;
+            MemberAnswer::Departure(Form, load, needs)
+        }
+        MemberRequest::Verdict(_, vm, freshness) => {
+            MemberAnswer::Verdict(Form, Box::new(context.failover.verdict(vm, freshness).await))
+        }
+        MemberRequest::Arrival(_, load, from) => {
+            MemberAnswer::Arrival(Form, context.failover.needs_of_arrival(load, from).await?)
+        }
+        MemberRequest::TakesRounds(_, vm, disks) => {
+            Box::pin(context.failover.check_rounds(vm, disks)).await.map(|()| done())?
+        }
+        MemberRequest::IsFree(_, vm) => pauses::check_free(context, vm).await.map(|()| done())?,
+        MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| done())?,
+        MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimate::usage_here(context, vm)).await?),
+        MemberRequest::CheckStorage(_, vm) => context.failover.check_storage(vm).await.map(|()| done())?,
+        MemberRequest::LastRun(_, vm) => super::plan::last_run::here(&context.node, vm).await?,
+        MemberRequest::ImageUsers(_, vm, files) => context.failover.image_users(vm, files).await?,
+        MemberRequest::HasTestFiles(_, vm, id) => {
+            MemberAnswer::HasTestFiles(Form, context.failover.has_test_files(vm, id).await?)
+        }
+        _ => return Err(unknown_request()),
+    }))
+}
+
+async fn files(
+    context: &AgentContext,
+    FilesRequest { vm, point, path, file_system, folder }: FilesRequest,
+) -> Result<FoundFiles, Refusal> {
+    let folder = folder.map(PathBuf::from);
+    if let Some(folder) = folder.as_ref().filter(|folder| !folder.is_absolute()) {
+        return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "specify an absolute path"));
+    }
+    let _reading = context.replicas.read(vm);
+    let replica = context.replicas.history(vm).await?;
+    let pinned = context.replicas.store(&replica).await?.lock().await.pin(Some(point))?;
+    let of_guest = pinned.entry().disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
+    let disks = of_guest.map(|disk| pinned.disk_file(&disk.target)).collect::<Result<_, _>>()?;
+    context.node.vms.service()?.files(&FilesQuestion { disks, path, file_system, folder }).await
+}
+
+fn received<'a>(state: &'a State, from: &'a Fqdn) -> impl Iterator<Item = VmId> + Send + 'a {
+    state.replicas.values().filter(move |replica| replica.primary == *from).map(|replica| replica.vm.id)
+}
+
+fn not_replicated(vm: VmId, with: &Fqdn) -> Refusal {
+    Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("VM {vm} is not replicated with {with}"))
+}
+
+/// Answers `from`, as its certificate proved it. `None` means done.
+pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) -> Result<Option<SiteAnswer>, Refusal> {
+    let (node, state) = (&context.node, context.node.state());
+    peers::outdated(node, from).map_or(Ok(()), Err)?;
+    let half = |token| state.site.half(from, token).filter(|(_, run)| run.goal.has_two_halves());
+    let change = match asked {
+        SiteRequest::Arrive { run, check } => {
+            return Ok(Some(SiteAnswer::Plan(arrival::arrive(context, from, *run, check.then(Vec::new)).await?)));
+        }
+        SiteRequest::Rehearse(_, run, disks) => {
+            return Ok(Some(SiteAnswer::Plan(arrival::arrive(context, from, *run, Some(disks)).await?)));
+        }
+        SiteRequest::Failback { run, check } => {
+            return Ok(Some(SiteAnswer::Plan(
+                planned_move::called_home(context, from, &run, RunChoices::default(), check).await?,
+            )));
+        }
+        SiteRequest::FailbackWith(_, run, check, choices) => {
+            return Ok(Some(SiteAnswer::Plan(planned_move::called_home(context, from, &run, choices, check).await?)));
+        }
+        SiteRequest::Needs(_, loads) => {
+            return Ok(Some(SiteAnswer::Needs(Form, space_check::needs_here(context, from, loads).await?)));
+        }
+        SiteRequest::Readiness(_) => return Ok(Some(super::report::overview::takeover_obstacles(context, from).await)),
+        SiteRequest::Room(_) => return Ok(Some(SiteAnswer::Room(Form, estimate::room_for(node, from)?))),
+        SiteRequest::Admit { vm, overcommit, .. } => {
+            return admission::peer::answer(&context.failover, from, vm, overcommit).await.map(Some);
+        }
+        SiteRequest::Takeover(_, vm, is_known) => return takeover::answer(node, from, vm, is_known).await.map(Some),
+        SiteRequest::Half(token) => {
+            return Ok(Some(SiteAnswer::Half(
+                half(token).map(|(_, run)| super::plan::failback_rounds::as_told(&state, run)),
+            )));
+        }
+        SiteRequest::Rewind(_, vm, asked) => {
+            return Ok(Some(SiteAnswer::Rewind(Form, rewinding::for_primary(context, from, vm, asked).await?)));
+        }
+        SiteRequest::Cancel(token) => half(token).map(|(number, _)| SiteChange::Cancel(number, None)),
+        SiteRequest::Boot(vm, boot) if state.vm(vm).peer() == Some(from) => Some(SiteChange::Boot(vm, boot)),
+        SiteRequest::Boot(vm, _) => return Err(not_replicated(vm, from)),
+        SiteRequest::Stuck(_, vms) => record_stuck(context, from, &vms).await.map(|()| None)?,
+        SiteRequest::Obeys(_, vm) | SiteRequest::CheckStorage(_, vm) if state.vm(vm).peer() != Some(from) => None,
+        SiteRequest::CheckStorage(_, vm) => {
+            return crate::vms::actions::storage_checks::damage(context, vm).await.map_or(Ok(None), Err);
+        }
+        SiteRequest::Obeys(_, vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
+        report => news_in(&state, from, report)?,
+    };
+    let Some(change) = change else { return Ok(None) };
+    commit(node, change).await.map(|()| None)
+}
+
+/// What is new in a `report` of the site `from`. Reports are repeated every hour.
+fn news_in(state: &State, from: &Fqdn, report: SiteRequest) -> Result<Option<SiteChange>, Refusal> {
+    let site = &state.site;
+    Ok(match report {
+        SiteRequest::Plans(mut plans) => {
+            plans.retain(|(vm, plan)| state.vm(*vm).peer() == Some(from) && site.plans.get(vm) != Some(plan));
+            (!plans.is_empty()).then(|| SiteChange::Plans(from.clone(), plans))
+        }
+        SiteRequest::Proofs(mut proofs) => {
+            proofs.retain(|(vm, proven)| state.vm(*vm).peer() == Some(from) && site.proven.get(vm) != Some(proven));
+            (!proofs.is_empty()).then(|| SiteChange::Proofs(from.clone(), proofs))
+        }
+        SiteRequest::Unprotected(names) => {
+            let is_new = site.unprotected.get(from).map_or(&[][..], Vec::as_slice) != names;
+            is_new.then(|| SiteChange::Unprotected(from.clone(), names))
+        }
+        SiteRequest::Unexempt(_, count) => {
+            (site.unexempt.get(from) != Some(&count)).then(|| SiteChange::Unexempt(Form, from.clone(), count))
+        }
+        SiteRequest::HasRules(_, has) => {
+            (site.has_rules.get(from) != Some(&has)).then(|| SiteChange::HasRules(Form, from.clone(), has))
+        }
+        SiteRequest::Provenances(_, mut all) => {
+            all.retain(|said| state.is_new_provenance(from, said));
+            (!all.is_empty()).then(|| SiteChange::Provenances(Form, from.clone(), all))
+        }
+        SiteRequest::GuestNetworks(_, mut all) => {
+            all.retain(|(vm, said)| state.speaks_for_guest(from, *vm) && site.guest_networks.get(vm) != Some(said));
+            (!all.is_empty()).then(|| SiteChange::GuestNetworks(Form, from.clone(), all))
+        }
+        SiteRequest::Gone(_, vms) => {
+            let is_new = received(state, from).any(|vm| state.gone_since(vm).is_some() != vms.contains(&vm));
+            is_new.then(|| SiteChange::Gone(Form, from.clone(), vms))
+        }
+        _ => return Err(unknown_request()),
+    })
+}
+
+/// Commits that exactly these `vms` of `from` cannot be sent.
+async fn record_stuck(context: &AgentContext, from: &Fqdn, vms: &[VmId]) -> Result<(), Refusal> {
+    let state = context.node.state();
+    for vm in received(&state, from).filter(|vm| state.site.stuck.contains(vm) != vms.contains(vm)) {
+        commit(&context.node, SiteChange::Stuck(Form, vm, vms.contains(&vm))).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,78 @@
+//! `site connect`: passes each request on to the node that runs the copy.
+
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus, PIECE_MAX};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{ConnectionNews, ConnectionVerb, MemberAnswer, MemberRequest};
+use landfall_proto::model::{Goal, PromotionId};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
+
+use crate::codes;
+use crate::node::answers::mismatched;
+use crate::node::levels::known_everywhere;
+use crate::site::ask_node;
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::resolve;
+
+/// How long that node may take: it tries a silent port for ten seconds.
+const DEADLINE: Duration = Duration::from_secs(15);
+
+/// The drill that has a copy of `vm`, and the node of that.
+fn copy_of(state: &State, vm: VmId) -> Result<(PromotionId, MemberId), Refusal> {
+    let found = state.vm(vm).test.and_then(|test| {
+        let mut drills = state.site.active().filter(|(_, run)| run.goal == Goal::Drill);
+        let (_, run) = drills.find(|(_, run)| run.row(vm).is_some_and(|row| row.progress.failover == Some(test.id)))?;
+        Some((run.token, test.node))
+    });
+    found.ok_or_else(|| {
+        let name = state.replicated(vm).map_or(vm.to_string(), |spec| spec.name.to_string());
+        Refusal::new(
+            Class::NotFound,
+            codes::NO_DRILL,
+            format!("no drill at this site is running a test copy of {name}"),
+        )
+        .remedy("run `landfall site drill --keep` at the replica site to start a drill that keeps its copies running")
+    })
+}
+
+/// A request of the local API.
+pub async fn ask(
+    context: &AgentContext,
+    vm: &VmSelector,
+    request: ConnectionRequest,
+) -> Result<ConnectionStatus, Refusal> {
+    known_everywhere(&context.node, "`site connect`", feature::HISTORY)?;
+    let verb = match request {
+        ConnectionRequest::Try { port } => ConnectionVerb::Try(port),
+        ConnectionRequest::Open { port } => ConnectionVerb::Open(port),
+        ConnectionRequest::Send { connection, offset, data } => {
+            let bytes = BASE64.decode(data.as_bytes()).ok().filter(|bytes| bytes.len() <= PIECE_MAX);
+            let wrong = || Refusal::invalid("data", &data, "send at most 32 KiB, encoded as Base64");
+            ConnectionVerb::Send(connection, offset, bytes.ok_or_else(wrong)?)
+        }
+        ConnectionRequest::Receive { connection, offset } => ConnectionVerb::Receive(connection, offset),
+        ConnectionRequest::Close { connection } => ConnectionVerb::Close(connection),
+    };
+    let uuid = resolve(&context.node, vm).await?;
+    let (_, member) = copy_of(&context.node.state(), uuid)?;
+    let answer = ask_node(context, member, MemberRequest::Connection(Form, uuid, verb), DEADLINE).await?;
+    let MemberAnswer::Connection(_, ConnectionNews { connection, sent, received, has_ended }) = answer else {
+        return Err(mismatched("the VM's host"));
+    };
+    Ok(ConnectionStatus { uuid, connection, sent, data: BASE64.encode(&received), has_ended })
+}
+
+/// At the node of the copy.
+pub(in crate::site) async fn here(
+    context: &AgentContext,
+    vm: VmId,
+    verb: ConnectionVerb,
+) -> Result<ConnectionNews, Refusal> {
+    let (drill, _) = copy_of(&context.node.state(), vm)?;
+    context.failover.test_networks.connection(drill, vm, verb, context.node.outside.random.u128() as u64).await
+}

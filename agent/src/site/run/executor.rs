@@ -1,0 +1,348 @@
+//! The owner's part in a run: it gathers what `decide::site::run` needs, and carries out the orders.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use landfall_api::events::Happening;
+use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
+use landfall_api::shapes::run::RunState;
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{MemberAnswer, MemberRequest, Signs, SiteAnswer, SiteRequest};
+use landfall_proto::model::{
+    Command, FailoverStep, Goal, HistoryStep, Moment, Progress, RunStep, RunVm, SiteChange, SiteRun,
+};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
+use landfall_store::internal::choices_of;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+
+use super::batching::{AT_A_TIME, scaled};
+use super::hook_scripts;
+use super::vm_probes::confirm_off;
+use crate::codes;
+use crate::decide::replica_host::dating;
+use crate::decide::site::run::repeating::may_go_back;
+use crate::decide::site::run::{Order, Other, Situation, last_step, node_of};
+use crate::decide::site::run_view;
+use crate::decide::site::steps::among;
+use crate::node::{member_view, question};
+use crate::site::plan::failover;
+use crate::site::protection::destination;
+use crate::site::{ask_node, ask_peer, commit};
+use crate::vms::actions::{failover, proofs, resolving};
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::name;
+
+/// How often the nodes and the other site are asked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The same while a run only waits, perhaps for hours.
+const IDLE_INTERVAL: Duration = Duration::from_secs(3);
+/// What each VM of a large run adds to both.
+const INTERVAL_A_VM: Duration = Duration::from_millis(2);
+/// The pause after an order was refused.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a node or the other site may take to answer.
+const DEADLINE: Duration = Duration::from_secs(3);
+/// How many VMs one request asks about: their faults fit into its answer.
+const VMS_A_REQUEST: usize = 32;
+
+/// For how many VMs the steps run at a time.
+const STEPS_AT_A_TIME: usize = 4;
+
+/// Drives every run while this node is the owner.
+pub(in crate::site) async fn drive_all(context: &AgentContext) {
+    let (mut driven, mut drives) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        let undriven = async {
+            let mut states = context.node.consensus.watch_state();
+            let is_undriven = |(number, _): (u64, &SiteRun)| !driven.contains(&number);
+            if states.wait_for(|state| state.site.active().any(is_undriven)).await.is_err() {
+                // The log has stopped, as after a failed sync. Each further wait would end at once.
+                std::future::pending::<()>().await;
+            }
+            context.node.owning().await;
+        };
+        tokio::select! {
+            Some(number) = drives.next() => drop(driven.remove(&number)),
+            () = undriven => {
+                for (number, _) in context.node.state().site.active().filter(|(number, _)| driven.insert(*number)) {
+                    drives.push(Box::pin(async move {
+                        Driver::new(context, number).drive().await;
+                        number
+                    }));
+                }
+            }
+        }
+    }
+}
+
+struct Driver<'a> {
+    context: &'a AgentContext,
+    number: u64,
+    other: Mutex<Other>,
+    /// For the orders about single VMs.
+    turns: Semaphore,
+    /// For their steps, which must not keep other VMs from starting.
+    step_turns: Semaphore,
+}
+
+impl<'p> Driver<'p> {
+    fn new(context: &'p AgentContext, number: u64) -> Self {
+        let [turns, step_turns] = [AT_A_TIME, STEPS_AT_A_TIME].map(Semaphore::new);
+        Self { context, number, other: Mutex::new(Other::Silent(0)), turns, step_turns }
+    }
+
+    fn run<'a>(&self, state: &'a State) -> Option<&'a SiteRun> {
+        state
+            .site
+            .runs
+            .get(&self.number)
+            .filter(|run| run.ended_at.is_none() && self.context.node.owner.acting().is_some())
+    }
+
+    fn interval(&self, run: &SiteRun) -> Duration {
+        let is_near = |at: u64| at.abs_diff(self.context.node.outside.clock.wall().0) < 30_000;
+        let is_busy = run.vms.iter().any(|row| is_near(row.progress.since.0));
+        let is_due = is_busy || run.options.start_at.is_some_and(|start| is_near(start.0));
+        scaled(if is_due { CHECK_INTERVAL } else { IDLE_INTERVAL }, INTERVAL_A_VM, run.vms.len())
+    }
+
+    async fn drive(&self) {
+        tokio::select! {
+            () = self.follow_other() => {}
+            () = self.give_orders() => {}
+        }
+        // A run that is cancelled ends at once, and its steps learn that afterwards.
+        let node = &self.context.node;
+        let has_ended = node.state().site.runs.get(&self.number).is_some_and(|run| run.ended_at.is_some());
+        if has_ended && node.state().site.awaits_steps(self.number) && node.owner.acting().is_some() {
+            drop(Box::pin(hook_scripts::run(node, self.number, Moment::End)).await);
+        }
+    }
+
+    /// Also while this node does not act as the owner: the lease may be back before the orders notice its lapse.
+    async fn follow_other(&self) {
+        let (node, mut heard) = (&self.context.node, Instant::now());
+        while let Some(run) = node.state().site.runs.get(&self.number).filter(|run| run.goal.has_two_halves()) {
+            let answer = ask_peer(node, &run.peer, &question::site(SiteRequest::Half(run.token)), DEADLINE).await;
+            *self.other.lock() = match answer {
+                Ok(SiteAnswer::Half(half)) => {
+                    heard = Instant::now();
+                    half.map_or(Other::Missing, |half| Other::Half(Box::new(half.bounded())))
+                }
+                _ => Other::Silent(heard.elapsed().as_millis() as u64),
+            };
+            sleep(self.interval(run)).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Each VM has one order at a time, and none waits for another's.
+    async fn give_orders(&self) {
+        let (mut busy, mut working) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut pause = Duration::ZERO;
+        let node = &self.context.node;
+        let has_steps = node.state().level >= feature::HISTORY && !hook_scripts::list(node).await.is_empty();
+        loop {
+            let mut look = Box::pin(async move {
+                sleep(pause).await;
+                let state = self.context.node.state();
+                let run = self.run(&state)?;
+                let signs = self.signs(&state, run).await;
+                let orders = self.decide(&state, run, &signs, |situation| situation.orders());
+                let has_steps =
+                    run.arrives && !run.goal.is_restore() && (has_steps || state.site.awaits_steps(self.number));
+                Some((if has_steps { among(&state, self.number, run, orders) } else { orders }, self.interval(run)))
+            });
+            let mut done = Vec::new();
+            let looked = loop {
+                tokio::select! {
+                    looked = &mut look => break looked,
+                    Some(vm) = working.next() => done.push(vm),
+                }
+            };
+            let Some((orders, interval)) = looked else { return self.announce_end() };
+            // What was decided while an order of the same VM was under way may be outdated.
+            let has_moved = orders.iter().any(|order| !matches!(order, Order::Steps(_)));
+            for order in orders.into_iter().filter(|order| busy.insert(order.vm())) {
+                working.push(Box::pin(self.obey(order)));
+            }
+            busy.retain(|vm| !done.contains(vm));
+            pause =
+                if has_moved { interval.min(scaled(CHECK_INTERVAL, INTERVAL_A_VM, busy.len())) / 4 } else { interval };
+        }
+    }
+
+    fn announce_end(&self) {
+        let (node, state) = (&self.context.node, self.context.node.state());
+        if let Some(run) = state.site.runs.get(&self.number).filter(|run| run.ended_at.is_some()) {
+            let status = run_view::status(&state, Some(self.number), run, None);
+            let happening = if status.state == RunState::Failed { Happening::warning } else { Happening::info };
+            node.events.record(happening("run_ended", status.summary).with("run", &self.number));
+        }
+    }
+
+    fn decide<T>(
+        &self,
+        state: &State,
+        run: &SiteRun,
+        signs: &BTreeMap<VmId, Signs>,
+        ask: impl FnOnce(&Situation<'_>) -> T,
+    ) -> T {
+        let (node, other) = (&self.context.node, self.other.lock().clone());
+        let live = member_view::offers(node).into_keys().collect();
+        let (now, minute_ms) = (node.outside.clock.wall(), node.config.testing.minute_ms());
+        ask(&Situation { state, run, signs, other: &other, live: &live, now, minute_ms })
+    }
+
+    async fn signs(&self, state: &State, run: &SiteRun) -> BTreeMap<VmId, Signs> {
+        let (mut by_node, live) = (BTreeMap::<MemberId, Vec<VmId>>::new(), member_view::live(&self.context.node));
+        for row in run.vms.iter().filter(|row| !row.progress.step.is_over()) {
+            let node = node_of(state, run, row).filter(|member| live.get(member) == Some(&true));
+            node.into_iter().for_each(|member| by_node.entry(member).or_default().push(row.vm));
+        }
+        let mut asks = Vec::new();
+        for (member, vms) in by_node {
+            for vms in vms.chunks(VMS_A_REQUEST).map(<[VmId]>::to_vec) {
+                asks.push(async move {
+                    match ask_node(self.context, member, MemberRequest::Signs(vms.clone()), DEADLINE).await {
+                        Ok(MemberAnswer::Signs(signs)) => vms.into_iter().zip(signs).collect(),
+                        _ => Vec::new(),
+                    }
+                });
+            }
+        }
+        let mut signs = join_all(asks).await.into_iter().flatten().collect();
+        confirm_off(&self.context.node, run, &mut signs).await;
+        signs
+    }
+
+    /// Returns the VM that the order was about.
+    async fn obey(&self, order: Order) -> Option<VmId> {
+        let (vm, state) = (order.vm(), self.context.node.state());
+        let Some(run) = self.run(&state) else { return vm };
+        let row = vm.and_then(|vm| run.row(vm));
+        let turns = if matches!(order, Order::Steps(_)) { &self.step_turns } else { &self.turns };
+        let turn = if vm.is_some() { turns.acquire().await.ok() } else { None };
+        let done = self.carry_out(&state, run, row, order).await;
+        drop(turn);
+        if let Err(refusal) = done {
+            tracing::info!(run = self.number, ?vm, %refusal, "a step of a failover, failback, drill or restore was refused");
+            if let Some(row) = row
+                && let Some(order) =
+                    self.decide(&state, run, &BTreeMap::new(), |situation| situation.refused(row, &refusal))
+            {
+                drop(self.carry_out(&state, run, Some(row), order).await);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        vm
+    }
+
+    async fn carry_out(&self, state: &State, run: &SiteRun, row: Option<&RunVm>, order: Order) -> Result<(), Refusal> {
+        let (node, number) = (&self.context.node, self.number);
+        let (row, (progress, step)) = match (order, row) {
+            (Order::Steps(moment), _) => return Box::pin(hook_scripts::run(node, number, moment)).await,
+            (Order::Release, _) => return commit(node, SiteChange::Release(number)).await,
+            (Order::Cancel(why), _) => return commit(node, SiteChange::Cancel(number, why)).await,
+            (Order::End, _) | (_, None) => return commit(node, SiteChange::End(number)).await,
+            (Order::HandOver(vm, to), _) => {
+                let epoch = state.replicas.get(&vm).map(|replica| replica.epoch).unwrap_or_default();
+                return node.proposer.commit(Command::Handover { vm, epoch, to: Some(to) }).await.map(drop);
+            }
+            (Order::Restart(vm, to), _) => {
+                return Box::pin(crate::site::plan::lost_host::restart(self.context, vm, to)).await;
+            }
+            (Order::Advance(_, progress, step), Some(row)) => (row, (*progress, step)),
+            (Order::Start(_), Some(row)) if run.goal == Goal::Rewind => return Box::pin(self.go_back(row)).await,
+            (Order::Start(_), Some(row)) => return commit(node, Box::pin(self.start(state, run, row)).await?).await,
+            (Order::Verify(_), Some(row)) => (row, (self.verify(state, row).await?, None)),
+            (Order::Reroute(vm), Some(_)) => {
+                return Box::pin(destination::reroute(self.context, vm, &run.peer, true)).await;
+            }
+            (Order::Reverse(vm), Some(row)) => {
+                let promotion = state.vm(vm).promotion;
+                if promotion.is_some_and(|promotion| promotion.order.is_none()) {
+                    // A home that was founded again has no old copy.
+                    let given_up = resolving::ask_to_give_up(self.context, state, vm).await;
+                    given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
+                    // Nor has a site that has ended the replication while the VM ran at home again.
+                    if run.arrives && !destination::prospect(self.context, state, vm, &run.peer).await?.has_old_copy {
+                        Box::pin(destination::place(self.context, state, vm, &run.peer)).await?;
+                    }
+                }
+                (row, (row.progress.clone(), promotion.map(|promotion| FailoverStep::Reverse { id: promotion.id })))
+            }
+        };
+        let (vm, from, progress, step) = (row.vm, row.progress.step, Box::new(progress), step.map(Box::new));
+        commit(node, SiteChange::Advance { run: number, vm, from, progress, step }).await
+    }
+
+    async fn start(&self, state: &State, run: &SiteRun, row: &RunVm) -> Result<SiteChange, Refusal> {
+        let (node, vm, is_drill) = (&self.context.node, row.vm, run.goal == Goal::Drill);
+        let replica =
+            failover::source(self.context, state, vm).await.ok_or_else(|| crate::decide::vms::verb::no_replica(vm))?;
+        let action = if is_drill { FailoverAction::Test } else { FailoverAction::Unplanned };
+        let chosen =
+            failover::held_point(self.context, vm, action, choices_of(&self.context.node.state(), run).may_run_twice)
+                .await;
+        let point = failover::point_of(self.context, state, &replica, run.options.before, chosen).await?;
+        // One that has arrived between the plan and its commit loses less. An older one is never taken.
+        let planned = row.progress.point.map_or(0, |point| point.sequence);
+        let point =
+            point.filter(|point| point.sequence >= planned).ok_or_else(|| failover::no_point(run.options.before))?;
+        let skip_verify = is_drill || run.options.skip_verify;
+        let force = may_go_back(state, run, vm);
+        let request = FailoverRequest { point: Some(point.sequence), skip_verify, force, ..action.into() };
+        let (step, instead) = failover::step_of_run(self.context, vm, &request).await?;
+        let holder = Some(name(state, node.state().replicas.get(&vm).unwrap_or(&replica).holder));
+        let (taken_at, starting) =
+            (Some(dating::instant(state, vm, &point)), row.progress.at(RunStep::Starting, node.outside.clock.wall()));
+        let progress = Box::new(Progress { node: holder, taken_at, ..starting });
+        Ok(match instead {
+            Some(HistoryStep::Rewind(rewind)) => SiteChange::GoBack(Form, self.number, vm, progress, rewind),
+            _ => {
+                SiteChange::Advance { run: self.number, vm, from: row.progress.step, progress, step: Some(step.into()) }
+            }
+        })
+    }
+
+    /// Starts the VM of a restore again from the point of its plan.
+    async fn go_back(&self, row: &RunVm) -> Result<(), Refusal> {
+        let node = &self.context.node;
+        let planned = row.progress.point.ok_or_else(|| failover::no_point(None))?;
+        let rewind = failover::history::rewind(self.context, row.vm, planned.sequence, true).await?;
+        if rewind.point != planned {
+            return Err(crate::decide::site::way_back::other_content(planned.sequence));
+        }
+        let note = format!(
+            "the VM's previous disks are saved as a branch until you discard them; run `landfall failover status \
+             {}` to see the branch",
+            row.vm
+        );
+        let progress = Progress { note: Some(note), ..row.progress.at(RunStep::Starting, node.outside.clock.wall()) };
+        commit(node, SiteChange::GoBack(Form, self.number, row.vm, Box::new(progress), Box::new(rewind))).await
+    }
+
+    async fn verify(&self, state: &State, row: &RunVm) -> Result<Progress, Refusal> {
+        let test = state.vm(row.vm).test.ok_or_else(|| crate::decide::vms::verb::no_failover(row.vm))?;
+        let (begun, wait) = (Instant::now(), WaitSeconds::try_from(WaitSeconds::MAX).ok());
+        let figures = proofs::prove(self.context, row.vm, test.node, test.point.sequence, wait).await?;
+        let (now, mut progress) = (self.context.node.outside.clock.wall(), row.progress.clone());
+        progress.verified = figures.verified_at.map(|_| (now, begun.elapsed().as_millis() as u64));
+        if let Some(damage) = figures.damage {
+            let damaged =
+                Refusal::new(Class::Failed, codes::DAMAGED, format!("the VM's recovery point is damaged: {damage}"));
+            progress.fault = Some(
+                damaged.remedy(format!("run `landfall point list {}` to see which recovery points are intact", row.vm)),
+            );
+        }
+        Ok(progress.at(last_step(&progress), now))
+    }
+}

@@ -1,0 +1,88 @@
+//! Has the VM service run the operator's steps, commits what has come of them, and compares them between the nodes.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::events::Happening;
+use landfall_api::shapes::doctor::Finding;
+use landfall_proto::id::MemberId;
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use landfall_proto::model::{Moment, SiteChange, StepFile, StepOutcome};
+use landfall_proto::{Refusal, feature};
+use landfall_vm::steps::StepCall;
+use tokio::time::{Instant, sleep};
+
+use crate::decide::site::{run_view, steps};
+use crate::node::blocking::blocking;
+use crate::node::{Node, member_view};
+use crate::site::{ask_node, commit, minutes};
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::name;
+
+/// How long a step may take, in minutes.
+const LIMIT_MINUTES: u64 = 5;
+/// How long a node may take to list its steps.
+const DEADLINE: Duration = Duration::from_secs(2);
+/// The pause before a step is given to a VM service again that did not answer.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// This node's steps.
+pub(in crate::site) async fn list(node: &Node) -> Vec<StepFile> {
+    let Some(folder) = node.vms.steps.clone() else { return Vec::new() };
+    blocking(move || Ok(landfall_vm::steps::list(&folder))).await.unwrap_or_default()
+}
+
+/// Runs all steps of a moment, one after the other. If this node dies before the commit, the next owner runs them again.
+pub(in crate::site) async fn run(node: &Node, number: u64, moment: Moment) -> Result<(), Refusal> {
+    let state = node.state();
+    let Some(run) = state.site.runs.get(&number).filter(|_| !state.site.has_stepped(number, moment)) else {
+        return Ok(());
+    };
+    let arguments = [moment.word(), run_view::noun(run.goal)].map(str::to_owned);
+    let input = format!("{}\n", steps::input(&state, number, run, moment));
+    let (files, mut outcomes) = (list(node).await, Vec::new());
+    let share = StepOutcome::OUTPUT_MAX / files.len().max(1);
+    for StepFile { name, .. } in files {
+        let limit = minutes(node, LIMIT_MINUTES);
+        let mut outcome =
+            call(node, StepCall { name, arguments: arguments.clone(), input: input.clone(), limit }).await;
+        outcome.shorten(share);
+        if let Some(fault) = outcome.fault(moment) {
+            node.events.record(Happening::warning("step_failed", fault.message).with("run", &number));
+        }
+        outcomes.push(outcome);
+    }
+    commit(node, SiteChange::Steps(Form, number, moment, outcomes)).await
+}
+
+/// A VM service that is restarting gets a minute.
+async fn call(node: &Node, call: StepCall) -> StepOutcome {
+    let begun = Instant::now();
+    loop {
+        match async { node.vms.service()?.run_step(&call).await }.await {
+            Ok(outcome) => return outcome,
+            Err(refusal) if refusal.is_retryable() && begun.elapsed() < minutes(node, 1) => sleep(RETRY_PAUSE).await,
+            Err(Refusal { message, remedy, .. }) => {
+                let output = format!("{message}: {}", remedy.unwrap_or_default());
+                return StepOutcome { name: call.name, code: None, millis: begun.elapsed().as_millis() as u64, output };
+            }
+        }
+    }
+}
+
+/// What is wrong with the steps of the nodes that could own a run.
+pub async fn findings(context: &AgentContext) -> Vec<Finding> {
+    let state = context.node.state();
+    let is_asked = |member: MemberId| {
+        (member == context.node.me || state.level >= feature::HISTORY)
+            && state.members.get(&member).is_some_and(|member| !member.witness)
+    };
+    let of = async |member: MemberId| match ask_node(context, member, MemberRequest::Steps(Form), DEADLINE).await {
+        Ok(MemberAnswer::Steps(_, steps)) => Some((name(&state, member), steps)),
+        _ => None,
+    };
+    let live = member_view::live(&context.node).into_iter().filter(|(member, is_live)| *is_live && is_asked(*member));
+    let asked: Vec<_> = live.map(|(member, _)| of(member)).collect();
+    steps::findings(&state, &Vec::from_iter(join_all(asked).await.into_iter().flatten()))
+}

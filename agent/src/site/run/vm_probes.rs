@@ -1,0 +1,271 @@
+//! What this node sees of the VMs of a run, and asking their guests whether they have booted.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::message::site::{GuestSigns, Signs};
+use landfall_proto::model::{Goal, PromotionId, RunStep, RunVm, SiteRun};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_vm::service::VmState;
+use landfall_vm::site::{Addressed, Guest, GuestQuestion};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::screenshots;
+use crate::codes;
+use crate::decide::failover::network::planned;
+use crate::decide::failover::paused;
+use crate::decide::site::run::node_of;
+use crate::failover::test_vm;
+use crate::node::watched::BootingGuest;
+use crate::node::{Node, vm_locations};
+use crate::send::left_out;
+use crate::site::minutes;
+use crate::vms::context::AgentContext;
+
+/// How long the VM service may take to list its findings.
+const NOTES_DEADLINE: Duration = Duration::from_secs(5);
+
+/// How often a guest is asked.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
+/// The ports that prove a boot if neither a port is named nor a guest agent answers.
+const USUAL_PORTS: [u16; 5] = [22, 80, 443, 445, 3389];
+
+/// The VM that the VM service runs for a row.
+fn running_vm(run: &SiteRun, row: &RunVm) -> VmId {
+    row.progress.failover.filter(|_| run.goal == Goal::Drill).map_or(row.vm, test_vm)
+}
+
+/// What this node sees of `vm`.
+pub(in crate::site) fn of(context: &AgentContext, vm: VmId) -> Signs {
+    let state = context.node.state();
+    let Some((run, row)) = state.site.run_of(vm) else { return Signs::default() };
+    let figures = context.node.runs.lock().get(&vm).cloned().unwrap_or_default();
+    let is_outbound = state.outbound(vm).is_some();
+    let sender = if is_outbound { context.senders.any_figures(vm) } else { context.senders.figures(vm) };
+    let runs = |report: &landfall_vm::service::VmReport| {
+        report.vm.id == running_vm(run, row)
+            && report.state == VmState::Running
+            && (run.arrives || !planted::is(Bug::MovedVmStaysOff))
+    };
+    let BootingGuest { signs: guest, unaddressed, unplugged } =
+        row.progress.failover.and_then(|id| context.watch.lock().guests.get(&id).cloned()).unwrap_or_default();
+    let is_about_to_stop = !run.arrives && row.progress.step == RunStep::Prepared;
+    let may_start_again = is_about_to_stop && !context.failover.has_unlocked(vm);
+    // One that is owed a start counts as running, so that it is started after this run.
+    let is_owed = row.progress.step == RunStep::Prepared && state.site.debts.contains(&vm);
+    let running = context.node.vms.vms().map(|reports| is_owed || reports.iter().any(runs));
+    let has_point = sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some());
+    let sending = state.sending(vm).filter(|_| is_outbound || state.primaries.contains(&vm));
+    let leaving = sending.as_ref().filter(|_| !run.arrives);
+    let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());
+    let left_out = leaving.zip(left_out).map(|(primary, reason)| left_out::obstacle(primary, reason));
+    let not_sending = leaving.and_then(paused).or(left_out).or(sender.and_then(|sender| sender.fault));
+    let home = context.failover.home_signs(vm);
+    let waits_for_backlog =
+        !run.arrives && row.progress.step < RunStep::Stopping && (is_outbound || run.goal == Goal::Move) && has_point;
+    let not_sending = not_sending.or_else(|| context.senders.backlog(vm).filter(|_| waits_for_backlog));
+    Signs {
+        step: figures.step,
+        running: running.filter(|running| *running || !may_start_again),
+        is_sent: landfall_store::internal::serves_disks(&state, vm)
+            || (has_point && not_sending.is_none() && context.senders.backlog(vm).is_none()),
+        // A restore waits for its sender itself, and words what holds that up.
+        fault: unaddressed
+            .or(home.fault.clone())
+            .or(figures.fault)
+            .or(not_sending.filter(|_| run.goal != Goal::Restore))
+            .or_else(|| {
+                service_down(&context.node)
+                    .filter(|_| state.inbound_step(vm).is_some_and(|step| step < RunStep::Stopping))
+            }),
+        guest,
+        note: unplugged.or(home.note),
+        ..home
+    }
+}
+
+/// Without its VM service, a host can neither stop an old copy nor know that its images are unused.
+fn service_down(node: &Node) -> Option<Refusal> {
+    node.vms.vms().is_none().then(|| {
+        let host = crate::vms::status::census::name(&node.state(), node.me);
+        Refusal::new(
+            Class::Unreachable,
+            codes::VM_SERVICE_UNREACHABLE,
+            format!("the VM service on {host} is not responding"),
+        )
+        .remedy(format!("run `landfall doctor` on {host} to find the cause"))
+    })
+}
+
+/// Corrects the `signs` of VMs that seem to be off before they leave: they may have just migrated, or started (R18).
+pub(in crate::site) async fn confirm_off(node: &Node, run: &SiteRun, signs: &mut BTreeMap<VmId, Signs>) {
+    let would_stay_off = |row: &&RunVm| match row.progress.step {
+        RunStep::Prepared => true,
+        RunStep::Stopping => row.progress.stays_off,
+        _ => false,
+    };
+    let seems_off = |vm: &VmId| signs.get(vm).is_some_and(|signs| signs.running == Some(false));
+    let doubtful: Vec<VmId> = run.vms.iter().filter(would_stay_off).map(|row| row.vm).filter(seems_off).collect();
+    if run.arrives || doubtful.is_empty() || planted::is(Bug::MovedVmStaysOff) {
+        return;
+    }
+    let round = vm_locations::recent(node, Duration::ZERO).await;
+    for vm in doubtful.into_iter().filter(|vm| !round.of(*vm).runs_on.is_empty()) {
+        signs.entry(vm).and_modify(|signs| signs.running = Some(true));
+    }
+}
+
+fn of_agent(guest: &Guest) -> GuestSigns {
+    match guest.system.as_deref() {
+        Some("") => GuestSigns::Answers("guest agent".to_owned()),
+        Some(system) => GuestSigns::Answers(format!("guest agent: {system}")),
+        None if guest.has_agent => GuestSigns::Silent("guest agent".to_owned()),
+        None => GuestSigns::Unaskable,
+    }
+}
+
+/// What the guest agent of the test of `vm` says. That test is on no network.
+pub(in crate::site) async fn of_test(context: &AgentContext, vm: VmId) -> Result<GuestSigns, Refusal> {
+    let id = context
+        .node
+        .state()
+        .vm(vm)
+        .test
+        .map(|test| test.id)
+        .ok_or_else(|| crate::decide::vms::verb::no_failover(vm))?;
+    Ok(of_agent(&context.node.vms.service()?.guest(test_vm(id), &GuestQuestion::default()).await?))
+}
+
+/// The rows whose VMs boot on this node, by their failovers.
+fn booting(state: &State, context: &AgentContext) -> Vec<(PromotionId, VmId)> {
+    let rows = state
+        .site
+        .active()
+        .filter(|(_, run)| run.arrives)
+        .flat_map(|(_, run)| run.vms.iter().map(move |row| (run, row)));
+    let here = rows.filter(|(run, row)| {
+        row.progress.step == RunStep::Booting && node_of(state, run, row) == Some(context.node.me)
+    });
+    here.filter_map(|(_, row)| Some((row.progress.failover?, row.vm))).collect()
+}
+
+/// Asks the guest of each VM that boots here for a run.
+pub(in crate::site) async fn ask_guests(context: &AgentContext) {
+    let mut states = context.node.consensus.watch_state();
+    let is_new = |(id, _): &(PromotionId, VmId)| !context.watch.lock().guests.contains_key(id);
+    while states.wait_for(|state| booting(state, context).iter().any(is_new)).await.is_ok() {
+        for (id, vm) in booting(&context.node.state(), context).into_iter().filter(is_new) {
+            context.watch.lock().guests.insert(id, BootingGuest::default());
+            let own = context.clone();
+            context.node.tasks.spawn(async move {
+                follow(&own, id, vm).await;
+                own.watch.lock().guests.remove(&id);
+            });
+        }
+    }
+}
+
+/// A guest agent answers without a network, so the result would otherwise look good.
+async fn find_unplugged_adapter(node: &Node, vm: VmId) -> Option<String> {
+    let notes = timeout(NOTES_DEADLINE, node.vms.notes(Some(vm))).await.ok()?;
+    let note = notes.into_iter().find(|note| note.code == codes::ADAPTER_UNCONNECTED)?;
+    Some(format!("{}; run `landfall doctor` for the fix", note.message))
+}
+
+async fn follow(context: &AgentContext, id: PromotionId, vm: VmId) {
+    let node = &context.node;
+    let unplugged = find_unplugged_adapter(node, vm).await;
+    let mut pictured = None::<Instant>;
+    let mut open_since = None;
+    let mut has_answered = false;
+    loop {
+        let state = node.state();
+        let is_it =
+            |(_, row): &(&SiteRun, &RunVm)| row.progress.step == RunStep::Booting && row.progress.failover == Some(id);
+        let Some((run, row)) = state.site.run_of(vm).filter(is_it) else { return };
+        if let Some(signs) = ask(context, &state, (run, row), &mut open_since, has_answered).await {
+            let (signs, unaddressed) = with_addresses(context, running_vm(run, row), signs, &mut open_since).await;
+            has_answered = matches!(signs, GuestSigns::Answers(_));
+            // The picture comes first, because the answer may end the VM.
+            if has_answered || pictured.is_none_or(|at| at.elapsed() >= minutes(node, 1) / 2) {
+                screenshots::take(node, run.token, vm, running_vm(run, row)).await;
+                pictured = Some(Instant::now());
+            }
+            context.watch.lock().guests.insert(id, BootingGuest { signs, unaddressed, unplugged: unplugged.clone() });
+        }
+        sleep(ASK_INTERVAL).await;
+    }
+}
+
+/// A guest that is to get addresses is ready once it has them. Also returns why it does not take them.
+async fn with_addresses(
+    context: &AgentContext,
+    vm: VmId,
+    signs: GuestSigns,
+    open_since: &mut Option<Instant>,
+) -> (GuestSigns, Option<Refusal>) {
+    let addressed = async { context.node.vms.service()?.give_addresses(vm).await }.await;
+    let waiting = || GuestSigns::Silent("its new addresses".to_owned());
+    match (addressed.unwrap_or(Addressed::Silent), signs) {
+        (Addressed::Failed(refusal), answers @ GuestSigns::Answers(_)) => (answers, Some(refusal)),
+        (Addressed::Failed(refusal), _) => (GuestSigns::Answers("guest agent".to_owned()), Some(refusal)),
+        (Addressed::Has(addresses), GuestSigns::Answers(proof)) => {
+            let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+            (GuestSigns::Answers(format!("{proof}, at {}", addresses.join(", "))), None)
+        }
+        (Addressed::Pending, GuestSigns::Answers(_)) => (waiting(), None),
+        // A port may open before the agent starts, or the guest may have none and cloud-init instead.
+        (Addressed::Silent, GuestSigns::Answers(_))
+            if open_since.get_or_insert_with(Instant::now).elapsed() < minutes(&context.node, 1) =>
+        {
+            (waiting(), None)
+        }
+        (_, signs) => (signs, None),
+    }
+}
+
+/// `open_since` is when a port was first found open.
+async fn ask(
+    context: &AgentContext,
+    state: &State,
+    (run, row): (&SiteRun, &RunVm),
+    open_since: &mut Option<Instant>,
+    has_answered: bool,
+) -> Option<GuestSigns> {
+    let service = context.node.vms.service().ok().filter(|_| !has_answered)?;
+    let probe = |ports: &[u16]| context.failover.test_networks.probe(run.token, row.vm, ports);
+    if let Some((port, open)) = row.boot.port.and_then(|port| Some((port, probe(&[port])?))) {
+        return Some(GuestSigns::of_port(port, open.is_some()));
+    }
+    let port = row.boot.port.filter(|_| run.goal != Goal::Drill);
+    let asked = GuestQuestion { port, expected: expected(state, row.vm), ..GuestQuestion::default() };
+    let guest = service.guest(running_vm(run, row), &asked).await.ok()?;
+    if let Some((port, is_open)) = port.zip(guest.is_open) {
+        return Some(GuestSigns::of_port(port, is_open));
+    }
+    Some(match (of_agent(&guest), probe(&USUAL_PORTS)) {
+        (agent @ GuestSigns::Answers(_), _) => agent,
+        // The agent says more, and mostly starts a little later.
+        (_, Some(Some(port)))
+            if !guest.has_agent
+                || open_since.get_or_insert_with(Instant::now).elapsed() >= minutes(&context.node, 1) =>
+        {
+            GuestSigns::of_port(port, true)
+        }
+        (GuestSigns::Unaskable, Some(_)) => GuestSigns::Silent("the usual ports".to_owned()),
+        (agent, _) => agent,
+    })
+}
+
+/// The addresses that a VM may have here: those of its failover, and those that it had.
+fn expected(state: &State, vm: VmId) -> Vec<std::net::Ipv4Addr> {
+    let plans = state.replicas.get(&vm).map(|replica| planned(state, replica)).unwrap_or_default();
+    let given = plans.iter().flat_map(|plan| plan.brought_up().network.addresses);
+    let given = given.filter_map(|host| if let IpAddr::V4(address) = host.ip() { Some(address) } else { None });
+    let seen = state.site.plans.get(&vm).into_iter().flat_map(|plan| &plan.profile.adapters);
+    given.chain(seen.flat_map(|adapter| adapter.addresses.clone())).collect()
+}
