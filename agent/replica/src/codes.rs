@@ -1,4 +1,4 @@
-//! The codes of this crate's refusals and findings, and those of the crates below it.
+//! Error and diagnostic codes of this crate, plus re-exports of the codes of its dependencies.
 
 pub use landfall_proto::codes::*;
 

@@ -1,7 +1,7 @@
-//! Whether guest data may be overwritten or deleted (R15).
+//! Decides whether guest data may be overwritten or deleted (R15).
 //!
-//! [`decide`] alone makes an [`Evidence`], and the code that writes an old image or removes the files of a run or branch
-//! needs one that names these files. Everything here blocks.
+//! Only [`decide`] can create an [`Evidence`]. Code that overwrites an old image, or deletes the files of a failover or
+//! branch, requires an `Evidence` that lists those files. All functions perform blocking I/O.
 
 use std::path::{Path, PathBuf};
 
@@ -15,45 +15,45 @@ use crate::codes;
 use crate::image::hung_mounts::{check_responds, start_probes};
 use crate::image::links;
 
-/// The code of the refusal for a file that somebody uses.
+/// Error code for a file that is in use.
 pub const IN_USE: &str = codes::IMAGE_IN_USE;
-/// The code of the refusal for a file whose data is nowhere else.
+/// Error code for a file that holds the only copy of its data.
 pub const ONLY_COPY: &str = codes::ONLY_COPY;
-/// The code of the refusal if nobody can tell who uses a file.
+/// Error code for a file whose users cannot be determined.
 pub const USE_UNKNOWN: &str = codes::IMAGE_USE_UNKNOWN;
 
-/// Who uses a file.
+/// A VM, image or device that uses a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum User {
-    /// A VM that is defined on this host, and its name.
+    /// The ID and name of a VM that is defined on this host.
     Vm(VmId, String),
-    /// A VM that was set aside here because it runs elsewhere, and its name.
+    /// The ID and name of a VM whose definition was set aside on this host because the VM runs elsewhere.
     SetAside(VmId, String),
     /// Another image, or a loop device.
     Image(PathBuf),
 }
 
-/// One use of a file.
+/// A reference to a file from a VM, image or device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FileUse {
-    /// The file.
+    /// The path of the file in use.
     pub path: PathBuf,
-    /// Who uses it.
+    /// The user of the file.
     pub by: User,
-    /// Whether it is the base of an image, and not a disk itself.
+    /// Whether the file is used as a backing file rather than directly as a disk.
     pub is_base: bool,
 }
 
 impl FileUse {
-    /// `by` names `path`.
+    /// Creates a record that `by` refers directly to `path`.
     pub fn named(path: PathBuf, by: &User) -> Self {
         Self { path, by: by.clone(), is_base: false }
     }
 
-    /// `by` has the image `path`: the uses of that file, and of all that it needs.
+    /// Lists the files that `by` uses through the image at `path`: the image, its data file and its backing files.
     pub fn of_image(path: &Path, by: &User) -> Result<Vec<Self>, Refusal> {
         let (own, bases) = match links::written(path).and_then(|own| Ok((own, links::bases(path)?))) {
             // One VM on failed storage must not block the recovery of all others.
@@ -66,44 +66,44 @@ impl FileUse {
     }
 }
 
-/// The uses of files on this host, or why they are not known.
+/// All file uses on this host, or the error that prevented listing them.
 pub type Uses = Result<Vec<FileUse>, Refusal>;
 
-/// What is known of the data in a file.
+/// The status of the guest data in a file, which determines whether the file may be destroyed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Data {
-    /// No guest has written it.
+    /// No guest has written to the file.
     Unwritten,
-    /// A test or a drill wrote it.
+    /// The data was written by a test failover or a drill.
     OfTest,
-    /// A person has discarded it by name.
+    /// An operator has explicitly discarded the data.
     Discarded,
-    /// It was made a point.
+    /// The data was copied into a recovery point.
     Copied {
-        /// Whether the file is known to be as it was then.
+        /// Whether the file is known to be unchanged since the copy.
         is_unchanged: bool,
-        /// Whether that point is verified and stays, or has been discarded.
+        /// Whether the recovery point is verified and retained, or was explicitly discarded.
         is_held: bool,
     },
-    /// Its end was announced.
+    /// The file is scheduled for deletion.
     Expiring {
-        /// Whether the file is as it was then.
+        /// Whether the file is unchanged since the deletion was scheduled.
         is_unchanged: bool,
-        /// The date.
+        /// The expiry time.
         at: UnixMillis,
-        /// The time.
+        /// The current time.
         now: UnixMillis,
     },
-    /// It is nowhere else.
+    /// The file holds the only copy of the data.
     Unique,
 }
 
-/// These files may be overwritten or deleted.
+/// Proof that the listed files may be overwritten or deleted.
 #[derive(Debug)]
 pub struct Evidence(Vec<PathBuf>);
 
 impl Evidence {
-    /// Refuses a file that this is not about.
+    /// Fails unless this evidence covers `path`.
     pub(crate) fn require(&self, path: &Path) -> Result<(), Refusal> {
         if self.0.iter().any(|file| file == path) {
             Ok(())
@@ -113,10 +113,10 @@ impl Evidence {
     }
 }
 
-/// The evidence that all of `files` may go, or the first reason against it.
+/// Returns evidence that all `files` may be overwritten or deleted, or fails with the first objection.
 pub fn decide(files: Vec<(PathBuf, Data)>, uses: &Uses) -> Result<Evidence, Refusal> {
     for (path, data) in &files {
-        // A person may discard what only a description that was set aside names.
+        // An operator may discard a file that only a set-aside VM definition refers to.
         refuse_used(path, uses, |by| *data != Data::Discarded || !matches!(by, User::SetAside(..)))?;
     }
     for (path, data) in &files {
@@ -135,7 +135,8 @@ pub fn decide(files: Vec<(PathBuf, Data)>, uses: &Uses) -> Result<Evidence, Refu
     Ok(Evidence(files.into_iter().map(|(path, _)| path).collect()))
 }
 
-/// Refuses a file that has a user who `counts`, by whatever name. A plan asks this before anything is read.
+/// Fails if the file is used, through any path, by a user for which `counts` returns true. Plans call this before
+/// reading any data.
 pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> Result<(), Refusal> {
     let shown = quoted(&path.to_string_lossy());
     let uses = uses.as_ref().map_err(|why| {

@@ -15,14 +15,15 @@ pub use crate::image::damage::{check_header, is_damage, name_disk};
 pub use crate::image::file_system::{may_be_shared, shared_bytes};
 pub use crate::image::hung_mounts::{check_responds, start_probes};
 
-/// Whether a replica's `folder` has files of the test failover `id`, including files that are being created or deleted.
+/// Returns true if a replica's `folder` has files of the test failover `id`, including files being created or deleted.
 pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {
     // The folder is renamed twice. Checking its names in the order of the renames cannot miss it.
     let is_partial = |test| folder.join(partial_name(id, test)).exists();
     is_partial(true) || tests_in(folder).contains(&id) || is_partial(false)
 }
 
-/// Lists the point `from` again as the newest, with this `number` and time. Repeating it is harmless. Blocks.
+/// Lists the recovery point `from` again as the newest, with the given `number` and time. Idempotent. Performs blocking
+/// I/O.
 pub fn relist(
     store: &mut crate::folder::ReplicaStore,
     from: PointName,
@@ -32,7 +33,8 @@ pub fn relist(
     store.fork_at(from, number, &[], Some(at))
 }
 
-/// Moves the images of `branch` into `run`, and lets the empty branch expire. Repeating it is harmless. Blocks.
+/// Moves the images of `branch` into the failover folder `run`, and lets the empty branch expire. Idempotent. Performs
+/// blocking I/O.
 pub fn resume_branch(run: &crate::folder::run::RunFolder, branch: PromotionId) -> Result<(), Refusal> {
     run.resume(branch)
 }

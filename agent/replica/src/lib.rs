@@ -1,6 +1,7 @@
-//! Disks and recovery points: a primary's images, what changed in them, and the folder that a replica lives in.
+//! Disk and recovery point storage: reading a primary's images, finding their changes, and managing replica folders.
 //!
-//! Nothing here knows a network, a cluster or a runtime: everything blocks on disk IO or is a plain function.
+//! This crate is independent of the network, the cluster and the async runtime. Its functions are either pure or
+//! perform blocking I/O.
 
 #[doc(hidden)]
 pub mod codes;

@@ -1,8 +1,7 @@
-//! Extents on their way: made smaller where it pays, and made whole again within a bound. The only file that names
-//! zstd.
+//! Compresses extents with zstd for transfer, and decompresses them within a size limit.
 //!
-//! What to compress is decided in [`packing`]; here it is done. Everything here takes a while: call it where that is
-//! allowed.
+//! [`packing`] decides which extents are worth compressing. These functions are CPU-intensive, so call them only where
+//! blocking is allowed.
 
 use landfall_proto::message::data::{Content, DataRequest, EXTENT_MAX, Extent, Packed};
 use landfall_proto::model::Compression;
@@ -12,30 +11,30 @@ use zstd::bulk::{Compressor, Decompressor};
 use crate::codes;
 use crate::packing::{self, Packing, Plain};
 
-/// The fastest ordinary level: a line is to be saved, not a processor kept busy.
+/// The fastest regular zstd level, which saves bandwidth at little CPU cost.
 const LEVEL: i32 = 1;
 
-/// An extent as it travels.
+/// An extent in the form in which it is transferred.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Carried {
-    /// As it is.
+    /// Uncompressed.
     Plain(Extent),
     /// Compressed.
     Packed(Packed),
 }
 
-/// How many extents travelled how.
+/// The number of extents for each compression outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Compressed.
+    /// Extents that were compressed.
     pub packed: u64,
-    /// As they are, because their sample gained nothing.
+    /// Extents left uncompressed because their sample did not shrink enough.
     pub not_by_sample: u64,
-    /// As they are, though their sample had promised something.
+    /// Extents left uncompressed because only their sample shrank enough.
     pub not_by_whole: u64,
 }
 
-/// Compresses one extent after the other. It holds about a megabyte once it has begun.
+/// Compresses extents one at a time. Uses about a megabyte of memory after first use.
 pub struct Packer {
     compression: Compression,
     zstd: Option<Compressor<'static>>,
@@ -45,17 +44,17 @@ pub struct Packer {
 }
 
 impl Packer {
-    /// A packer that does what the setting says.
+    /// Creates a packer for the given `compression` setting.
     pub fn new(compression: Compression) -> Self {
         Self { compression, zstd: None, sample: Vec::new(), out: Vec::new(), counts: Counts::default() }
     }
 
-    /// What it has done so far.
+    /// Returns the compression statistics so far.
     pub fn counts(&self) -> Counts {
         self.counts
     }
 
-    /// Makes `extent` ready to travel.
+    /// Prepares `extent` for transfer, compressing it if worthwhile.
     pub fn pack(&mut self, extent: Extent) -> Carried {
         let Content::Data(data, hash) = &extent.content else { return Carried::Plain(extent) };
         match self.smaller(data) {
@@ -94,7 +93,7 @@ impl Packer {
         }
     }
 
-    /// Compresses `data` into `out`; `None` where it does not fit `most` bytes.
+    /// Compresses `data` into `self.out`. Returns `None` on failure, or if the result exceeds `max_bytes`.
     fn compress(&mut self, data: &[u8], most: usize) -> Option<()> {
         if self.zstd.is_none() {
             self.zstd = Compressor::new(LEVEL).ok();
@@ -106,14 +105,14 @@ impl Packer {
     }
 }
 
-/// Makes packed extents whole, one after the other.
+/// Decompresses extents one at a time.
 #[derive(Default)]
 pub struct Unpacker {
     zstd: Option<Decompressor<'static>>,
 }
 
 impl Unpacker {
-    /// The request, what is packed in it made whole.
+    /// Returns `request` with its extent decompressed. Requests without a compressed extent are returned unchanged.
     pub fn whole(&mut self, request: DataRequest) -> Result<DataRequest, Refusal> {
         Ok(match request {
             DataRequest::FillPacked(packed) => DataRequest::Fill(self.unpack(&packed)?),
@@ -122,8 +121,8 @@ impl Unpacker {
         })
     }
 
-    /// The extent that `packed` was. What it claims to be long is checked before room is made for it, and no more than
-    /// that is ever written; whether it has its hash is checked with every other extent.
+    /// Decompresses an extent. The claimed length is validated before allocating, and limits the output. The caller
+    /// must verify the hash, as for any other extent.
     pub fn unpack(&mut self, packed: &Packed) -> Result<Extent, Refusal> {
         let length = packed.length as usize;
         let bad = |why: &str| {
@@ -151,7 +150,7 @@ impl Unpacker {
     }
 }
 
-/// Unpacks one block of at most `most` bytes that is not an extent; `None` where it is none, or larger.
+/// Decompresses a zstd buffer that is not an extent. Returns `None` if it is invalid or expands beyond `most` bytes.
 pub fn unpack_block(block: &[u8], most: usize) -> Option<Vec<u8>> {
     let mut plain = Vec::with_capacity(most);
     Decompressor::new().ok()?.decompress_to_buffer(block, &mut plain).ok()?;
@@ -167,7 +166,7 @@ impl From<Carried> for DataRequest {
     }
 }
 
-/// The bytes of data with which an extent travels in `request`.
+/// Returns the transferred payload size of the extent in `request`.
 pub fn carried_bytes(request: &DataRequest) -> usize {
     match request {
         DataRequest::Extent(Extent { content: Content::Data(data, _), .. }) => data.len(),

@@ -1,45 +1,45 @@
-//! Whether an extent travels compressed: by a sample of it, so that what does not get smaller costs next to nothing.
+//! Decides from a small sample whether to compress an extent, so that incompressible data costs almost no CPU time.
 
 use std::ops::Range;
 
 use landfall_proto::model::Compression;
 
-/// The sample of a short extent at least: below it the frame's own bytes hide a gain.
+/// Minimum sample size. In a smaller sample, the zstd frame overhead would hide any gain.
 const SAMPLE_LEAST: usize = 1024;
 
-/// The sample of the longest extent: a thirty-second of it, which costs a few per cent of hashing it.
+/// Maximum sample size: 1/32 of the largest extent, which costs a few percent of the time to hash that extent.
 const SAMPLE_MOST: usize = 16 * 1024;
 
-/// The part of an extent that is looked at.
+/// The ratio of an extent's size to its sample's size.
 const SAMPLE_SHARE: usize = 32;
 
-/// One piece of a sample: it is taken from several places, since a disk's content changes its kind within an extent.
+/// Size of one chunk of a sample. Chunks come from several offsets, since the kind of data can vary within an extent.
 const PIECE: usize = 4 * 1024;
 
-/// Why an extent travels as it is.
+/// The reason why an extent is sent uncompressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plain {
     /// The setting `compression` is `off`.
     Off,
-    /// The sample got smaller by less than an eighth.
+    /// The sample shrank by less than an eighth.
     SampleGainsNothing,
-    /// The sample promised more than the whole kept: it got smaller by less than a sixteenth.
+    /// The sample compressed well, but the whole extent shrank by less than a sixteenth.
     GainsNothing,
 }
 
-/// What to do with an extent.
+/// The decision whether to compress an extent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Packing {
-    /// Compress it; send what comes out where it is at most so many bytes.
+    /// Compress the extent, and send the result if it is small enough.
     Try {
-        /// The most bytes that are worth it.
+        /// The largest compressed size that is worth sending.
         most: usize,
     },
-    /// Send it as it is.
+    /// Send the extent uncompressed.
     Plain(Plain),
 }
 
-/// The places of the sample of an extent of `length` bytes: spread over all of it, in order, none overlapping.
+/// Returns the ranges to sample from an extent of `length` bytes: evenly spread, sorted and disjoint.
 pub fn sample(length: usize) -> impl Iterator<Item = Range<usize>> {
     let total = (length / SAMPLE_SHARE).clamp(SAMPLE_LEAST, SAMPLE_MOST).min(length);
     let pieces = total.div_ceil(PIECE).max(1);
@@ -47,7 +47,7 @@ pub fn sample(length: usize) -> impl Iterator<Item = Range<usize>> {
     (0..pieces).map(move |number| number * stride..number * stride + piece)
 }
 
-/// Whether to compress an extent of `length` bytes whose sample of `sampled` bytes became `packed` ones.
+/// Decides whether to compress an extent of `length` bytes whose sample shrank from `sampled` to `packed` bytes.
 pub fn by_sample(length: usize, sampled: usize, packed: usize) -> Packing {
     if packed.saturating_mul(8) > sampled.saturating_mul(7) {
         return Packing::Plain(Plain::SampleGainsNothing);
@@ -55,7 +55,7 @@ pub fn by_sample(length: usize, sampled: usize, packed: usize) -> Packing {
     Packing::Try { most: length - length / 16 }
 }
 
-/// What the setting alone says: `None` where the sample is to decide.
+/// Returns the reason not to compress if the setting disables compression, or `None` if the sample decides.
 pub fn by_setting(compression: Compression) -> Option<Plain> {
     match compression {
         Compression::Off => Some(Plain::Off),

@@ -1,4 +1,6 @@
-//! Finds the leaves in which a disk differs from the holder's open point: sections first, then their pages and leaves.
+//! Finds the 64 KiB leaves in which a local disk differs from the recovery point open on the replica host.
+//!
+//! Descends the hash tree: 1 GiB sections first, then their 8 MiB pages, then leaves.
 
 use landfall_proto::id::DiskTarget;
 use landfall_proto::message::rounds::{HASHES, RoundAnswer, RoundRequest};
@@ -9,23 +11,23 @@ use crate::image::regions::SECTION_BYTES;
 use crate::image::tree::{self, LEAF_BYTES};
 use crate::image::{HashIndex, zeroes};
 
-/// How many requests for hashes are under way at a time.
+/// Maximum number of hash requests in flight.
 const QUESTIONS: usize = 64;
 
-/// How many leaves are: 16 MiB, so that a slow line hardly waits for an answer.
+/// Maximum number of leaves in flight: 16 MiB, enough to keep a slow link busy between responses.
 const LEAVES: usize = 256;
 
-/// The host that has the VM's points.
+/// A connection to the replica host that stores the VM's recovery points.
 pub trait Holder {
-    /// One answer for each request. A refusal among them is the error.
+    /// Sends `requests` and returns one response for each. Fails if any request is refused.
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal>;
 
-    /// Whether it wants the size of an upload beforehand.
+    /// Returns true if the replica host expects the size of an upload in advance.
     fn sizes_uploads(&self) -> bool {
         false
     }
 
-    /// The same for one.
+    /// Sends a single request and returns the response.
     fn ask_one(&mut self, request: RoundRequest) -> Result<RoundAnswer, Refusal> {
         self.ask(vec![request])?.pop().ok_or_else(unexpected)
     }
@@ -35,32 +37,32 @@ pub(super) fn unexpected() -> Refusal {
     Refusal::new(Class::Failed, codes::PROTOCOL, "the other site's response does not match the request")
 }
 
-/// Takes leaves that differ, in order. `false` ends the comparison.
+/// Callback that receives the differing leaves in order. Returning `false` stops the comparison.
 pub(super) type Each<'a> = &'a mut dyn FnMut(&mut dyn Holder, &[u64]) -> Result<bool, Refusal>;
 
-/// One disk that is compared.
+/// A comparison of one local disk's hash index with a recovery point.
 pub(super) struct Comparing<'a> {
     pub(super) target: &'a DiskTarget,
     pub(super) index: &'a HashIndex,
-    /// Where the comparison ends. An image may be larger than the disk of the point.
+    /// The offset at which to stop, because an image may be larger than the disk in the recovery point.
     pub(super) bytes: u64,
-    /// Whether all before this offset has been dealt with.
+    /// Returns true if everything before the given offset has already been processed.
     pub(super) is_done: &'a dyn Fn(u64) -> bool,
 }
 
 impl<'a> Comparing<'a> {
-    /// Compares all that `index` covers.
+    /// Creates a comparison of the entire disk that `index` describes.
     pub(super) fn whole(target: &'a DiskTarget, index: &'a HashIndex) -> Self {
         Self { target, index, bytes: index.disk_bytes(), is_done: &|_| false }
     }
 
-    /// Returns whether it has reached the end of the disk.
+    /// Passes the differing leaves to `each`. Returns true if the end of the disk was reached.
     pub(super) fn run(&self, holder: &mut dyn Holder, each: Each<'_>) -> Result<bool, Refusal> {
         let above: Vec<u64> = (0..self.index.disk_bytes().div_ceil(HASHES * SECTION_BYTES)).collect();
         self.descend(holder, SECTION_BYTES, &above, each)
     }
 
-    /// Compares the nodes of `node_bytes` below these `parents`.
+    /// Compares the children of `parents`, each of size `node_bytes`, and recurses into those that differ.
     fn descend(
         &self,
         holder: &mut dyn Holder,
@@ -92,7 +94,7 @@ impl<'a> Comparing<'a> {
             let mut theirs = theirs.into_iter();
             let first = parent * HASHES;
             for (node, ours) in (first..).zip(self.index.node_hashes(node_bytes, first, HASHES as u32)?) {
-                // An overlay shows zeroes where its base ends.
+                // An overlay reads as zeroes past the end of its backing file.
                 let other = theirs.next().unwrap_or_else(|| zeroes::node(disk_bytes, node_bytes, node));
                 let end = node * node_bytes + tree::node_length(disk_bytes, node_bytes, node);
                 differing

@@ -1,16 +1,17 @@
-//! A VM's disks at its home, while a failback or a restore brings them to its points at the other site. Everything blocks.
+//! Updates a VM's disks at its home site to a recovery point at the other site, for a failback or a restore.
 //!
-//! The sender's indexes say what the images hold, and each round is compared with them. So no round depends on an earlier
-//! point that the other site would have to keep.
+//! The update proceeds in *rounds*: each fetches the differences from one recovery point into a log, verifies the log,
+//! and writes it to the images. The differences are computed from the sender's hash indexes of the images, so the other
+//! site need not retain the point of an earlier round. All functions perform blocking I/O.
 //!
-//! | file | what happens there |
+//! | module | purpose |
 //! |---|---|
-//! | this one | the record of the images, and reading them |
-//! | `comparing` | which leaves differ from a point |
-//! | `old_copy` | what the images hold becomes a branch at the other site |
-//! | `rounds` | the differences are logged, checked and written |
-//! | `restoring` | a restore logs while the VM still runs |
-//! | `sources` | what the other site serves the rounds from |
+//! | this module | persists the state of the images, and indexes them |
+//! | `comparison` | finds the leaves that differ from a recovery point |
+//! | `old_copy` | saves the images' previous content as a branch at the other site |
+//! | `rounds` | logs, verifies and writes the differences |
+//! | `restore` | lets a restore fetch its log while the VM still runs |
+//! | `sources` | serves rounds at the other site |
 
 mod comparing;
 mod old_copy;
@@ -42,52 +43,52 @@ use crate::image::{
     Baseline, ExtentSink, FileStamp, HashIndex, Image, ImageFormat, IndexFolder, IndexForm, data_bytes, room, scan,
 };
 
-/// One image.
+/// A disk image at the VM's home site, and its last known content.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HomeDisk {
-    /// The image.
+    /// The image's path, format and size.
     pub image: Image,
-    /// Why it was made for the VM's return, if it was: no definition names it yet.
+    /// The reason for creating a new image, which no VM definition refers to yet. `None` for an existing image.
     pub new_because: Option<String>,
-    /// What it holds; `None` until it has been read.
+    /// The root hash of the image's content, or `None` until the image has been read.
     root: Option<Root>,
-    /// Its files when that was last known.
+    /// The metadata of the image's files at the time `root` was last confirmed.
     stamps: Vec<FileStamp>,
 }
 
-/// A round that is written.
+/// A completed round, after which the images matched a recovery point.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct WholeRound {
-    /// Its point.
+    /// The recovery point that was written.
     pub point: OfferedPoint,
-    /// The images that hold it. A later round may be about to give a disk another one.
+    /// The images that contain the point. A later round may be about to replace a disk's image.
     pub disks: Vec<HomeDisk>,
 }
 
-/// What outlasts a crash.
+/// The state that is persisted to survive a crash.
 #[derive(Default, Serialize, Deserialize)]
 struct Record {
     disks: Vec<HomeDisk>,
-    /// The branch that keeps what the images held before the first round.
+    /// The branch that preserves the images' content from before the first round.
     branch: Option<OldCopyBranch>,
-    /// The last round that was written whole.
+    /// The last completed round.
     holds: Option<WholeRound>,
     round: Option<rounds::OpenRound>,
-    /// Whether an image may be larger than the point's disk. The rest of it then stays as it is.
+    /// Whether an image may be larger than the disk in the recovery point. The excess is left untouched.
     #[serde(default)]
     keeps_tails: bool,
 }
 
-/// The disks of one VM. Keeping this between rounds spares reading volumes and logs again.
+/// The home disks of one VM. Keep this value between rounds to avoid rereading volumes and logs.
 pub struct HomeDisks {
-    /// The images that are volumes, held.
+    /// Exclusive handles to the images that are volumes.
     pub volumes: Volumes,
     record: Record,
     file: PathBuf,
     indexes: IndexFolder,
-    /// How far the old copy is uploaded, and into which branch.
+    /// The destination branch and the progress of an unfinished upload of the images' previous content.
     uploaded: Option<(PromotionId, Order)>,
     log: Option<rounds::OpenLog>,
 }
@@ -105,7 +106,7 @@ impl ExtentSink for Reading<'_> {
 }
 
 impl HomeDisks {
-    /// Opens the record in `file`, or begins it. No sender uses the `indexes` meanwhile.
+    /// Loads the state from `file`, or starts empty if the file is missing. No sender may use `indexes` concurrently.
     pub fn open(file: &Path, indexes: IndexFolder) -> Result<Self, Refusal> {
         let read = |opened| {
             serde_json::from_reader(std::io::BufReader::new(opened)).map_err(|error| fault("read", file, &error.into()))
@@ -125,33 +126,33 @@ impl HomeDisks {
         durable::replace(&self.file, &bytes)
     }
 
-    /// The images.
+    /// Returns all disks.
     pub fn disks(&self) -> &[HomeDisk] {
         &self.record.disks
     }
 
-    /// That of `target`.
+    /// Returns the disk named `target`.
     pub fn disk(&self, target: &DiskTarget) -> Option<&HomeDisk> {
         self.record.disks.iter().find(|disk| disk.image.target == *target)
     }
 
-    /// The last round that was written whole.
+    /// Returns the last completed round.
     pub fn holds(&self) -> Option<&WholeRound> {
         self.record.holds.as_ref()
     }
 
-    /// The branch that keeps what the images held, once there is one.
+    /// Returns the branch that preserves the images' previous content, if it exists yet.
     pub fn branch(&self) -> Option<OldCopyBranch> {
         self.record.branch
     }
 
-    /// Takes an `image` of the old copy. It is read, and kept in a branch, before anything more is written.
+    /// Adds an existing `image` of the VM. The image must be read and saved to a branch before any further write.
     pub fn add_old(&mut self, image: Image) -> Result<(), Refusal> {
         self.record.branch = None;
         self.put(HomeDisk { image, new_because: None, root: None, stamps: Vec::new() })
     }
 
-    /// Gives `disk` a new, empty image at `path`. The one that it had stays as it is.
+    /// Creates an empty image for `disk` at `path`. The disk's previous image is left untouched.
     pub fn add_new(&mut self, disk: &DiskSpec, path: PathBuf, why: String) -> Result<(), Refusal> {
         let image = Image { target: disk.target.clone(), path, format: ImageFormat::Qcow2, bytes: disk.bytes };
         qemu::create(&image)?;
@@ -165,7 +166,7 @@ impl HomeDisks {
         self.save()
     }
 
-    /// Makes the image of `wanted` as large as that, if it is smaller. It is then read again.
+    /// Enlarges a disk's image to the size in `wanted`, if it is smaller. The image must then be read again.
     pub fn grow(&mut self, wanted: &DiskSpec, uses: &Uses) -> Result<(), Refusal> {
         let Some(mut disk) = self.disk(&wanted.target).filter(|disk| disk.image.bytes < wanted.bytes).cloned() else {
             return Ok(());
@@ -178,7 +179,7 @@ impl HomeDisks {
         qemu::grow(&evidence, &disk.image, wanted.bytes)
     }
 
-    /// Removes the new images that the last whole round does not have: no definition will name them.
+    /// Deletes newly created images that the last completed round does not use, as no VM definition will refer to them.
     pub fn remove_unused(&mut self, uses: &Uses) -> Result<(), Refusal> {
         let held = self.record.holds.as_ref().map_or(&[][..], |whole| &whole.disks);
         let is_unused = |disk: &mut HomeDisk| {
@@ -194,18 +195,19 @@ impl HomeDisks {
         self.save()
     }
 
-    /// Whether the image of `target` is certainly as its index says.
+    /// Returns true if the image of `target` is known to match its hash index.
     pub fn is_known(&self, target: &DiskTarget) -> bool {
         self.disk(target).is_some_and(|disk| {
             self.volumes.is_unchanged(&disk.image.path, &disk.stamps).unwrap_or(false) && self.index(target).is_ok()
         })
     }
 
-    /// Reads the image of `target`, unless it is known. If somebody else has written it, that is kept in another branch.
+    /// Reads and indexes the image of `target`, unless its index is current. If another program has modified the image,
+    /// a new branch is required before the next write.
     pub fn read(&mut self, target: &DiskTarget, clock: &dyn Clock, progress: Progress<'_>) -> Result<(), Refusal> {
         let Some(at) = self.place_of(target).filter(|_| !self.is_known(target)) else { return Ok(()) };
         let HomeDisk { mut image, root: before, .. } = self.record.disks[at].clone();
-        // First, so that no disk has two indexes at a time.
+        // Delete the old index first, so that a disk never has two at a time.
         self.retain_indexes(Some(target))?;
         uncache(&image.path)?;
         let content = Writable::open(&image, &self.volumes)?;
@@ -237,7 +239,7 @@ impl HomeDisks {
         Ok(())
     }
 
-    /// Opening an image for writing changes its stamps, although Landfall has written nothing.
+    /// Records the files' metadata again. Opening an image for writing changes it, even if nothing is written.
     fn renew_stamps(&mut self, target: &DiskTarget) -> Result<(), Refusal> {
         self.root(target).map_or(Ok(()), |root| self.record_root(target, root))
     }

@@ -1,4 +1,6 @@
-//! Has the other site keep what the images hold, before they are overwritten (R15). Only what it lacks is uploaded.
+//! Saves the images' current content (the *old copy*) as a branch at the other site before it is overwritten (R15).
+//!
+//! Only data that the other site lacks is uploaded.
 
 use landfall_proto::id::DiskTarget;
 use landfall_proto::level::Form;
@@ -17,7 +19,7 @@ use crate::image::{Image, Readable};
 use crate::pack::Packer;
 
 impl HomeDisks {
-    /// Has the images of these `targets` kept as a branch, unless they are. They have been read.
+    /// Saves the images of `targets` as a branch, unless already saved. The images must have been indexed.
     pub fn keep_old_copy(
         &mut self,
         targets: &[DiskTarget],
@@ -71,7 +73,7 @@ impl HomeDisks {
         self.save()
     }
 
-    /// The space that `image` takes in a branch: its leaves that differ from the open point, unless they are zeroes.
+    /// Returns the disk space that `image` needs in a branch: its non-zero leaves that differ from the open point.
     fn upload_bytes(&self, image: &Image, holder: &mut dyn Holder) -> Result<u64, Refusal> {
         let index = self.index(&image.target)?;
         let mut bytes = 0;
@@ -123,7 +125,8 @@ impl HomeDisks {
         comparing.run(holder, &mut send).map(drop)
     }
 
-    /// Tells the other site that the old copy is about to be overwritten. If its branch is gone, it is uploaded again.
+    /// Tells the other site that the images are about to be overwritten. If their branch no longer exists, fails and
+    /// forgets the branch, so that the next attempt uploads it again.
     pub fn announce_writing(&mut self, holder: &mut dyn Holder) -> Result<(), Refusal> {
         let branch = self.record.branch.ok_or_else(|| Refusal::not_found("branch", "of the old copy"))?;
         let answer = holder.ask_one(RoundRequest::Overwrite(branch.id));

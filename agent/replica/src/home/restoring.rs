@@ -1,7 +1,7 @@
-//! What a restore needs beyond the rounds of a failback.
+//! Extends failback rounds with the operations that a restore needs.
 //!
-//! Its images are described by the sender's indexes, so they need not be read. Its log is fetched while the VM runs. Once the VM
-//! is off, a second log covers what the guest has written meanwhile.
+//! A restore reuses the sender's hash indexes instead of reading the images, and fetches its log while the VM runs.
+//! Once the VM has stopped, a second (*late*) log covers the blocks that the guest wrote in the meantime.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
@@ -35,21 +35,24 @@ impl Holder for LocalIndex {
 
 /// The methods of [`HomeDisks`] that are not part of the public API.
 pub trait Recovering {
-    /// Takes `image` to hold `root`, as the `sender` has found. Returns whether there is an index of that.
+    /// Records that `image` has the root hash `root`, and copies its index from `sender` instead of reading the image.
+    /// Returns true if an index is available.
     fn assume(&mut self, image: &Image, root: Root, sender: &IndexFolder) -> Result<bool, Refusal>;
-    /// Records that the image of `target`, whose VM is off, has not changed since it was assumed.
+    /// Records that the image of `target` is unchanged since the call to `assume`. The VM must be stopped.
     fn confirm(&mut self, target: &DiskTarget) -> Result<(), Refusal>;
-    /// What the image of `target` holds.
+    /// Returns the root hash of the image of `target`, if known.
     fn content(&self, target: &DiskTarget) -> Option<Root>;
-    /// Allows writing: an undo point has what the images hold, or an operator has discarded that.
+    /// Permits overwriting the images, because an undo point has their content or an operator has discarded it.
     fn allow_overwrite(&mut self) -> Result<(), Refusal>;
-    /// Logs what the guest has changed since the round began. `point` may have further disks at its end.
+    /// Fetches the late log, which reverts the guest's writes since the round started. `point` may list additional
+    /// disks after those of the round.
     fn fetch_late(&mut self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<(), Refusal>;
-    /// The least by which each image grows until it holds `point`. Parts would find that out only halfway.
+    /// Returns a lower bound on each image's growth when `point` is written. A restore in batches would otherwise
+    /// discover a lack of space only halfway through.
     fn certain_growth(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<Vec<(Image, u64)>, Refusal>;
-    /// Whether the log that was checked leads to exactly its point.
+    /// Returns true if applying the verified log yields exactly the round's recovery point.
     fn is_round_whole(&self) -> bool;
-    /// Gives the indexes of the images to the `sender`.
+    /// Moves the images' hash indexes into the `sender` folder.
     fn hand_over_indexes(&self, sender: &IndexFolder) -> Result<(), Refusal>;
 }
 

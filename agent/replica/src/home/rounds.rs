@@ -1,4 +1,5 @@
-//! One round: its differences are logged, checked against the images, and then written as those of a restore.
+//! One round of a failback or restore: fetches the differences from a recovery point into a log, verifies the log
+//! against the images, and then writes it to them.
 
 use std::path::{Path, PathBuf};
 
@@ -20,32 +21,32 @@ use crate::image::restore::{RestoredDisk, late_log};
 use crate::image::{ChangeSetWriter, HashIndex, Image, LEAF_BYTES, durable};
 use crate::pack::Unpacker;
 
-/// The most that one leaf takes in a log.
+/// Maximum number of bytes that one leaf occupies in a log.
 const LEAF_LOGGED: u64 = LEAF_BYTES + 64;
 
-/// How much of a point one log takes.
+/// How much of a recovery point one round fetches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scope {
-    /// All that differs.
+    /// All differences.
     Whole,
-    /// Up to so many bytes of that. Until the last part, the disks hold no point.
+    /// A batch of at most this many bytes. The disks match no recovery point until the last batch is written.
     Part(u64),
-    /// Only this disk, whose image is a new one.
+    /// Only the given disk, whose image is newly created.
     Disk(DiskTarget),
 }
 
-/// A round that is not written yet.
+/// A round that has started but is not yet written to the images.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct OpenRound {
     pub(super) point: OfferedPoint,
     scope: Scope,
     pub(super) log: PathBuf,
-    /// What the images held when it began.
+    /// The images' root hashes at the start of the round.
     #[serde(default)]
     pub(super) from: Vec<(DiskTarget, Root)>,
-    /// Whether the log has all that differs. That is known once it is sealed.
+    /// Whether the log contains all differences. `None` until the log is sealed.
     pub(super) is_whole: Option<bool>,
-    /// What it makes of each disk, once that is checked.
+    /// The log's effect on each disk. `None` until the log is verified.
     checked: Option<Vec<RestoredDisk>>,
 }
 
@@ -55,13 +56,13 @@ pub(super) struct OpenLog {
     bytes: u64,
 }
 
-/// A disk whose image differs from a point.
+/// A disk whose image differs from the target recovery point.
 pub(super) struct Due {
     pub(super) number: u16,
     pub(super) image: Image,
     from: Root,
     to: Root,
-    /// The size of the point's disk.
+    /// The size of the disk in the recovery point.
     bytes: u64,
 }
 
@@ -91,7 +92,7 @@ fn no_round() -> Refusal {
 
 impl OpenLog {
     pub(super) fn resume(path: &Path) -> Result<Self, Refusal> {
-        // The record did not learn of a seal, so the trailer goes.
+        // The persisted state does not record the log as sealed, so drop any trailer, along with the last extent.
         let extents =
             crate::image::inspect(path).map(|found| found.counts.extents.saturating_sub(found.complete.into()));
         match extents.ok().filter(|extents| *extents > 0).map(|extents| ChangeSetWriter::resume(path, extents)) {
@@ -104,7 +105,7 @@ impl OpenLog {
         }
     }
 
-    /// Appends the extents of `answers`, which concern `disk`.
+    /// Validates the extents of `disk` in `answers` and appends them to the log.
     pub(super) fn take(&mut self, disk: &Due, answers: Vec<RoundAnswer>) -> Result<(), Refusal> {
         let sizes = vec![disk.image.bytes; usize::from(disk.number) + 1];
         let mut unpacker = Unpacker::default();
@@ -113,7 +114,7 @@ impl OpenLog {
             for carried in extents {
                 let DataRequest::Extent(extent) = unpacker.whole(carried)? else { return Err(unexpected()) };
                 extent::check(&extent, &sizes)?;
-                // A broken line may have left a part of a leaf.
+                // An interrupted connection may have left part of a leaf in the log already.
                 if !self.order.has_passed(extent.disk, extent.offset + extent::length(&extent)) {
                     self.order.check(&extent)?;
                     self.writer.append(&extent)?;
@@ -148,12 +149,12 @@ impl HomeDisks {
         Ok(due)
     }
 
-    /// Whether the images are known to hold `point`.
+    /// Returns true if the images are known to match `point`.
     pub fn has(&self, point: &OfferedPoint) -> bool {
         point.disks.iter().all(|(disk, root)| self.root(&disk.target) == Some(*root) && self.is_known(&disk.target))
     }
 
-    /// The most room that the log of the open `point` takes, as the hashes show.
+    /// Returns an upper bound on the log size for `point`, from hashes alone. The point must be open on `holder`.
     pub fn estimate(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<u64, Refusal> {
         let leaves = self
             .due(point, &Scope::Whole)?
@@ -163,7 +164,7 @@ impl HomeDisks {
         Ok(2 * HEADER_BYTES + leaves * LEAF_LOGGED)
     }
 
-    /// How many leaves of `disk` differ from the open point.
+    /// Counts the leaves of `disk` that differ from the recovery point open on `holder`.
     pub(super) fn count_leaves(&self, disk: &Due, holder: &mut dyn Holder) -> Result<u64, Refusal> {
         let mut count = 0;
         disk.comparing(&self.index(&disk.image.target)?).run(holder, &mut |_, leaves| {
@@ -177,7 +178,8 @@ impl HomeDisks {
         self.record.disks.iter().filter_map(|disk| Some((disk.image.target.clone(), disk.root?))).collect()
     }
 
-    /// The same exactly, for which the holder reads what differs. `None` as soon as that is more than `most_bytes`.
+    /// Returns the exact log size for `point`, which makes the replica host read the differing leaves. Returns `None`
+    /// as soon as the size exceeds `most_bytes`.
     pub fn measure(
         &self,
         point: &OfferedPoint,
@@ -204,17 +206,17 @@ impl HomeDisks {
         Ok(Some(bytes))
     }
 
-    /// The point of the round that is begun and not written.
+    /// Returns the recovery point of the round in progress, if any.
     pub fn open_round(&self) -> Option<&OfferedPoint> {
         Some(&self.record.round.as_ref()?.point)
     }
 
-    /// Whether the round that is begun is more than the fetching of one new disk.
+    /// Returns true if a round is in progress that does more than fetch a single new disk.
     pub fn has_log_of_guest(&self) -> bool {
         self.record.round.as_ref().is_some_and(|round| !matches!(round.scope, Scope::Disk(_)))
     }
 
-    /// Begins a round in place of any other. Its `log` is that file.
+    /// Starts a round that logs to the file `log`, discarding any round in progress.
     pub fn begin_round(&mut self, point: OfferedPoint, scope: Scope, log: PathBuf) -> Result<(), Refusal> {
         self.drop_round()?;
         durable::remove(&late_log(&log))?;
@@ -224,7 +226,7 @@ impl HomeDisks {
         self.save()
     }
 
-    /// Gives up a round of which nothing is written.
+    /// Discards the current round and deletes its logs. The round must not be partly written to the images.
     pub fn drop_round(&mut self) -> Result<(), Refusal> {
         self.log = None;
         let Some(round) = self.record.round.take() else { return Ok(()) };
@@ -233,8 +235,9 @@ impl HomeDisks {
         durable::remove(&round.log)
     }
 
-    /// Completes the log of the round, from where it was. `progress` gets its length, and may end it.
-    /// Returns whether the log has all that differs.
+    /// Fetches the rest of the round's log. Returns true if the log contains all differences.
+    ///
+    /// `progress` receives the log's length, and can cancel the fetch by returning an error.
     pub fn fetch(&mut self, holder: &mut dyn Holder, progress: super::Progress<'_>) -> Result<bool, Refusal> {
         let round = self.record.round.clone().ok_or_else(no_round)?;
         if let Some(is_whole) = round.is_whole {
@@ -244,7 +247,7 @@ impl HomeDisks {
         let has_all = match self.fill(&round, &mut log, holder, progress) {
             Ok(has_all) => has_all,
             Err(why) => {
-                // After any other failure, the file tells how far it is.
+                // Keep the writer only after a connection failure. Otherwise, recover the position from the file.
                 self.log = (why.class == Class::Unreachable).then_some(log);
                 return Err(why);
             }
@@ -286,19 +289,20 @@ impl HomeDisks {
         Ok(true)
     }
 
-    /// Checks the log against the images and the point. Returns the most bytes by which each image that is written grows.
+    /// Verifies the log against the images and the recovery point. Returns each affected image's maximum growth in
+    /// bytes.
     pub fn check(&mut self) -> Result<Vec<(Image, u64)>, Refusal> {
         let mut round = self.record.round.clone().ok_or_else(no_round)?;
         self.retain_indexes(None)?;
         let mut checked = Vec::new();
         let mut growth = Vec::new();
         let is_part = matches!(round.scope, Scope::Part(_)) && round.is_whole != Some(true);
-        // A running guest may have overwritten blocks before they were read. The log then leads to no single instant.
+        // A running guest may have overwritten blocks before they were read. The result then matches no point in time.
         let may_differ = is_part || round.point.round.point.sequence == UNSTORED;
         for Due { number, image, from, to, bytes } in self.due(&round.point, &round.scope)? {
             let is_kept =
                 self.record.branch.is_some() || self.disk(&image.target).is_some_and(|disk| disk.new_because.is_some());
-            // Fetching may have taken days.
+            // Check the image again, because fetching may have taken days.
             if !is_kept || !self.is_known(&image.target) {
                 return Err(Refusal::new(
                     Class::Failed,
@@ -314,7 +318,7 @@ impl HomeDisks {
                 to,
             };
             let found = if wanted.bytes < image.bytes {
-                // No index describes the result, because the point lacks the end of the image.
+                // No index can describe the result, because the image is larger than the disk in the recovery point.
                 wanted.check(&round.log, &self.index(&image.target)?, &self.volumes).map(|()| to)
             } else {
                 wanted.index_after(&round.log, &self.indexes, &self.volumes)
@@ -331,7 +335,7 @@ impl HomeDisks {
         self.save().map(|()| growth)
     }
 
-    /// The log or the index of `target` has failed its check, and is made again.
+    /// Discards the log or the index of `target`, whichever failed verification, so that it is rebuilt.
     fn doubt(&mut self, target: &DiskTarget, why: &Refusal) -> Result<(), Refusal> {
         match why.code.as_str() {
             ONLY_COPY => self.retain_indexes(Some(target)),
@@ -340,12 +344,12 @@ impl HomeDisks {
         }
     }
 
-    /// Whether a round is checked, so that its writing may have begun.
+    /// Returns true if the current round is verified, which means that writing may have started.
     pub fn is_checked(&self) -> bool {
         self.record.round.as_ref().is_some_and(|round| round.checked.is_some())
     }
 
-    /// Writes the round that is checked, if there is one. After a crash this comes before anything else.
+    /// Writes the verified round, if any, to the images. After a crash, call this before any other method.
     pub fn write(&mut self, uses: &Uses, progress: &dyn Fn(u64)) -> Result<(), Refusal> {
         let Some(OpenRound { point, log, is_whole, checked: Some(disks), .. }) = self.record.round.clone() else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! What the other site serves rounds from: a recovery point, or the disks of a running VM.
+//! The sources from which the other site serves failback and restore rounds: a recovery point, or a running VM's disks.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
@@ -12,11 +12,12 @@ use crate::image::entry::Entry;
 use crate::image::tree::{Hash, LEAF_BYTES};
 use crate::image::{HashIndex, block_hashes, tree};
 
-/// Answers home's requests for data. Everything blocks.
+/// Serves the home site's requests for hashes and data. All methods perform blocking I/O.
 pub trait RoundSource {
-    /// The hashes of the nodes of a disk from `first` on, as far as it has them.
+    /// Returns the hashes of a disk's tree nodes, starting at node `first`. The result is shorter at the end of the
+    /// disk.
     fn hashes(&self, target: &DiskTarget, node_bytes: u64, first: u64) -> Result<Vec<Hash>, Refusal>;
-    /// The blocks of the disk `number` that differ from the `known` leaves.
+    /// Returns the blocks of disk `number` that differ from the requester's `known` leaves.
     fn blocks(&mut self, number: u16, known: &[KnownLeaf]) -> Result<Vec<Extent>, Refusal>;
 }
 
@@ -30,17 +31,17 @@ impl RoundSource for Offer {
     }
 }
 
-/// Serves the disks of `point` that have these `names`: that in the point, and that at home.
+/// Serves the disks of `point` listed in `names`. Each pair is a disk's name in the point and its name at home.
 pub fn offer_renamed(point: PinnedPoint, names: &[(DiskTarget, DiskTarget)]) -> Result<Offer, Refusal> {
     Offer::renamed(point, names)
 }
 
-/// [`RoundSource::hashes`] for a disk that `index` describes.
+/// Implements [`RoundSource::hashes`] for the disk that `index` describes.
 pub fn index_hashes(index: &HashIndex, node_bytes: u64, first: u64) -> Result<Vec<Hash>, Refusal> {
     index.node_hashes(node_bytes, first, HASHES as u32)
 }
 
-/// [`RoundSource::blocks`] for a disk of `bytes`. `read` fills a buffer with the leaf at an offset.
+/// Implements [`RoundSource::blocks`] for a disk of size `bytes`. `read` fills a buffer with the leaf at an offset.
 pub fn differing_blocks(
     number: u16,
     bytes: u64,

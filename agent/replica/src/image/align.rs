@@ -1,6 +1,7 @@
-//! Makes a sender's index describe what the holder has, by asking for hashes from the top of the tree down.
+//! Resync: updates a sender's hash index to describe the replica's content, by descending the replica's hash tree.
 //!
-//! No disk is read. Only the hashes below nodes that differ travel, and none of zeroes. Everything blocks.
+//! No disk is read. Hashes are transferred only below nodes that differ, and not for large all-zero ranges. All
+//! functions perform blocking I/O.
 
 use std::ops::Range;
 
@@ -15,43 +16,44 @@ use super::index_update::IndexUpdate;
 use super::tree::{self, BLOCK_BYTES, Hash};
 use super::zeroes;
 
-/// The most nodes of one question.
+/// Maximum number of nodes in one request.
 const NODES_MOST: u64 = 4096;
-/// The questions that share one round trip. Their answers take 8 MiB at most.
+/// Maximum number of requests in one round trip. The responses total at most 8 MiB.
 const QUESTIONS_MOST: usize = 64;
 
-/// The hash of a block that the holder does not describe. No content has it, so that block is sent.
+/// Placeholder for a block whose hash the replica host lacks. It matches no content, so the block is sent.
 const OTHER: Hash = [0xff; 32];
 
-/// The other side of a comparison.
+/// The replica host, as the source of hashes during a resync.
 pub trait Holder {
-    /// The hashes for each of `questions`. An answer is short if the holder's disk ends before.
+    /// Returns the hashes for each of `questions`. A response is short if it reaches the end of the replica's disk.
     fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal>;
 
-    /// Whether it has zeroes beyond the end of its disk. Otherwise all of that must be sent.
+    /// Returns true if the replica reads as zeroes past the end of its disk. If not, that entire range must be sent.
     fn grows_by_zeroes(&self) -> bool;
 }
 
-/// The comparison of one disk, in steps.
+/// An incremental resync of one disk's hash index.
 pub struct Alignment<'a> {
     holder: &'a mut dyn Holder,
-    /// The holder has no hashes from here on.
+    /// The offset from which the replica host has no hashes.
     end: u64,
-    /// The first of the largest nodes that is not compared yet.
+    /// The next top-level node to compare.
     next: u64,
-    /// The blocks that have differed so far.
+    /// The differing blocks found so far.
     pub differing: Blocks,
-    /// Whether all blocks of a leaf count if one differs. Otherwise a block whose print has misled once would do so again.
+    /// Whether to treat all blocks of a differing leaf as changed, so that a fingerprint collision cannot recur.
     pub distrusts_prints: bool,
 }
 
 impl<'a> Alignment<'a> {
-    /// Begins at the start of the disk.
+    /// Creates a resync that starts at offset 0.
     pub fn new(holder: &'a mut dyn Holder) -> Self {
         Self { holder, end: u64::MAX, next: 0, differing: Blocks::default(), distrusts_prints: false }
     }
 
-    /// Enters the holder's hashes into `update` until its log takes about `room`. Returns whether the disk is done.
+    /// Records the replica's hashes in `update`, keeping its log within about `room` bytes. Returns true once the whole
+    /// disk has been compared.
     pub fn step(&mut self, update: &mut IndexUpdate<'_>, room: u64) -> Result<bool, Refusal> {
         let count = tree::node_count(update.index().disk_bytes(), LEVELS[0]);
         let at_once = (room / 2 / (LEVELS[0] / BLOCK_BYTES * HASH_BYTES)).clamp(1, NODES_MOST);
@@ -65,7 +67,7 @@ impl<'a> Alignment<'a> {
         }
     }
 
-    /// Compares `rows` of nodes of one level, which are in order, and then what is below those that differ.
+    /// Compares the sorted node `ranges` at one tree level, and recurses into the nodes that differ.
     fn compare(&mut self, update: &mut IndexUpdate<'_>, level: usize, rows: &[Range<u64>]) -> Result<(), Refusal> {
         let node_bytes = LEVELS[level];
         let disk_bytes = update.index().disk_bytes();
@@ -90,7 +92,7 @@ impl<'a> Alignment<'a> {
                     let start = node * node_bytes;
                     let length = tree::node_length(disk_bytes, node_bytes, node);
                     if level == 0 && theirs == zeroes(node) {
-                        // An update takes its blocks in order.
+                        // Compare the pending ranges first, because an update requires blocks in ascending order.
                         self.compare(update, level + 1, &std::mem::take(&mut below))?;
                         self.enter(update, start / BLOCK_BYTES, &block_hashes::of_zeroes(start, length))?;
                     } else {
@@ -122,7 +124,7 @@ impl<'a> Alignment<'a> {
         Ok(answers)
     }
 
-    /// Enters the holder's `hashes` of the blocks from `first_block` on, which are whole leaves.
+    /// Records the replica's block `hashes` in `update`, starting at `first_block`. They must cover whole leaves.
     fn enter(&mut self, update: &mut IndexUpdate<'_>, first_block: u64, hashes: &[Hash]) -> Result<(), Refusal> {
         let index = update.index();
         let first = first_block / index.node_blocks();
@@ -140,7 +142,7 @@ impl<'a> Alignment<'a> {
     }
 }
 
-/// Adds `nodes` to the last of `rows` if one question can hold both.
+/// Appends `nodes` to `ranges`, extending the last range if both fit in one request.
 fn push(rows: &mut Vec<Range<u64>>, nodes: Range<u64>) {
     match rows.last_mut().filter(|last| last.end == nodes.start && nodes.end - last.start <= NODES_MOST) {
         Some(last) => last.end = nodes.end,

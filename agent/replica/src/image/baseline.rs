@@ -1,4 +1,4 @@
-//! Hashes a piece of a disk, and finds the blocks in which it differs from what a scan compares with.
+//! Hashes a piece of a disk and finds the blocks that differ from a scan's baseline.
 
 use landfall_proto::Refusal;
 
@@ -9,22 +9,22 @@ use super::regions::REGION_BYTES;
 use super::tree::{BLOCK_BYTES, Hash, is_zero};
 use super::zeroes;
 
-/// What a scan compares with.
+/// The previous content that a scan compares the disk with.
 #[derive(Clone, Copy, Debug)]
 pub enum Baseline<'a> {
-    /// Nothing: only the index is wanted, and no extent is emitted.
+    /// No baseline: the scan only builds the index and emits no extents.
     None,
-    /// The same as `None`. What the index describes does not matter.
+    /// Equivalent to `None`; the index is ignored.
     Guess(&'a HashIndex),
-    /// A disk of zeroes: what a holder begins with.
+    /// An all-zero disk, which is the initial content of a replica.
     Zeroes,
-    /// The disk that an index describes. What a grown disk has beyond it counts as changed.
+    /// The content that an index describes. If the disk has grown, the added range counts as changed.
     Index(&'a HashIndex),
 }
 
-/// What was found out of a piece, or of one region of it.
+/// The result of comparing a piece, or one region of a piece, with the baseline.
 pub(super) enum Found {
-    /// It is a hole, and nothing there differs from the baseline.
+    /// The region is a hole that matches the baseline. Holds the region's hash.
     Hole(Hash),
     Hashed(Hashed),
 }
@@ -36,12 +36,12 @@ pub(super) struct Hashed {
 }
 
 impl Baseline<'_> {
-    /// Pieces must begin and end at multiples of this.
+    /// Returns the alignment that piece boundaries must have.
     pub(super) fn node_bytes(&self) -> u64 {
         if let Self::Index(index) = self { index.node_bytes() } else { BLOCK_BYTES }
     }
 
-    /// What is found out of each region of `piece`, in a disk of `disk_bytes`.
+    /// Compares each region of `piece` with the baseline. `disk_bytes` is the size of the disk.
     pub(super) fn compare(&self, piece: &Piece<'_>, disk_bytes: u64) -> Result<Vec<Found>, Refusal> {
         let count = if piece.data.is_none() { piece.length / REGION_BYTES } else { 0 };
         let mut holes = self.holes(piece.offset / REGION_BYTES, count)?.into_iter();
@@ -52,7 +52,8 @@ impl Baseline<'_> {
         piece.regions().map(found).collect()
     }
 
-    /// For `count` regions from `first` on, which are holes now: the hash of each that is no change.
+    /// Given `count` regions from `first` that are now holes, returns each region's hash, or `None` if it may have
+    /// changed.
     fn holes(&self, first: u64, count: u64) -> Result<Vec<Option<Hash>>, Refusal> {
         let numbers = first..first + count;
         let Self::Index(index) = self else { return Ok(numbers.map(|number| Some(zeroes::region(number))).collect()) };
@@ -81,9 +82,9 @@ impl Baseline<'_> {
     }
 }
 
-/// Which of the `blocks` from `offset` on are not as `index` has them.
+/// Returns, for each of the `blocks` starting at `offset`, whether it differs from `index`.
 fn differing(index: &HashIndex, offset: u64, blocks: &[Hash], disk_bytes: u64) -> Result<Vec<bool>, Refusal> {
-    // If the disk has grown, a short last node has become a longer one: it cannot be compared.
+    // If the disk has grown, a formerly short last node is now longer and cannot be compared.
     let comparable = match index.disk_bytes() == disk_bytes {
         true => index.count(),
         false => index.disk_bytes().min(disk_bytes) / index.node_bytes(),

@@ -1,7 +1,7 @@
-//! The hashes of many blocks at once.
+//! Hashes many 4 KiB blocks at once with SIMD.
 //!
-//! A block has four of BLAKE3's chunks, and a processor hashes up to sixteen side by side. So one block after the other
-//! would take three times as long. The constants are those of BLAKE3's specification, section 2.
+//! A block is four BLAKE3 chunks, but a CPU can hash up to sixteen chunks in parallel, so hashing one block at a time
+//! would take three times as long. The constants are from section 2 of the BLAKE3 specification.
 
 use blake3::hazmat::HasherExt;
 use blake3::platform::Platform;
@@ -15,7 +15,7 @@ const CHUNK_START: u8 = 1;
 const CHUNK_END: u8 = 2;
 const PARENT: u8 = 4;
 
-/// Those of `data`, which begins with the block at `offset`. Only its last block may be short.
+/// Returns the hash of each block of `data`, which starts at disk offset `offset`. Only the last block may be short.
 pub(crate) fn of_data(offset: u64, data: &[u8]) -> Vec<Hash> {
     let (whole, short) = data.split_at(data.len() - data.len() % BLOCK_BYTES as usize);
     let mut hashes = parents(&parents(&chunks(offset, whole)));
@@ -26,7 +26,7 @@ pub(crate) fn of_data(offset: u64, data: &[u8]) -> Vec<Hash> {
     hashes
 }
 
-/// The same for `length` zeroes.
+/// Returns the hash of each block in `length` zero bytes at disk offset `offset`.
 pub(crate) fn of_zeroes(offset: u64, length: u64) -> Vec<Hash> {
     let steps = (0..length).step_by(ZEROES.len());
     steps.flat_map(|done| of_data(offset + done, &ZEROES[..ZEROES.len().min((length - done) as usize)])).collect()

@@ -1,4 +1,4 @@
-//! An exact set of the blocks of one disk. It takes two bytes for a lone block, and 32 MiB for each TiB at most.
+//! An exact set of a disk's blocks, stored as Roaring bitmaps: two bytes per isolated block, at most 32 MiB per TiB.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -7,18 +7,18 @@ use roaring::RoaringBitmap;
 
 use super::tree::{BLOCK_BYTES, MAX_DISK_BYTES};
 
-/// The blocks of one bitmap, whose numbers have 32 bits. Roaring's set for 64 bits cannot walk through rows.
+/// Number of blocks per 32-bit bitmap. Roaring's 64-bit set is unsuitable because it cannot iterate over ranges.
 const SHARD_BLOCKS: u64 = 1 << 31;
 const SHARDS: usize = (MAX_DISK_BYTES / BLOCK_BYTES / SHARD_BLOCKS) as usize;
 
-/// The most ranges of a batch: 1 MiB of memory.
+/// Maximum number of ranges in a batch (1 MiB of memory).
 const BATCH_RANGES: usize = 1 << 16;
 
-/// Blocks of a disk, named by the bytes that they cover. A short last block counts as a whole one.
+/// A set of disk blocks, addressed by byte range. A short last block counts as a full block.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Blocks([RoaringBitmap; SHARDS]);
 
-/// Each bitmap that `bytes` touch, with the numbers of their blocks in it.
+/// Splits a byte range into the shards that it overlaps, each with the range of block numbers within the shard.
 fn numbers(bytes: Range<u64>) -> impl Iterator<Item = (usize, Range<u32>)> {
     let first = bytes.start / BLOCK_BYTES;
     let end = if bytes.is_empty() { 0 } else { bytes.end.min(MAX_DISK_BYTES).div_ceil(BLOCK_BYTES) };
@@ -29,12 +29,12 @@ fn numbers(bytes: Range<u64>) -> impl Iterator<Item = (usize, Range<u32>)> {
 }
 
 impl Blocks {
-    /// All blocks of a disk of `bytes`.
+    /// Returns the set of all blocks of a disk of size `bytes`.
     pub fn all(bytes: u64) -> Self {
         std::iter::once(0..bytes).collect()
     }
 
-    /// Adds the blocks that `bytes` touch.
+    /// Adds the blocks that overlap the range `bytes`.
     pub fn insert(&mut self, bytes: Range<u64>) {
         numbers(bytes).for_each(|(shard, blocks)| _ = self.0[shard].insert_range(blocks));
     }
@@ -49,28 +49,29 @@ impl Blocks {
         numbers(0..offset).for_each(|(shard, blocks)| _ = self.0[shard].remove_range(blocks));
     }
 
-    /// Whether it has no block.
+    /// Returns true if the set contains no blocks.
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(RoaringBitmap::is_empty)
     }
 
-    /// The bytes of its blocks.
+    /// Returns the total size of the blocks in the set.
     pub fn bytes(&self) -> u64 {
         self.0.iter().map(RoaringBitmap::len).sum::<u64>() * BLOCK_BYTES
     }
 
-    /// The bytes of its blocks that `other` lacks.
+    /// Returns the total size of the blocks that are in this set but not in `other`.
     pub fn bytes_outside(&self, other: &Self) -> u64 {
         self.0.iter().zip(&other.0).map(|(own, other)| own.difference_len(other)).sum::<u64>() * BLOCK_BYTES
     }
 
-    /// Whether it has every block that `bytes` touch.
+    /// Returns true if the set contains every block that overlaps the range `bytes`.
     pub fn covers(&self, bytes: Range<u64>) -> bool {
         numbers(bytes).all(|(shard, blocks)| self.0[shard].contains_range(blocks))
     }
 
-    /// The first nodes of `node_bytes` that have one of its blocks, from `offset` on and in order: about `bytes` of them at
-    /// most, and none only at its end.
+    /// Returns the set's next byte ranges from `offset`, in order and widened to multiples of `node_bytes`.
+    ///
+    /// The ranges total at most about `bytes`. The result is empty only if no blocks remain.
     pub fn batch(&self, mut offset: u64, bytes: u64, node_bytes: u64) -> Vec<Range<u64>> {
         let mut left = (bytes.min(MAX_DISK_BYTES) / node_bytes).max(1) * node_bytes;
         let mut batch: Vec<Range<u64>> = Vec::new();
@@ -89,14 +90,14 @@ impl Blocks {
         batch
     }
 
-    /// The bytes of the nodes of `node_bytes` that have one of its blocks.
+    /// Returns the total size of the set after widening its ranges to multiples of `node_bytes`.
     pub fn bytes_in(&self, node_bytes: u64) -> u64 {
         let from = |offset| self.batch(offset, u64::MAX, node_bytes);
         let batches = std::iter::successors(Some(from(0)), |batch| batch.last().map(|last| from(last.end)));
         batches.flatten().map(|row| row.end - row.start).sum()
     }
 
-    /// The bound of `most` bytes keeps a short batch from walking through a row of terabytes.
+    /// Returns the next contiguous range from `offset`. `max_bytes` keeps a small batch from traversing terabytes.
     fn next_row(&self, offset: u64, most: u64) -> Option<Range<u64>> {
         numbers(offset..MAX_DISK_BYTES).find_map(|(shard, blocks)| {
             let first = self.0[shard].range(blocks.start..).next()?;
@@ -107,12 +108,12 @@ impl Blocks {
         })
     }
 
-    /// Writes it in Roaring's portable format.
+    /// Serializes the set in Roaring's portable format.
     pub fn write(&self, mut to: impl Write) -> io::Result<()> {
         self.0.iter().try_for_each(|shard| shard.serialize_into(&mut to))
     }
 
-    /// Reads what [`Blocks::write`] wrote, and nothing behind it.
+    /// Deserializes a set written by [`Blocks::write`], without reading past its end.
     pub fn read(mut from: impl Read) -> io::Result<Self> {
         let mut blocks = Self::default();
         for shard in &mut blocks.0 {

@@ -1,14 +1,14 @@
-//! A change set on disk: the sender's spool and the holder's redo log have one format.
+//! The file format of a change set, used for both the sender's spool and the replica host's redo log.
 //!
 //! ```text
-//!   0      magic, version, length, the ChangeSet as JSON, check      (128 KiB; the sender writes it last)
-//!   128 K  records: 64 bytes of head, then the payload of a data extent
+//!   0      magic, version, length, checksum, the ChangeSet as JSON   (128 KiB; the sender writes it last)
+//!   128 K  records: a 64-byte header, then the payload of a data extent
 //!   ...    one trailer record with the counts
 //! ```
 //!
-//! Each head has a check over its own number and fields, and names the hash of its extent; so whatever a crash or a
-//! power cut left at the end is recognised, and everything before it is usable: "durable up to extent N". Everything
-//! here blocks.
+//! Each record header holds the hash of its extent and a checksum over its sequence number and fields. A tail torn by a
+//! crash or power failure is therefore detected, and all records before it remain usable. All functions perform
+//! blocking I/O.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
@@ -29,45 +29,46 @@ use spare::Spare;
 mod reader;
 mod spare;
 
-/// Where the records begin; the description of 256 disks fits before it.
+/// Offset of the first record. The file header is large enough to describe 256 disks.
 pub(crate) const HEADER_BYTES: u64 = 128 * 1024;
 pub(super) const HEAD_BYTES: usize = 64;
 const MAGIC: [u8; 8] = *b"LFCHANGE";
 const VERSION: u32 = 1;
-/// That of a part, and of what follows one. An older program must not take it for a point.
+/// Format version of a part (batch), or of a change set that follows a part. It keeps older releases from mistaking the
+/// file for a recovery point.
 const VERSION_OF_PARTS: u32 = 2;
-/// Bytes before the JSON: magic, version, length, check.
+/// Size of the header fields that precede the JSON: magic, version, length and checksum.
 pub(super) const FIXED: usize = 48;
-/// What a writer or reader holds in memory. Longer extents pass it by, which saves a copy.
+/// Buffer size of a writer or reader. Larger extents bypass the buffer, which saves a copy.
 const BUFFER_BYTES: usize = 128 << 10;
 
 const DATA: u8 = 1;
 const ZERO: u8 = 2;
 const TRAILER: u8 = 3;
-/// Data as it travels, compressed. Only a spool has it.
+/// Record kind for data that is compressed for transfer. Occurs only in spools.
 const PACKED: u8 = 4;
 
-/// The counts of a change set.
+/// The number and total length of a change set's extents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Extents.
+    /// The number of extents.
     pub extents: u64,
-    /// Bytes that they cover.
+    /// The number of disk bytes that the extents cover.
     pub bytes: u64,
 }
 
-/// What a change set's file was found to hold.
+/// The result of inspecting a change set file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inspection {
-    /// What it makes; `None` where the sender had not come to know it yet.
+    /// The change set's metadata, or `None` if the sender has not written it yet.
     pub change_set: Option<ChangeSet>,
-    /// The extents that are whole, from the first on.
+    /// Totals for the intact extents at the start of the file.
     pub counts: Counts,
-    /// Whether the trailer is there: nothing is missing.
+    /// Whether the file ends with a valid trailer, so that no extent is missing.
     pub complete: bool,
-    /// How far those extents have got.
+    /// The disk position that the intact extents reach.
     pub order: Order,
-    /// Where the last whole extent ends.
+    /// The file offset just past the last intact extent.
     end: u64,
 }
 
@@ -146,7 +147,7 @@ fn encode_header(change_set: Option<&ChangeSet>, path: &Path) -> Result<Vec<u8>,
     Ok(bytes)
 }
 
-/// The change set of a header; the outer `None` where the header is torn.
+/// Parses a file header. Returns `None` if it is invalid, and `Some(None)` if it has no metadata yet.
 fn decode_header(bytes: &[u8]) -> Option<Option<ChangeSet>> {
     let length = bytes.get(12..16)?.try_into().map_or(0, u32::from_le_bytes) as usize;
     let json = bytes.get(FIXED..FIXED.checked_add(length)?)?;
@@ -158,13 +159,13 @@ fn decode_header(bytes: &[u8]) -> Option<Option<ChangeSet>> {
     if json.is_empty() { Some(None) } else { serde_json::from_slice(json).ok().map(Some) }
 }
 
-/// Writes a change set's file.
+/// Writes a change set file.
 #[derive(Debug)]
 pub struct ChangeSetWriter {
     file: BufWriter<File>,
     path: PathBuf,
     counts: Counts,
-    /// Where the next record goes.
+    /// The file offset of the next record.
     end: u64,
     sealed: bool,
     spare: Spare,
@@ -172,7 +173,7 @@ pub struct ChangeSetWriter {
 }
 
 impl ChangeSetWriter {
-    /// Begins one at `path`, replacing what is there. A sender does not know yet what it will make.
+    /// Creates or truncates the file at `path`. A sender passes `None`, and supplies the metadata when sealing.
     pub fn create(path: &Path, change_set: Option<&ChangeSet>) -> Result<Self, Refusal> {
         let head = encode_header(change_set, path)?;
         let file = durable::create(path)?;
@@ -196,14 +197,17 @@ impl ChangeSetWriter {
         })
     }
 
-    /// Reserves its room as it grows, and leaves `bytes` free, or the state's room if that is more. A change set that would take
-    /// more is given up: its room is given back, and what is appended is counted, so that sealing it can say how much it needs.
+    /// Makes the writer reserve disk space as the file grows, leaving `bytes` free, or the agent's state reserve if
+    /// larger.
+    ///
+    /// If space runs out, the file is truncated and further extents are only counted, so that sealing can fail with the
+    /// amount needed.
     pub fn leaving(mut self, bytes: u64) -> Self {
         self.spare = Spare::new(bytes, self.end);
         self
     }
 
-    /// What must be free for it, besides what it leaves, where it was given up.
+    /// If space ran out, returns the free space that the file needs, excluding the margin to be left free.
     pub fn lacks(&self) -> Option<u64> {
         self.spare.is_lacking().then_some(Spare::needed(self.end))
     }
@@ -211,18 +215,18 @@ impl ChangeSetWriter {
     fn give_back(&mut self) -> Result<(), Refusal> {
         let failed = |error| fault("cut", &self.path, &error);
         let file = self.file.get_ref().try_clone().map_err(failed)?;
-        // Taken apart, so that what is buffered is not written any more.
+        // `into_parts` discards the buffered data, whereas dropping the writer would flush it.
         drop(std::mem::replace(&mut self.file, BufWriter::with_capacity(0, file)).into_parts());
         self.file.get_ref().set_len(0).map_err(failed)
     }
 
-    /// Goes on where an earlier writer of `path` got to, at extent `keep` at most: what is behind it, and what a crash
-    /// tore, is cut off, and what is kept is synced.
+    /// Reopens `path` for appending. Keeps at most the first `keep` intact extents, truncates the rest and syncs the
+    /// file.
     pub fn resume(path: &Path, keep: u64) -> Result<(Self, Inspection), Refusal> {
         Self::resume_beating(path, keep, &|| ())
     }
 
-    /// The same, with a `beat` for each extent that is read.
+    /// Like `resume`, but calls `heartbeat` for each extent read.
     pub(crate) fn resume_beating(path: &Path, keep: u64, beat: &dyn Fn()) -> Result<(Self, Inspection), Refusal> {
         let found = inspect_up_to(path, keep, beat)?;
         let file = File::options().read(true).write(true).open(path).map_err(|error| fault("open", path, &error))?;
@@ -236,17 +240,17 @@ impl ChangeSetWriter {
         Ok((writer, found))
     }
 
-    /// What was appended so far.
+    /// Returns the totals of the extents appended so far.
     pub fn counts(&self) -> Counts {
         self.counts
     }
 
-    /// Appends an extent, whose hash the caller has checked or made. It is durable only once the file is sealed.
+    /// Appends an extent whose hash the caller has verified or computed. It is durable only once the file is sealed.
     pub fn append(&mut self, extent: &Extent) -> Result<(), Refusal> {
         self.append_record(&Head::of(extent), if let Content::Data(data, _) = &extent.content { data } else { &[] })
     }
 
-    /// The same for an extent as it travels.
+    /// Appends an extent in its wire form, which may be compressed.
     pub fn append_carried(&mut self, carried: &Carried) -> Result<(), Refusal> {
         match carried {
             Carried::Plain(extent) => self.append(extent),
@@ -280,12 +284,12 @@ impl ChangeSetWriter {
         Ok(())
     }
 
-    /// Hands what was appended to the file, so that a reader finds it. Not synced.
+    /// Flushes buffered records so that readers can see them. Does not sync.
     pub fn flush(&mut self) -> Result<(), Refusal> {
         durable::step("flush").and_then(|()| self.file.flush()).map_err(|error| fault("write", &self.path, &error))
     }
 
-    /// Completes it: writes the trailer and, where `change_set` is given, the header; syncs file and folder.
+    /// Writes the trailer and, if `change_set` is given, the header. Then syncs the file and its directory.
     pub fn seal(&mut self, change_set: Option<&ChangeSet>) -> Result<(), Refusal> {
         self.spare.check(&self.path, self.end)?;
         if !self.sealed {
@@ -310,7 +314,7 @@ impl ChangeSetWriter {
     }
 }
 
-/// The room that `extent` takes in a change set's file.
+/// Returns the number of bytes that `extent` occupies in a change set file.
 pub fn logged_bytes(extent: &Extent) -> u64 {
     HEAD_BYTES as u64 + super::extent::data_length(extent)
 }

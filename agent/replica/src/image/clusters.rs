@@ -1,8 +1,8 @@
-//! Where one qcow2 file has the bytes of its disk.
+//! Maps disk offsets to locations in a single qcow2 file, using its L1 and L2 tables.
 //!
-//! The image library writes what a replica keeps, but does not read every image that QEMU makes: not one that is marked
-//! dirty, as each with lazy reference counts is while its VM runs, nor zstd, nor clusters in parts. Reading takes two
-//! levels of tables. Everything here blocks.
+//! The `imago` crate writes replicas, but cannot read every image that QEMU creates. It supports neither zstd, nor
+//! subclusters, nor images marked dirty, as any with lazy refcounts is while its VM runs. All functions perform
+//! blocking I/O.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -17,37 +17,37 @@ use super::durable::fault;
 use super::qcow2::{self, Layer, OFFSET_BITS};
 use super::unpack::unpack;
 
-/// What is read of a second-level table at a time. One of a large base has 2 MiB.
+/// Bytes of an L2 table to read at a time. A whole table of a large base image is 2 MiB.
 const SLICE_BYTES: u64 = 4096;
 
-/// Slices of tables that are held: one for each thread that reads, and as many just left.
+/// Number of cached L2 slices: the current and the previous slice of each reader thread.
 const TABLES_HELD: usize = 4;
-/// An entry of a compressed cluster.
+/// L2 entry flag for a compressed cluster.
 const PACKED: u64 = 1 << 62;
-/// An entry of a cluster of zeroes.
+/// L2 entry flag for a cluster that reads as zeroes.
 const ZERO: u64 = 1;
-/// The parts of a cluster that have a state of their own, where they have.
+/// Number of subclusters per cluster, with extended L2 entries.
 const PARTS: u64 = 32;
-/// The most parts of one answer from a table: a caller may need only the first.
+/// Maximum number of clusters or subclusters that one lookup spans, since the caller may need only the first.
 const RUN_PARTS: u64 = 2048;
-/// What the length of a compressed cluster is counted in.
+/// The unit of a compressed cluster's length.
 const SECTOR: u64 = 512;
 
-/// Where the bytes from an offset of the disk on are.
+/// The location of a range of disk bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// In the file, from this offset on.
+    /// In this file, at the given offset.
     Here(u64),
-    /// Compressed, by this entry of the table.
+    /// In the compressed cluster that the given L2 entry describes.
     Packed(u64),
-    /// Nowhere: they are zeroes.
+    /// Not stored: the range reads as zeroes.
     Zero,
-    /// In what the image is based on.
+    /// Unallocated: the range is read from the backing file.
     Below,
 }
 
 impl Place {
-    /// Whether `next` is what follows after `length` bytes of the same kind.
+    /// Returns true if `next` is the contiguous continuation of this mapping after `length` bytes.
     fn goes_on(self, length: u64, next: Self) -> bool {
         match (self, next) {
             (Self::Here(from), Self::Here(to)) => from.checked_add(length) == Some(to),
@@ -57,16 +57,16 @@ impl Place {
     }
 }
 
-/// One qcow2 file, open.
+/// An open qcow2 file and its cached mapping tables.
 #[derive(Debug)]
 pub(crate) struct Clusters {
     pub(crate) layer: Layer,
     pub(super) file: File,
     first: Vec<u64>,
-    /// How long the file was when it was looked at last: that of a VM that runs grows.
+    /// The last observed file length. The image of a running VM can grow.
     length: AtomicU64,
     held: Mutex<VecDeque<(u64, Arc<Vec<u64>>)>>,
-    /// The compressed cluster that was unpacked last: it may be asked for in parts.
+    /// The most recently decompressed cluster, cached because it may be read in several pieces.
     unpacked: Mutex<Option<(u64, Arc<Vec<u8>>)>>,
 }
 
@@ -77,7 +77,7 @@ impl Clusters {
         Ok(Self { layer, file, first, length: AtomicU64::new(0), held: Mutex::default(), unpacked: Mutex::default() })
     }
 
-    /// How long the file is, where that is less than `end`; what lies before that is in it.
+    /// Returns the file's length if it is less than `end`, otherwise `None`.
     pub(super) fn ends_before(&self, end: u64) -> Result<Option<u64>, Refusal> {
         if end <= self.length.load(Ordering::Relaxed) {
             return Ok(None);
@@ -87,7 +87,7 @@ impl Clusters {
         Ok((found < end).then_some(found))
     }
 
-    /// Where the bytes from `offset` on are, and how many of them, at most `max`; `offset` is within the disk.
+    /// Returns the mapping at `offset` and its length, at most `max`. `offset` must be within the disk.
     pub(crate) fn find(&self, offset: u64, max: u64) -> Result<(Place, u64), Refusal> {
         let cluster = self.layer.cluster_bytes;
         let reach = cluster * (cluster / self.layer.entry_bytes());
@@ -110,7 +110,7 @@ impl Clusters {
         Ok((place, length.min(most)))
     }
 
-    /// Whether every part of the disk has a second-level table.
+    /// Returns true if all L2 tables of the disk are allocated.
     pub(crate) fn has_all_tables(&self) -> bool {
         let reach = self.layer.cluster_bytes * (self.layer.cluster_bytes / self.layer.entry_bytes());
         self.first.iter().take(self.layer.bytes.div_ceil(reach) as usize).all(|at| *at != 0)
@@ -154,13 +154,13 @@ impl Clusters {
         Ok(table)
     }
 
-    /// The cluster that `entry` says is compressed.
+    /// Returns the decompressed content of the cluster that the L2 `entry` describes.
     pub(super) fn unpacked(&self, entry: u64) -> Result<Arc<Vec<u8>>, Refusal> {
         if let Some((_, cluster)) = self.unpacked.lock().as_ref().filter(|(held, _)| *held == entry) {
             return Ok(Arc::clone(cluster));
         }
         let bits = self.layer.cluster_bytes.trailing_zeros();
-        // Below the number of sectors is the offset; the more a cluster has of the former, the less of the latter.
+        // The low bits hold the file offset and the high bits the sector count. The split depends on the cluster size.
         let split = 62 - (bits - 8);
         let at = entry & ((1 << split) - 1);
         let sectors = (entry & (PACKED - 1)) >> split;
@@ -174,7 +174,7 @@ impl Clusters {
     }
 }
 
-/// Fills `buffer` from `offset` on as far as the file goes; how far that is.
+/// Reads from `offset` until `buffer` is full or the file ends. Returns the number of bytes read.
 pub(super) fn read_to_end(file: &File, offset: u64, buffer: &mut [u8]) -> std::io::Result<usize> {
     let mut got = 0;
     while got < buffer.len() {

@@ -1,4 +1,4 @@
-//! Joins neighbouring changed blocks to extents.
+//! Coalesces adjacent changed blocks into extents.
 
 use landfall_proto::Refusal;
 use landfall_proto::message::data::{Content, EXTENT_MAX, Extent};
@@ -9,11 +9,11 @@ use super::pieces::Piece;
 use super::scan::ExtentSink;
 use super::tree::{BLOCK_BYTES, Hash, is_zero};
 
-/// The changed blocks of one disk, on their way into a sink.
+/// Collects one disk's changed blocks into extents and passes them to a sink.
 pub(super) struct Coalescer<'a> {
     disk: u16,
     pending: Option<Extent>,
-    /// The hashes of the pending extent's blocks of data.
+    /// The hashes of the data blocks in the pending extent.
     hashes: Vec<Hash>,
     pub sink: &'a mut dyn ExtentSink,
 }
@@ -23,7 +23,7 @@ impl<'a> Coalescer<'a> {
         Self { disk, pending: None, hashes: Vec::new(), sink }
     }
 
-    /// Takes the blocks of `piece` that differ, and returns their bytes.
+    /// Adds the changed blocks of `piece` and returns their total size.
     pub fn take(&mut self, piece: &Piece<'_>, hashed: &Hashed) -> Result<u64, Refusal> {
         let mut taken = 0;
         for (place, (block, data, length)) in piece.blocks().enumerate().filter(|(place, _)| hashed.differs[*place]) {
@@ -43,7 +43,7 @@ impl<'a> Coalescer<'a> {
             }
             (Some(Content::Zero(have)), None) => *have += length,
             (before, data) => {
-                // After a full extent another one is likely, and growing to that size would copy it once more.
+                // A full extent is likely to be followed by another, so preallocate to avoid copying as it grows.
                 let expected =
                     if matches!(before, Some(Content::Data(..))) { EXTENT_MAX } else { BLOCK_BYTES as usize * 4 };
                 self.flush()?;
@@ -58,7 +58,7 @@ impl<'a> Coalescer<'a> {
         Ok(())
     }
 
-    /// Hands on the pending extent.
+    /// Hashes the pending extent, if any, and passes it to the sink.
     pub fn flush(&mut self) -> Result<(), Refusal> {
         let Some(mut pending) = self.pending.take() else { return Ok(()) };
         if let Content::Data(data, hash) = &mut pending.content {

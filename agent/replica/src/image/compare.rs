@@ -1,9 +1,9 @@
-//! Finding where two disks differ by asking for hashes, from the top of the tree down.
+//! Finds the ranges in which two disks differ by descending their hash trees.
 //!
-//! The nodes of 16 MiB are compared first, then those of 64 KiB within the ones that differ, then blocks. For equal
-//! disks of 4 GiB that is one question and 8 KiB of answer. [`Comparison`] is a plain state machine: it says what to
-//! ask ([`Comparison::next_question`], which can be called again before an answer is there), takes the answers in the
-//! order of the questions, and at the end has the ranges. It does no IO and knows no session.
+//! Nodes of 16 MiB are compared first, then the 64 KiB nodes within those that differ, then blocks. Two identical 4 GiB
+//! disks need one request and an 8 KiB response. [`Comparison`] is a state machine without I/O:
+//! [`Comparison::next_question`] yields requests, which may be pipelined, and responses must be supplied in the same
+//! order.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,40 +15,40 @@ use landfall_proto::refusal::Class;
 use super::tree::{self, BLOCK_BYTES, Hash};
 use crate::codes;
 
-/// The sizes of nodes that are compared, largest first: 256 and 16 of the next fit one.
+/// The node size at each level of the comparison, largest first. The fan-outs are 256 and 16.
 pub(super) const LEVELS: [u64; 3] = [16 << 20, 64 << 10, 4 << 10];
-/// The most ranges that are kept; past it neighbouring ones are joined to coarser ones (4 MiB of memory).
+/// Maximum number of stored ranges (4 MiB of memory). Beyond it, nearby ranges are merged.
 const RANGES_MAX: usize = 262_144;
 
-/// What to ask both sides for: the fields of a Compare.
+/// A request for the hashes of consecutive tree nodes, as sent in a `Compare` message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Question {
     /// The size of a node.
     pub node_bytes: u32,
-    /// The first node.
+    /// The index of the first node.
     pub first: u64,
-    /// How many.
+    /// The number of nodes.
     pub count: u32,
 }
 
-/// A comparison of one disk with the same disk elsewhere.
+/// A comparison of a disk with a remote copy.
 #[derive(Clone, Debug)]
 pub struct Comparison {
     bytes: u64,
-    /// Runs of nodes to be asked for: level, first, count. Taken from the end, so the depth bounds their number.
+    /// Node ranges still to request, as (level, first, count). Used as a stack, so the tree's depth bounds its size.
     open: Vec<(usize, u64, u64)>,
     asked: VecDeque<(usize, u64, u32)>,
     ranges: Ranges,
 }
 
 impl Comparison {
-    /// A comparison of a disk of `bytes`, the same on both sides.
+    /// Creates a comparison of two disks that both have size `bytes`.
     pub fn new(bytes: u64) -> Self {
         let open = vec![(0, 0, tree::node_count(bytes, LEVELS[0]))];
         Self { bytes, open, asked: VecDeque::new(), ranges: Ranges::new(bytes) }
     }
 
-    /// What to ask next; `None` where nothing is left but to answer what was asked, or to take the result.
+    /// Returns the next request, or `None` if the comparison is finished or is waiting for responses.
     pub fn next_question(&mut self) -> Option<Question> {
         let (level, first, count) = self.open.pop()?;
         let now = count.min(u64::from(COMPARE_MAX)) as u32;
@@ -59,12 +59,12 @@ impl Comparison {
         Some(Question { node_bytes: LEVELS[level] as u32, first, count: now })
     }
 
-    /// How many questions wait for their answer.
+    /// Returns the number of requests that await a response.
     pub fn unanswered(&self) -> usize {
         self.asked.len()
     }
 
-    /// Takes the hashes of both sides to the oldest question without an answer.
+    /// Supplies both sides' hashes for the oldest unanswered request.
     pub fn answer(&mut self, own: &[Hash], theirs: &[Hash]) -> Result<(), Refusal> {
         let Some((level, first, count)) = self.asked.pop_front() else {
             return Err(wrong(format!("the resync received {} hashes that were not requested", theirs.len())));
@@ -100,19 +100,18 @@ impl Comparison {
         }
     }
 
-    /// Whether everything was asked and answered.
+    /// Returns true if all requests have been issued and answered.
     pub fn is_done(&self) -> bool {
         self.open.is_empty() && self.asked.is_empty()
     }
 
-    /// The ranges of bytes that differ, in order, aligned to blocks. Where there would be more than 262,144 of them
-    /// they are rounded outwards and joined.
+    /// Returns the differing byte ranges, sorted and block-aligned. More than 262,144 ranges are widened and merged.
     pub fn into_ranges(self) -> Vec<Range<u64>> {
         self.ranges.finish()
     }
 }
 
-/// Ranges of a disk's bytes, collected in any order; a bounded number of them, which may become coarser.
+/// Collects byte ranges of a disk in any order, widening and merging them as needed to bound memory use.
 #[derive(Clone, Debug)]
 pub struct Ranges {
     bytes: u64,
@@ -120,12 +119,12 @@ pub struct Ranges {
 }
 
 impl Ranges {
-    /// None yet, of a disk of `bytes`.
+    /// Creates an empty collection for a disk of size `bytes`.
     pub fn new(bytes: u64) -> Self {
         Self { bytes, ranges: Vec::new() }
     }
 
-    /// Takes one in.
+    /// Adds a range.
     pub fn push(&mut self, range: Range<u64>) {
         match self.ranges.last_mut().filter(|last| last.end == range.start) {
             Some(last) => last.end = range.end,
@@ -133,7 +132,7 @@ impl Ranges {
         }
         if self.ranges.len() > RANGES_MAX {
             let mut unit = LEVELS[1];
-            // Not only just below the bound: each pass costs as much as there are ranges.
+            // Shrink to half the limit, because each pass takes time proportional to the number of ranges.
             while self.ranges.len() > RANGES_MAX / 2 {
                 self.ranges = joined(std::mem::take(&mut self.ranges), unit, self.bytes);
                 unit *= 2;
@@ -141,7 +140,7 @@ impl Ranges {
         }
     }
 
-    /// All of them in order, aligned to blocks and apart from each other.
+    /// Returns the ranges, sorted, block-aligned and disjoint.
     pub fn finish(self) -> Vec<Range<u64>> {
         joined(self.ranges, BLOCK_BYTES, self.bytes)
     }
@@ -152,7 +151,7 @@ fn wrong(message: String) -> Refusal {
         .remedy("run `landfall vm resync VM` at the primary site to retry")
 }
 
-/// Rounds ranges outwards to `unit`, and joins those that touch.
+/// Widens `ranges` to multiples of `unit`, clamps them to `bytes`, and merges those that touch.
 pub(super) fn joined(mut ranges: Vec<Range<u64>>, unit: u64, bytes: u64) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|range| range.start);
     let mut out: Vec<Range<u64>> = Vec::new();

@@ -14,7 +14,8 @@ const TABLES_MAX: usize = 32;
 /// Past this many extents, the rest of a file counts as data.
 const EXTENTS_MAX: usize = 10_000;
 
-/// Estimates the guest data in a qcow2 `layer`. Returns `None` if no compressed cluster is found. Blocks.
+/// Estimates the guest data in a qcow2 `layer`. Returns `None` if no compressed cluster is found. Performs blocking
+/// I/O.
 pub fn uncompressed_layer_bytes(layer: &Layer) -> Option<u64> {
     let file = File::open(&layer.path).ok()?;
     let mut tables = qcow2::first_table(&file, layer).ok()?;
@@ -33,7 +34,8 @@ pub fn uncompressed_layer_bytes(layer: &Layer) -> Option<u64> {
     is_compressed.then(|| (clusters * layer.cluster_bytes / sampled).saturating_mul(tables.len() as u64))
 }
 
-/// Counts the bytes outside the holes of a file on ZFS, whose `st_blocks` is the compressed size. Blocks.
+/// Counts the bytes outside the holes of a file on ZFS, whose `st_blocks` is the compressed size. Returns `None` on
+/// other file systems. Performs blocking I/O.
 pub fn uncompressed_file_bytes(path: &Path) -> Option<u64> {
     is_on_zfs(path).then(|| count_data(&File::open(path).ok()?))?
 }

@@ -1,7 +1,7 @@
-//! Finds the end of a disk that a shrink has cleared. If the disk is enlarged again, no bitmap of QEMU has a trace of that.
+//! Detects data lost by shrinking a disk and enlarging it again, which QEMU's dirty bitmaps do not record.
 //!
-//! A shrink clears everything behind one offset. So one block tells whether data was lost: the last one that had data and
-//! was not written since. Everything here blocks.
+//! Shrinking clears everything past one offset, so a single block reveals any loss: the last block that held data and
+//! has not been written since. All functions perform blocking I/O.
 
 use std::ops::Range;
 
@@ -13,8 +13,10 @@ use super::regions::REGION_BLOCKS;
 use super::source::Readable;
 use super::tree::{self, BLOCK_BYTES};
 
-/// The end of `content` that must be compared with `index`, although only `written` was reported; `None` if nothing is
-/// lost. `written` is in order and in whole blocks. Reads one block, and some dozen if there is such an end.
+/// Returns the tail of `content` that was cleared without being reported in `written`, and so must be compared with
+/// `index`. Returns `None` if no data was lost.
+///
+/// `written` must be sorted and block-aligned. Reads one block, or a few dozen if data was lost.
 pub fn cut_end(
     content: &dyn Readable,
     index: &HashIndex,
@@ -23,7 +25,7 @@ pub fn cut_end(
     cut_end_outside(content, index, &written.iter().cloned().collect())
 }
 
-/// As [`cut_end`], for any number of `written` blocks.
+/// Like [`cut_end`], but takes `written` as a block set of any size.
 pub fn cut_end_outside(
     content: &dyn Readable,
     index: &HashIndex,
@@ -47,7 +49,7 @@ pub fn cut_end_outside(
     Ok(Some(intact * BLOCK_BYTES..bytes))
 }
 
-/// The last block before the block `end` that is not zero in `index` and lies outside of `written`.
+/// Returns the last block before block `end` that is non-zero in `index` and is not in `written`.
 fn last_data(index: &HashIndex, written: &Blocks, mut end: u64) -> Result<Option<u64>, Refusal> {
     let are_written = |first: u64, end: u64| written.covers(first * BLOCK_BYTES..end * BLOCK_BYTES);
     while let Some(region) = index.last_data_region(end.div_ceil(REGION_BLOCKS))? {

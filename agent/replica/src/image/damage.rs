@@ -1,4 +1,4 @@
-//! Tells a damaged image from other reasons for which a read fails.
+//! Distinguishes image or storage damage from other causes of read errors.
 
 use std::fs::File;
 use std::io::Read;
@@ -13,12 +13,12 @@ use super::indirect::is_indirect;
 use super::{Image, ImageFormat, Source, qcow2};
 use crate::codes;
 
-/// Whether the storage or the image has failed, so that repeating the read is unlikely to help.
+/// Returns true if the storage or the image has failed, so that retrying the read is unlikely to help.
 pub fn is_damage(why: &Refusal) -> bool {
     [codes::IO_ERROR, codes::BAD_IMAGE, codes::IMAGE_UNUSABLE, codes::MISSING_FILE].contains(&why.code.as_str())
 }
 
-/// Adds the `disk` and the place to the reason `why` a read at `offset` has failed, if that is damage.
+/// Adds the `disk` name and `offset` to a read error that indicates damage. Other errors are returned unchanged.
 pub(super) fn at_offset(disk: &str, offset: u64, why: Refusal) -> Refusal {
     if !is_damage(&why) {
         return why;
@@ -29,13 +29,13 @@ pub(super) fn at_offset(disk: &str, offset: u64, why: Refusal) -> Refusal {
     Refusal { message, ..why }.field(&format!("disk.{disk}")).remedy(remedy)
 }
 
-/// Has the read errors of `source` name this `disk`.
+/// Makes `source` include the name of `disk` in its read errors.
 pub fn name_disk(mut source: Source, disk: &DiskTarget) -> Source {
     source.disk = Some(disk.to_string());
     source
 }
 
-/// Refuses an image that is missing, unreadable, or marked as corrupt. Only its header is read. Blocks.
+/// Fails if the image is missing, unreadable or marked as corrupt. Reads only the header. Performs blocking I/O.
 pub fn check_header(image: &Image) -> Result<(), Refusal> {
     let path = &image.path;
     check_responds(path)?;

@@ -1,7 +1,8 @@
-//! What a holder has computed of a change set's extents, so that no byte is hashed again: the hashes of their blocks, and
-//! a cheap checksum for reading the log back.
+//! The *digest* of a received change set: each extent's block hashes, plus a CRC for verifying the log when it is read
+//! back. The digest saves the replica host from hashing any byte twice.
 //!
-//! The file has no name. After a crash it is computed again from the log. Everything here blocks.
+//! It is stored in an anonymous temporary file, and recomputed from the log after a crash. All functions perform
+//! blocking I/O.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -18,24 +19,24 @@ use super::extent;
 use super::index::{BUFFER_BYTES, UNKNOWN};
 use super::tree::Hash;
 
-/// One extent, without its bytes.
+/// The position and hashes of one extent, without its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Its blocks.
+    /// The block numbers that the extent covers.
     pub blocks: Range<u64>,
-    /// Their hashes; none for zeroes.
+    /// The hash of each block. Empty for an extent of zeroes.
     pub hashes: Vec<Hash>,
     checksum: u32,
 }
 
 impl Change {
-    /// That of an extent whose place is checked.
+    /// Hashes `extent`, whose bounds must already have been checked.
     pub fn of(extent: &Extent) -> Self {
         let (first, end) = extent::block_range(extent);
         Self { blocks: first..end, hashes: extent::hashes(extent), checksum: checksum(extent) }
     }
 
-    /// The hash of one of its blocks, [`UNKNOWN`] for zeroes.
+    /// Returns the hash of `block`, or [`UNKNOWN`] in an extent of zeroes.
     pub fn hash(&self, block: u64) -> Hash {
         self.hashes.get((block - self.blocks.start) as usize).copied().unwrap_or(UNKNOWN)
     }
@@ -50,21 +51,21 @@ fn checksum(extent: &Extent) -> u32 {
 pub struct DigestWriter {
     file: BufWriter<File>,
     folder: PathBuf,
-    /// For each disk: where its changes are in the file.
+    /// The byte range of each disk's entries in the file.
     disks: Vec<Range<u64>>,
     counts: Counts,
     data_bytes: u64,
 }
 
 impl DigestWriter {
-    /// Begins one for the log at `log`.
+    /// Creates an empty digest in the directory that contains `log`.
     pub fn create(log: &Path) -> Result<Self, Refusal> {
         let folder = folder_of(log).to_owned();
         let file = tempfile::tempfile_in(&folder).map_err(|error| fault("create a file in", &folder, &error))?;
         Ok(Self { file: BufWriter::new(file), folder, disks: Vec::new(), counts: Counts::default(), data_bytes: 0 })
     }
 
-    /// Takes the next checked extent, with its `change`.
+    /// Appends the next validated `extent`, whose hashes are in `change`.
     pub fn push(&mut self, extent: &Extent, change: &Change) -> Result<(), Refusal> {
         let Change { ref blocks, ref hashes, checksum } = *change;
         let head = [blocks.start, blocks.end, hashes.len() as u64, checksum.into()].map(u64::to_le_bytes);
@@ -80,7 +81,7 @@ impl DigestWriter {
         Ok(())
     }
 
-    /// Completes it.
+    /// Flushes the file and returns the finished digest.
     pub fn finish(self) -> Result<Digest, Refusal> {
         let Self { file, folder, disks, counts, data_bytes } = self;
         let file = file.into_inner().map_err(|error| fault("write a file in", &folder, error.error()))?;
@@ -88,20 +89,21 @@ impl DigestWriter {
     }
 }
 
-/// The digest of a whole change set.
+/// The block hashes and checksums of all extents of a change set.
 #[derive(Debug)]
 pub struct Digest {
     file: File,
     folder: PathBuf,
     disks: Vec<Range<u64>>,
-    /// The counts of the change set.
+    /// The number and total length of the extents.
     pub counts: Counts,
-    /// The bytes among them that are no zeroes: what people are shown, so that a trim does not look like ransomware.
+    /// The length of the data extents only. This is the size shown to users, so that a trim does not look like
+    /// ransomware.
     pub(crate) data_bytes: u64,
 }
 
 impl Digest {
-    /// Computes it from the log at `log`, which `reader` has open; `sizes` are the bytes of its disks.
+    /// Computes the digest of the file `log`, which `reader` has open. `sizes` holds the size of each disk.
     pub fn of(log: &Path, mut reader: ChangeSetReader, sizes: &[u64], beat: &dyn Fn()) -> Result<Self, Refusal> {
         let mut writer = DigestWriter::create(log)?;
         while let Some(extent) = reader.next_extent()? {
@@ -112,7 +114,7 @@ impl Digest {
         writer.finish()
     }
 
-    /// The changes of a disk, in order.
+    /// Iterates over the entries of `disk` in order.
     pub fn changes(&self, disk: usize) -> impl Iterator<Item = Result<Change, Refusal>> {
         let left = self.disks.get(disk).cloned().unwrap_or_default();
         let mut file = BufReader::with_capacity(BUFFER_BYTES, Part { file: &self.file, left });
@@ -122,8 +124,8 @@ impl Digest {
         })
     }
 
-    /// Calls `each` with the extents of a disk from the sealed log at `log`, in order. Refuses one that is not as it was
-    /// received.
+    /// Calls `each` for every extent of `disk` in the sealed `log`, in order. Fails if an extent's checksum has
+    /// changed.
     pub fn each_extent(
         &self,
         log: &Path,
@@ -152,7 +154,7 @@ fn read_change(file: &mut impl Read) -> io::Result<Change> {
     Ok(Change { blocks: first..end, hashes, checksum: checksum as u32 })
 }
 
-/// A part of a file that several threads read.
+/// Reads a range of a file with positional I/O, so that several threads can share the file.
 struct Part<'a> {
     file: &'a File,
     left: Range<u64>,

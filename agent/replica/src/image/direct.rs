@@ -1,6 +1,7 @@
-//! The raw file or volume of a running VM, read beside its QEMU and past the page cache.
+//! Reads a running VM's raw file or volume with `O_DIRECT`, bypassing both QEMU and the page cache.
 //!
-//! It is open only during a read, so that a volume can be deactivated as soon as its VM has stopped. Everything blocks.
+//! The file is open only during a read, so that a volume can be deactivated as soon as its VM stops. All functions
+//! perform blocking I/O.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -18,21 +19,21 @@ use super::regions::REGION_BYTES;
 use super::source::{Readable, Stretch};
 use super::tree::BLOCK_BYTES;
 
-/// What the kernel wants the address, the offset and the length of such a read to be multiples of, at most.
+/// The strictest alignment that `O_DIRECT` requires of a read's address, offset and length.
 const ALIGNMENT: usize = BLOCK_BYTES as usize;
 
-/// ZFS, as statfs(2) calls it. It answers a seek for holes in a busy file only after it has written a transaction group
-/// (`zfs_dmu_offset_next_sync`), so it is asked only where the file reads as zeroes.
+/// The statfs(2) type of ZFS. Seeking for holes in a busy ZFS file waits for a transaction group to be written
+/// (`zfs_dmu_offset_next_sync`), so holes are only queried where the file reads as zeroes.
 const ZFS: u32 = 0x2fc1_2fc1;
-/// The usual size of its records, and so of its smallest hole.
+/// The default ZFS record size, which is also the size of the smallest hole.
 const ZFS_RECORD: u64 = 128 << 10;
 
-/// Memory that such a read can fill.
+/// A buffer aligned for `O_DIRECT` reads.
 #[derive(Debug, Default)]
 pub(super) struct Aligned(Vec<u8>);
 
 impl Aligned {
-    /// Its first `length` bytes, for which it grows.
+    /// Returns an aligned slice of `length` bytes, reallocating the buffer if it is too small.
     pub(super) fn room(&mut self, length: usize) -> &mut [u8] {
         if self.0.len() < length + ALIGNMENT {
             self.0 = vec![0; length + ALIGNMENT];
@@ -41,36 +42,37 @@ impl Aligned {
         &mut self.0[start..start + length]
     }
 
-    /// What [`Aligned::room`] has given last.
+    /// Returns the first `length` bytes of the slice last returned by [`Aligned::room`].
     pub(super) fn filled(&self, length: usize) -> &[u8] {
         let start = self.0.as_ptr().align_offset(ALIGNMENT);
         &self.0[start..start + length]
     }
 }
 
-/// A file or volume that has the bytes of a disk and nothing else.
+/// A file or volume that contains exactly the raw bytes of a disk, read with `O_DIRECT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectFile {
     path: PathBuf,
     bytes: u64,
-    /// What the path must lead to at each read: see [`identity`](super::links::identity).
+    /// The [`identity`](super::links::identity) of the file, checked on each read to detect a replacement.
     identity: (u64, u64),
 }
 
 impl DirectFile {
-    /// The disk of `bytes` at `path`, if it can be read in this way. A larger file may hold the disk at any offset.
+    /// Returns a reader if `path` supports direct reads and its size is exactly `bytes`. A larger file is rejected
+    /// because the disk could start at any offset in it.
     pub fn at(path: PathBuf, bytes: u64) -> Option<Self> {
         let found = Self { identity: super::links::identity(&path)?, path, bytes };
         let is_whole = found.open().ok()?.seek(SeekFrom::End(0)).is_ok_and(|end| end == bytes);
         (is_whole && found.read_at(0, &mut [0]).is_ok()).then_some(found)
     }
 
-    /// Whether `open` leads to this file.
+    /// Returns true if the path `open` refers to this file.
     pub fn is(&self, open: &std::path::Path) -> bool {
         super::links::identity(open) == Some(self.identity)
     }
 
-    /// A stretch that counts as data, if data begins at `offset`. Holes within it are read as the zeroes that they are.
+    /// Returns a data stretch if the record at `offset` is non-zero. Any holes within the stretch are read as zeroes.
     fn data_at(&self, offset: u64, max: u64) -> Result<Option<Stretch>, Refusal> {
         let mut first = vec![0; ZFS_RECORD.min(max).min(self.bytes.saturating_sub(offset)) as usize];
         self.read_at(offset, &mut first)?;
@@ -89,7 +91,7 @@ impl DirectFile {
     }
 }
 
-/// Reads whole blocks around `buffer`. The last block of a file may be short.
+/// Fills an unaligned `buffer` by reading the enclosing aligned blocks. The file's last block may be short.
 fn read_unaligned(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
     let (mut blocks, before) = (Aligned::default(), offset as usize % ALIGNMENT);
     let blocks = blocks.room((before + buffer.len()).next_multiple_of(ALIGNMENT));

@@ -1,7 +1,7 @@
-//! Changes of files that survive a power cut, and faults of disks as people should see them.
+//! File operations that survive a power failure, and conversion of I/O errors into user-facing errors.
 //!
-//! A file is replaced by writing a temporary one beside it, syncing it, renaming it and syncing the folder: whoever
-//! opens the name finds the old content or the new one, whole. Every function here blocks.
+//! A file is replaced by writing and syncing a temporary file, renaming it, and syncing the directory. Readers see
+//! either the complete old content or the complete new content. All functions perform blocking I/O.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
@@ -17,18 +17,18 @@ use landfall_proto::{Code, Refusal};
 use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 
-/// The end of the name of a file that is not complete yet; such files are removed when their folder is opened.
+/// File name suffix of incomplete files, which are deleted when their folder is next opened.
 pub const TEMPORARY: &str = ".tmp";
 
-/// The largest spool or overlay that stays in the page cache.
+/// Maximum size of a spool or overlay that is left in the page cache.
 const CACHED_MOST: u64 = 512 << 20;
 
-/// Nobody writes a file with this mode, root excepted.
+/// File mode that denies writes to everyone but root.
 const READ_ONLY: u32 = 0o444;
-/// The owner writes it again.
+/// File mode that lets the owner write.
 const WRITABLE: u32 = 0o644;
 
-/// `error` while trying to `action` the file at `path`, as a refusal with what can be done about it.
+/// Converts an I/O `error` from performing `action` on `path` into a user-facing error with a remedy.
 pub fn fault(action: &str, path: &Path, error: &io::Error) -> Refusal {
     let shown = quoted(&path.to_string_lossy());
     let (code, remedy) = match error.kind() {
@@ -46,26 +46,27 @@ pub fn fault(action: &str, path: &Path, error: &io::Error) -> Refusal {
     Refusal::new(Class::Failed, code.word(), format!("cannot {action} {shown}: {error}")).field("path").remedy(remedy)
 }
 
-/// The bytes that are free to this process on the file system of `path`, which exists.
+/// Returns the bytes available to this process on the file system of `path`, which must exist.
 pub fn free_bytes(path: &Path) -> Result<u64, Refusal> {
     let room = rustix::fs::statvfs(path).map_err(|error| fault("inspect the file system of", path, &error.into()))?;
     Ok(room.f_bavail.saturating_mul(room.f_frsize))
 }
 
-/// The size of the file system of `path`, which exists.
+/// Returns the size of the file system of `path`, which must exist.
 pub fn total_bytes(path: &Path) -> Result<u64, Refusal> {
     let room = rustix::fs::statvfs(path).map_err(|error| fault("inspect the file system of", path, &error.into()))?;
     Ok(room.f_blocks.saturating_mul(room.f_frsize))
 }
 
-/// `bytes` as people read them, rounded up.
+/// Formats `bytes` in MiB, rounded up.
 fn megabytes(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))
 }
 
-/// `folder` has only `free` bytes free, which is not enough for `what`: that needs `needed` and leaves `kept` to others.
+/// Builds a disk-full error: `folder` has `free` bytes, but `what` requires `needed` bytes in addition to the `kept`
+/// bytes reserved for the agent's state.
 pub fn no_room(folder: &Path, what: &str, free: u64, needed: u64, kept: u64) -> Refusal {
-    // Through a link, the path would name the wrong file system.
+    // Resolve symlinks, or the message would point to the wrong file system.
     let shown = quoted(&folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy());
     let mut message = format!("{shown} has {} MiB free, but {what} needs {}", free >> 20, megabytes(needed));
     if kept > 0 {
@@ -76,7 +77,7 @@ pub fn no_room(folder: &Path, what: &str, free: u64, needed: u64, kept: u64) -> 
         .remedy("free space on that file system or enlarge it; replication then resumes automatically")
 }
 
-/// Whether a refusal says that a disk of this node is at fault, or its file system: see [`fault`].
+/// Returns true if `refusal` reports a disk or file system error on this host, as created by [`fault`].
 pub fn is_fault(refusal: &Refusal) -> bool {
     matches!(
         Code::of(refusal),
@@ -84,14 +85,14 @@ pub fn is_fault(refusal: &Refusal) -> bool {
     )
 }
 
-/// A boundary between two steps of IO, by name: the place where tests let the disk fail.
+/// A named point at which tests can inject an I/O error. Does nothing outside tests.
 #[cfg(not(test))]
 #[inline(always)]
 pub(crate) fn step(_name: &'static str) -> io::Result<()> {
     Ok(())
 }
 
-/// As [`step`], of the file at `path`.
+/// Like [`step`], for an operation on the file at `path`.
 #[cfg(not(test))]
 #[inline(always)]
 fn step_of(_name: &'static str, _path: &Path) -> io::Result<()> {
@@ -104,21 +105,21 @@ pub(crate) use faults::step;
 #[cfg(test)]
 use faults::step_of;
 
-/// The name that `path` has until it is complete.
+/// Returns the temporary path under which the file at `path` is written until it is complete.
 pub fn temporary(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(TEMPORARY);
     PathBuf::from(name)
 }
 
-/// Creates `path` for reading and writing, empty.
+/// Creates or truncates `path`, and opens it for reading and writing.
 pub fn create(path: &Path) -> Result<File, Refusal> {
     step_of("create", path)
         .and_then(|()| OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path))
         .map_err(|error| fault("create", path, &error))
 }
 
-/// The `outcome` of `doing` something to `path`; `None` where that is missing.
+/// Converts the `outcome` of `action` on `path`, mapping a "not found" error to `None`.
 pub(crate) fn unless_gone<T>(doing: &str, path: &Path, outcome: io::Result<T>) -> Result<Option<T>, Refusal> {
     match outcome {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -126,34 +127,34 @@ pub(crate) fn unless_gone<T>(doing: &str, path: &Path, outcome: io::Result<T>) -
     }
 }
 
-/// Opens `path` for reading; `None` where it is missing.
+/// Opens `path` for reading. Returns `None` if the file does not exist.
 pub fn open_if_there(path: &Path) -> Result<Option<File>, Refusal> {
     unless_gone("open", path, File::open(path))
 }
 
-/// Syncs the file that `path` names.
+/// Syncs `file` to disk. `path` is used in error messages.
 pub fn sync(file: &File, path: &Path) -> Result<(), Refusal> {
     step_of("sync", path).and_then(|()| file.sync_all()).map_err(|error| fault("sync", path, &error))
 }
 
-/// Has the kernel begin to write long runs to the disk, so that the sync at their end has little left to do.
+/// Starts kernel writeback early for long sequential writes, so that the final sync has little left to do.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBack {
     run: Mutex<Range<u64>>,
-    /// From the first to the last of the long runs.
+    /// The smallest range that covers all writeback started so far.
     bulk: Mutex<Option<Range<u64>>>,
 }
 
 impl WriteBack {
-    /// A run that is worth a request to the disk.
+    /// The length of sequential writes at which writeback is started.
     const BYTES: u64 = 8 << 20;
 
-    /// `length` bytes were written at `offset` of `file`.
+    /// Records a write of `length` bytes at `offset`, and starts writeback if enough has accumulated.
     pub(crate) fn written(&self, file: &File, offset: u64, length: u64) {
         let mut run = self.run.lock();
         *run = if run.end == offset { run.start } else { offset }..offset + length;
         if run.end - run.start >= Self::BYTES {
-            // Only advice. It starts writing the dirty pages, and drops none of them from the cache.
+            // This hint starts writeback of dirty pages without evicting them. Failure is harmless.
             _ = fadvise(file, run.start, NonZeroU64::new(run.end - run.start), Advice::DontNeed);
             let mut bulk = self.bulk.lock();
             *bulk = Some(bulk.as_ref().map_or(run.clone(), |bulk| bulk.start.min(run.start)..bulk.end.max(run.end)));
@@ -161,7 +162,7 @@ impl WriteBack {
         }
     }
 
-    /// Leaves the page cache that the long runs take to the guests. `file` is synced.
+    /// Evicts the sequentially written range from the page cache to leave memory for guests. `file` must be synced.
     pub(crate) fn uncache(&self, file: &File) {
         if let Some(bulk) = self.bulk.lock().take() {
             _ = fadvise(file, bulk.start, NonZeroU64::new(bulk.end - bulk.start), Advice::DontNeed);
@@ -169,14 +170,14 @@ impl WriteBack {
     }
 }
 
-/// Takes a synced `file` out of the page cache if it is large. A smaller one is soon read again, or removed.
+/// Evicts a synced `file` from the page cache if it is large. Smaller files are soon read again or deleted.
 pub(crate) fn uncache_if_large(file: &File) {
     if file.metadata().is_ok_and(|found| found.len() > CACHED_MOST) {
         _ = fadvise(file, 0, None, Advice::DontNeed);
     }
 }
 
-/// Syncs the names of a folder.
+/// Syncs a directory, making its entries durable.
 pub fn sync_folder(folder: &Path) -> Result<(), Refusal> {
     step_of("sync folder", folder)
         .and_then(|()| File::open(folder))
@@ -184,22 +185,22 @@ pub fn sync_folder(folder: &Path) -> Result<(), Refusal> {
         .map_err(|error| fault("sync", folder, &error))
 }
 
-/// Renames `from` to `to`, replacing it; durable once the folder is synced.
+/// Renames `from` to `to`, replacing any existing file. The rename is durable once the directory is synced.
 pub fn rename(from: &Path, to: &Path) -> Result<(), Refusal> {
     step_of("rename", to).and_then(|()| fs::rename(from, to)).map_err(|error| fault("rename", from, &error))
 }
 
-/// Removes a file; no error where there is none.
+/// Deletes a file. Succeeds if the file does not exist.
 pub fn remove(path: &Path) -> Result<(), Refusal> {
     unless_gone("remove", path, step_of("remove", path).and_then(|()| fs::remove_file(path))).map(drop)
 }
 
-/// Replaces a file without a sync: a power cut may leave the old content, or none.
+/// Replaces a file without syncing. A power failure may leave the old content, or none.
 pub fn replace_lightly(path: &Path, bytes: &[u8]) -> Result<(), Refusal> {
     write_beside(path, bytes, AfterPowerCut::Anything)
 }
 
-/// Lets nobody write the file, or its owner again.
+/// Makes the file read-only, or writable by its owner.
 pub fn set_read_only(path: &Path, read_only: bool) -> Result<(), Refusal> {
     let mode = if read_only { READ_ONLY } else { WRITABLE };
     fs::set_permissions(path, Permissions::from_mode(mode))
@@ -222,7 +223,7 @@ fn write_beside(path: &Path, bytes: &[u8], leaves: AfterPowerCut) -> Result<(), 
             Step::Rename => ("rename", path),
             Step::SyncFolder => ("sync folder", folder_of(path)),
         };
-        // Until its rename, a file that is never synced has no state that a test could tell apart.
+        // For a file that is never synced, tests cannot tell the steps before the rename apart.
         if leaves == AfterPowerCut::Anything && step != Step::Rename { Ok(()) } else { step_of(doing.0, doing.1) }
     });
     replaced.map_err(|error| fault(doing.0, doing.1, &error))

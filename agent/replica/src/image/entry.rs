@@ -1,7 +1,7 @@
-//! What a sender's index has of one node: its hash, and for a leaf a short print of each of its blocks.
+//! An entry of a sender's hash index: a node's hash and, for a 64 KiB leaf, a 40-bit fingerprint of each block.
 //!
-//! The hash alone decides whether a leaf has changed. The prints only tell which blocks to send. If two contents of a block
-//! have one print, which happens to one change in 2^40, the holder finds another root and refuses the change set.
+//! The hash alone decides whether a leaf has changed; fingerprints only select the blocks to send. If fingerprints
+//! collide, as happens for one change in 2^40, the replica host computes a different root and rejects the change set.
 
 use std::ops::Range;
 
@@ -14,21 +14,21 @@ use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
 
 const PRINT_BYTES: usize = 5;
 const LEAF_BLOCKS: usize = (LEAF_BYTES / BLOCK_BYTES) as usize;
-/// What the entry of a leaf takes. That of a block is its hash alone.
+/// Stored size of a leaf's entry. A block's entry is only its hash.
 pub(crate) const LEAF_ENTRY_BYTES: u64 = HASH_BYTES + (LEAF_BLOCKS * PRINT_BYTES) as u64;
 
-/// What the nodes of a sender's index are.
+/// The granularity of a sender's hash index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IndexForm {
-    /// Blocks: 8 GiB for each TiB of data. Hosts below level 7 can borrow no other.
+    /// One entry per block: 8 GiB per TiB of data. Hosts below level 7 can fetch only this form from another host.
     #[default]
     Blocks,
-    /// Leaves: 1.76 GiB for each TiB. A change is read in whole leaves.
+    /// One entry per leaf: 1.76 GiB per TiB of data. Changes are read in whole leaves.
     Leaves,
 }
 
 impl IndexForm {
-    /// What an index of a disk of `disk_bytes` takes, if its data lies in regions of `data_bytes` together.
+    /// Returns the index size for a disk of `disk_bytes` whose non-empty regions total `data_bytes`.
     pub const fn bytes(self, disk_bytes: u64, data_bytes: u64) -> u64 {
         let tables = regions::entries_bytes(regions::sections(disk_bytes) + data_bytes.div_ceil(REGION_BYTES));
         match self {
@@ -38,7 +38,7 @@ impl IndexForm {
     }
 }
 
-/// The entry of a block or a leaf.
+/// The index entry of a block or a leaf.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub hash: Hash,
@@ -46,19 +46,19 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// That of the node whose blocks have these `hashes`, in a disk of `disk_bytes`.
+    /// Computes a node's entry from its block `hashes`. `disk_bytes` is the size of the disk.
     pub fn of(disk_bytes: u64, hashes: &[Hash]) -> Self {
         let mut entry = Self { hash: tree::above(hashes, disk_bytes <= LEAF_BYTES), ..Self::default() };
         entry.prints.iter_mut().zip(hashes).for_each(|(print, hash)| print.copy_from_slice(&hash[..PRINT_BYTES]));
         entry
     }
 
-    /// The same without prints, so that all its blocks differ if one does.
+    /// Clears the fingerprints, so that all blocks count as changed if the node's hash differs.
     pub fn whole(self) -> Self {
         Self { hash: self.hash, ..Self::default() }
     }
 
-    /// Reads the stored entry of a leaf.
+    /// Decodes the stored entry of a leaf.
     pub fn from_bytes(bytes: &[u8; LEAF_ENTRY_BYTES as usize]) -> Self {
         let mut entry = Self::default();
         let (hash, prints) = bytes.split_at(HASH_BYTES as usize);
@@ -67,7 +67,7 @@ impl Entry {
         entry
     }
 
-    /// `entries` as they are stored, with `entry_bytes` for each.
+    /// Encodes `entries` for storage, using `entry_bytes` for each.
     pub fn to_bytes(entries: &[Self], entry_bytes: u64) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(entries.len() * entry_bytes as usize);
         for entry in entries {
@@ -77,30 +77,31 @@ impl Entry {
         bytes
     }
 
-    /// Whether the block at `place` of the node is not what `other` has. If no print tells, all blocks count.
+    /// Returns true if the node's block at `position` differs from `other`. If the node hashes differ but all
+    /// fingerprints match, every block counts as different.
     pub fn differs(&self, other: &Self, place: usize) -> bool {
         self.hash != other.hash && (self.prints[place] != other.prints[place] || self.prints == other.prints)
     }
 }
 
 impl HashIndex {
-    /// The blocks of a whole node.
+    /// Returns the number of blocks in a full node.
     pub(super) fn node_blocks(&self) -> u64 {
         self.node_bytes() / BLOCK_BYTES
     }
 
-    /// The numbers of the blocks of `node`.
+    /// Returns the block numbers that `node` covers.
     pub(super) fn blocks_of(&self, node: u64) -> Range<u64> {
         node * self.node_blocks()..self.disk_bytes().div_ceil(BLOCK_BYTES).min((node + 1) * self.node_blocks())
     }
 
-    /// The entry of `node` if it is all zeroes.
+    /// Returns the entry that `node` would have if it were all zeroes.
     pub(super) fn zero_entry(&self, node: u64) -> Entry {
         let length = tree::node_length(self.disk_bytes(), self.node_bytes(), node);
         Entry::of(self.disk_bytes(), &block_hashes::of_zeroes(node * self.node_bytes(), length))
     }
 
-    /// The entries of nodes `first` and after, at most `count` of them.
+    /// Reads up to `count` entries, starting at node `first`.
     pub(crate) fn entries(&self, first: u64, count: u64) -> Result<Vec<Entry>, Refusal> {
         if self.form() == IndexForm::Blocks {
             return Ok(self
@@ -117,13 +118,13 @@ impl HashIndex {
         self.by_regions(first, count, stored, |node| self.zero_entry(node))
     }
 
-    /// Whether `block` has the print of this `hash`.
+    /// Returns true if the stored fingerprint of `block` matches `hash`.
     pub(super) fn has_print(&self, block: u64, hash: &Hash) -> Result<bool, Refusal> {
         let entry = self.entries(block / self.node_blocks(), 1)?.pop().unwrap_or_default();
         Ok(hash.starts_with(&entry.prints[(block % self.node_blocks()) as usize]))
     }
 
-    /// The blocks of `region` that are known to hold data, in order.
+    /// Iterates in order over the blocks of `region` that are known to be non-zero.
     pub(super) fn data_blocks(&self, region: u64) -> Result<impl DoubleEndedIterator<Item = u64>, Refusal> {
         let first = region * self.region_nodes();
         let entries = self.entries(first, self.region_nodes())?.into_iter().enumerate();

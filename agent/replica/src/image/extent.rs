@@ -1,4 +1,4 @@
-//! Extents: checked where they come in, split into blocks where they are hashed.
+//! Validates and hashes extents, the contiguous ranges of changed data or zeroes that make up a change set.
 
 use landfall_proto::message::data::{Content, EXTENT_MAX, Extent};
 use landfall_proto::message::rewind::FetchPlace;
@@ -8,30 +8,30 @@ use landfall_proto::{Code, Refusal};
 use super::block_hashes;
 use super::tree::{self, BLOCK_BYTES, Hash};
 
-/// The most blocks of an extent of data.
+/// Maximum number of blocks in a data extent.
 pub const BLOCKS_MAX: u64 = EXTENT_MAX as u64 / BLOCK_BYTES;
 
-/// How a proof by blocks begins. BLAKE3 of an extent's bytes does so once in 2^96 times.
+/// Prefix that marks an extent hash as derived from block hashes. A plain hash has it with probability 2^-96.
 const BY_BLOCKS: &[u8; 12] = b"LF7 blocks\0\0";
 
-/// What the hash of an extent is made of. The hash itself says which, so messages and logs take either.
+/// How an extent's hash is computed. The hash itself identifies the method, so messages and logs accept either.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Proof {
-    /// Of its bytes.
+    /// From the extent's bytes.
     #[default]
     Bytes,
-    /// Of the hashes of its blocks, which both sides need for the disk's tree anyway. Since level 7.
+    /// From the extent's block hashes, which both sides need for the disk's hash tree anyway. Since level 7.
     Blocks,
 }
 
-/// The hash of an extent whose blocks have these `hashes`.
+/// Computes an extent's hash from its block `hashes`.
 pub(super) fn proof_of_blocks(hashes: &[Hash]) -> Hash {
     let mut proof = *blake3::hash(hashes.as_flattened()).as_bytes();
     proof[..BY_BLOCKS.len()].copy_from_slice(BY_BLOCKS);
     proof
 }
 
-/// The hashes of the blocks of an extent whose place is checked; none for zeroes.
+/// Returns the hash of each block of a bounds-checked extent, or an empty list for an extent of zeroes.
 pub(crate) fn hashes(extent: &Extent) -> Vec<Hash> {
     match &extent.content {
         Content::Data(data, _) => block_hashes::of_data(extent.offset, data),
@@ -39,7 +39,7 @@ pub(crate) fn hashes(extent: &Extent) -> Vec<Hash> {
     }
 }
 
-/// Whether the bytes of `extent` are what its hash says. The hashes of its blocks may be `known`.
+/// Returns true if the data of `extent` matches its hash. `known` may supply precomputed block hashes.
 pub(super) fn is_proven(extent: &Extent, known: Option<&[Hash]>) -> bool {
     match (&extent.content, known) {
         (Content::Zero(_), _) => true,
@@ -52,7 +52,7 @@ pub(super) fn is_proven(extent: &Extent, known: Option<&[Hash]>) -> bool {
     }
 }
 
-/// The bytes that an extent covers.
+/// Returns the number of disk bytes that `extent` covers.
 pub fn length(extent: &Extent) -> u64 {
     match &extent.content {
         Content::Data(data, _) => data.len() as u64,
@@ -60,7 +60,7 @@ pub fn length(extent: &Extent) -> u64 {
     }
 }
 
-/// The bytes of data in an extent: zeroes are none.
+/// Returns the payload size of `extent`, which is 0 for an extent of zeroes.
 pub fn data_length(extent: &Extent) -> u64 {
     match &extent.content {
         Content::Data(data, _) => data.len() as u64,
@@ -68,20 +68,20 @@ pub fn data_length(extent: &Extent) -> u64 {
     }
 }
 
-/// An extent of data with its hash.
+/// Creates a data extent and computes its hash.
 pub fn data(disk: u16, offset: u64, data: Vec<u8>) -> Extent {
     let hash = *blake3::hash(&data).as_bytes();
     Extent { disk, offset, content: Content::Data(data, hash) }
 }
 
-/// Where the extents of a change set have got to: they come in order of disk and offset and never overlap.
+/// Tracks the position in a stream of extents, which must be sorted by disk and offset and must not overlap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Order {
     next: Option<(u16, u64)>,
 }
 
 impl Order {
-    /// Refuses an extent that is not behind all earlier ones.
+    /// Advances past `extent`. Fails if it starts before the end of the previous extent.
     pub fn check(&mut self, extent: &Extent) -> Result<(), Refusal> {
         let start = (extent.disk, extent.offset);
         if self.next.is_some_and(|next| start < next) {
@@ -91,24 +91,24 @@ impl Order {
         Ok(())
     }
 
-    /// How many units of `unit_bytes` the next `extent` touches that no earlier one has.
+    /// Counts the units of size `unit_bytes` that `extent` overlaps and no earlier extent did.
     pub(crate) fn new_units(&self, extent: &Extent, unit_bytes: u64) -> u64 {
         let touched = self.next.filter(|(disk, _)| *disk == extent.disk).map_or(0, |(_, end)| end.div_ceil(unit_bytes));
         let end = extent.offset.saturating_add(length(extent)).div_ceil(unit_bytes);
         end.saturating_sub(touched.max(extent.offset / unit_bytes))
     }
 
-    /// Whether everything before `end` of `disk` has come.
+    /// Returns true if the stream has reached offset `end` of `disk`.
     pub(crate) fn has_passed(&self, disk: u16, end: u64) -> bool {
         self.next >= Some((disk, end))
     }
 
-    /// Up to where everything has come.
+    /// Returns the disk and offset that the stream has reached.
     pub fn place(&self) -> FetchPlace {
         self.next.map(|(disk, offset)| FetchPlace { disk, offset }).unwrap_or_default()
     }
 
-    /// Notes that everything before `end` of `disk` has come.
+    /// Records that the stream has reached offset `end` of `disk`.
     pub fn passed(&mut self, disk: u16, end: u64) {
         self.next = Some((disk, end));
     }
@@ -121,19 +121,19 @@ fn bad(extent: &Extent, why: &str) -> Refusal {
         .remedy("send aligned extents in order of disk and offset, each with the BLAKE3 of its bytes")
 }
 
-/// Refuses an extent that leaves its disk, is not aligned, is empty or too long, or whose bytes are not what its hash
-/// says. `sizes` are the disks' bytes, by index.
+/// Fails if `extent` is out of bounds, unaligned, empty or too long, or does not match its hash. `sizes` holds the size
+/// of each disk, by index.
 pub fn check(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
     check_place(extent, sizes)?;
     check_proof(extent, None)
 }
 
-/// Refuses an extent unless it [`is_proven`].
+/// Fails unless [`is_proven`] accepts `extent`.
 pub(crate) fn check_proof(extent: &Extent, known: Option<&[Hash]>) -> Result<(), Refusal> {
     if is_proven(extent, known) { Ok(()) } else { Err(bad(extent, "does not have the expected hash")) }
 }
 
-/// As [`check`], without hashing.
+/// Like [`check`], but does not verify the hash.
 pub fn check_place(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
     let Some(bytes) = sizes.get(usize::from(extent.disk)).copied() else {
         return Err(bad(extent, "names a disk that the VM does not have"));
@@ -153,12 +153,12 @@ pub fn check_place(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The number of the first block of a checked extent, and one past the last.
+/// Returns the half-open range of block numbers that a validated extent covers.
 pub fn block_range(extent: &Extent) -> (u64, u64) {
     (extent.offset / BLOCK_BYTES, (extent.offset + length(extent)).div_ceil(BLOCK_BYTES))
 }
 
-/// The hash of block `block`, which a checked `extent` of a disk of `disk_bytes` covers.
+/// Returns the hash of `block`, which must be within the validated `extent`. `disk_bytes` is the size of the disk.
 pub fn block_hash(extent: &Extent, disk_bytes: u64, block: u64) -> Hash {
     let (start, length) = (block * BLOCK_BYTES, tree::node_length(disk_bytes, BLOCK_BYTES, block));
     match &extent.content {

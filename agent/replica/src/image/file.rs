@@ -1,52 +1,52 @@
-//! Where a disk's image lies and how it holds the disk.
+//! The location and format of a disk image.
 
 use std::path::PathBuf;
 
 use landfall_proto::id::DiskTarget;
 use serde::{Deserialize, Serialize};
 
-/// One disk's file.
+/// The image file of one disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Image {
-    /// The disk.
+    /// The disk's name in the VM, such as `vda`.
     pub target: DiskTarget,
-    /// The file, absolute.
+    /// The absolute path of the image.
     pub path: PathBuf,
-    /// Its format.
+    /// The image format.
     pub format: ImageFormat,
     /// The size that the guest sees, in bytes.
     pub bytes: u64,
 }
 
-/// How an image's file holds the disk.
+/// The file format of a disk image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum ImageFormat {
-    /// Byte for byte.
+    /// The disk's bytes, without any metadata.
     Raw,
     /// QEMU's copy-on-write format, version 2 or 3.
     Qcow2,
-    /// VMware's, in one file.
+    /// VMware's format, as a single file.
     Vmdk,
-    /// Hyper-V's.
+    /// Hyper-V's format.
     Vhdx,
-    /// VHD, of Virtual PC and older Hyper-V.
+    /// VHD, the format of Virtual PC and older Hyper-V versions.
     Vpc,
-    /// VirtualBox's.
+    /// VirtualBox's format.
     Vdi,
-    /// An earlier one of QEMU's.
+    /// QEMU's legacy QED format.
     Qed,
 }
 
 impl ImageFormat {
-    /// Whether it is read through `qemu-nbd`. A failover gives the VM a qcow2 image in its place.
+    /// Returns true for formats that must be read through `qemu-nbd`. A failover gives the VM a qcow2 image instead.
     pub const fn is_foreign(self) -> bool {
         !matches!(self, Self::Raw | Self::Qcow2)
     }
 
-    /// Its name, as `vm.toml` and qemu-img have it.
+    /// Returns the format's name, as used by `vm.toml` and `qemu-img`.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Raw => "raw",
@@ -59,7 +59,7 @@ impl ImageFormat {
         }
     }
 
-    /// The format of that name.
+    /// Parses a format name, ignoring case.
     pub fn of_word(word: &str) -> Option<Self> {
         let word = if word.eq_ignore_ascii_case("vhd") { "vpc" } else { word };
         let all = [Self::Raw, Self::Qcow2, Self::Vmdk, Self::Vhdx, Self::Vpc, Self::Vdi, Self::Qed];

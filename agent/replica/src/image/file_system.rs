@@ -1,4 +1,4 @@
-//! What the kind of a file system means for the images on it. Everything blocks.
+//! Detects file system properties that affect images: sharing between hosts, and copy-on-write. Performs blocking I/O.
 
 use std::path::Path;
 
@@ -11,27 +11,27 @@ const TMPFS: u32 = 0x0102_1994;
 const XFS: u32 = 0x5846_5342;
 const ZFS: u32 = 0x2fc1_2fc1;
 
-/// The folders that this host exports by NFS, as exportfs(8) records them.
+/// The file in which exportfs(8) lists this host's NFS exports.
 const EXPORTS: &str = "/var/lib/nfs/etab";
 
 fn kind(path: &Path) -> Option<u32> {
     rustix::fs::statfs(path).ok().map(|found| found.f_type as u32)
 }
 
-/// Whether other hosts may reach the file at `path`: its file system is not known to be local, or is exported.
+/// Returns true if other hosts may be able to access `path`: its file system is exported or not known to be local.
 pub fn may_be_shared(path: &Path) -> bool {
     let is_local = matches!(kind(path), Some(BTRFS | EXT4 | F2FS | OVERLAY | TMPFS | XFS | ZFS));
     !is_local
         || is_exported(&path.canonicalize().unwrap_or_default(), &std::fs::read_to_string(EXPORTS).unwrap_or_default())
 }
 
-/// How many bytes of the file at `path` need new space when they are overwritten, because a reflink or a snapshot keeps them.
+/// Returns how many bytes of the file need new space when overwritten, because a reflink or snapshot shares them.
 pub fn shared_bytes(path: &Path) -> u64 {
-    // These never overwrite in place, and a snapshot can be taken at any time.
+    // Btrfs and ZFS never overwrite in place, and a snapshot can be taken at any time.
     if matches!(kind(path), Some(BTRFS | ZFS)) {
         return u64::MAX;
     }
-    // A file system without FIEMAP, such as NFS, does not tell.
+    // A file system without FIEMAP, such as NFS, reports no shared extents.
     let extents = fiemap::fiemap(path).into_iter().flatten().map_while(Result::ok);
     extents
         .filter(|extent| extent.fe_flags.contains(fiemap::FiemapExtentFlags::SHARED))

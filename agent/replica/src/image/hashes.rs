@@ -1,4 +1,4 @@
-//! Walks through the hashes of an index: one by one, or by whole regions if their hashes are known.
+//! Iterates over the hashes of an index, skipping whole regions whose combined hash is already known.
 
 use std::vec::IntoIter;
 
@@ -9,18 +9,18 @@ use super::regions::{Region, SECTION_BYTES, SECTION_REGIONS};
 use super::tree::{Hash, Merger};
 use super::zeroes;
 
-/// Entries of a table of regions that are read at a time: 64 KiB.
+/// Number of region table entries to read at a time (about 64 KiB).
 pub(super) const REGIONS_AHEAD: u64 = 1600;
 
-/// The hashes of an index, one after the other.
+/// A cursor over the node hashes of an index.
 pub struct Hashes {
     index: HashIndex,
-    /// The node after those that are held.
+    /// The first node after the buffered hashes.
     next: u64,
     held: IntoIter<Hash>,
-    /// Entries of the table of regions, and the number of the first.
+    /// The number of the first cached region, and the cached region table entries.
     table: (u64, Vec<Region>),
-    /// The regions of a sparse file from the last question up to this one are zeroes.
+    /// In a sparse index, the regions from the last one queried up to this region are all zeroes.
     zero_until: u64,
 }
 
@@ -29,15 +29,15 @@ impl Hashes {
         Self { index, next: first, held: Vec::new().into_iter(), table: (0, Vec::new()), zero_until: 0 }
     }
 
-    /// The node that comes next.
+    /// Returns the number of the next node to be returned.
     fn at(&self) -> u64 {
         self.next - self.held.len() as u64
     }
 
-    /// The next one; `None` past the last.
+    /// Returns the next hash, or `None` at the end of the index.
     pub fn next_hash(&mut self) -> Result<Option<Hash>, Refusal> {
         if self.held.len() == 0 {
-            // Not into the next region: that may be a hole, whose hashes are rarely needed one by one.
+            // Stop at the region boundary: the next region may be a hole, whose individual hashes are rarely needed.
             self.held = self
                 .index
                 .read(self.next, self.index.region_nodes() - self.next % self.index.region_nodes())?
@@ -47,7 +47,7 @@ impl Hashes {
         Ok(self.held.next())
     }
 
-    /// Passes over `count` hashes.
+    /// Skips `count` hashes.
     pub fn skip(&mut self, count: u64) {
         let held = count.min(self.held.len() as u64);
         if held > 0 {
@@ -56,7 +56,7 @@ impl Hashes {
         self.next = (self.next + count - held).min(self.index.count());
     }
 
-    /// How many of the next nodes are whole regions of zeroes, as far as a sparse file says so.
+    /// Returns how many upcoming nodes are in whole regions that a sparse index records as zeroes.
     pub(crate) fn zeroes_ahead(&mut self) -> Result<u64, Refusal> {
         let (number, nodes) = (self.at() / self.index.region_nodes(), self.index.region_nodes());
         if !self.at().is_multiple_of(nodes) {
@@ -68,7 +68,7 @@ impl Hashes {
         Ok((self.zero_until - number) * nodes)
     }
 
-    /// The hash of the region that comes next, if it is known without those of its nodes.
+    /// Returns the next region's hash, if it is available without reading the hashes of its nodes.
     fn region_hash(&mut self) -> Result<Option<Hash>, Refusal> {
         let number = self.at() / self.index.region_nodes();
         if !self.index.has_table() {
@@ -80,12 +80,12 @@ impl Hashes {
         Ok(self.table.1.get((number - self.table.0) as usize).and_then(Region::hash))
     }
 
-    /// Merges those before node `end`, of which one comes next.
+    /// Merges the hashes from the current position up to, but excluding, node `end`.
     pub(super) fn merge(&mut self, end: u64) -> Result<Merger, Refusal> {
         let (mut merger, nodes) = (Merger::default(), self.index.region_nodes());
         let section_nodes = SECTION_REGIONS * nodes;
         while self.at() < end {
-            // The hash of a whole disk is finished differently.
+            // A section that spans the whole disk is the root, which BLAKE3 finalizes differently.
             let is_section = self.at().is_multiple_of(section_nodes)
                 && self.at() + section_nodes <= end
                 && self.index.disk_bytes() > SECTION_BYTES;

@@ -1,4 +1,4 @@
-//! The holes of a file: finding them, and making them. Everything here blocks.
+//! Finds and punches holes in sparse files. All functions perform blocking I/O.
 
 use std::fs::File;
 use std::io;
@@ -13,10 +13,11 @@ use rustix::io::Errno;
 use super::durable::fault;
 use super::source::Stretch;
 
-/// The most zeroes in one write, on a file system without holes.
+/// Maximum size of one write of zeroes, on file systems that cannot punch holes.
 const WRITE_BYTES: u64 = 1 << 20;
 
-/// Where data begins, at `offset` or later; `u64::MAX` if none follows. A file system that cannot tell has no holes.
+/// Returns the offset of the first data at or after `offset`, or `u64::MAX` if there is none. Without `SEEK_DATA`
+/// support, the whole file counts as data.
 pub(crate) fn data_from(file: &File, offset: u64) -> io::Result<u64> {
     match seek(file, SeekFrom::Data(offset)) {
         Err(Errno::NXIO) => Ok(u64::MAX),
@@ -25,7 +26,7 @@ pub(crate) fn data_from(file: &File, offset: u64) -> io::Result<u64> {
     }
 }
 
-/// The next run of data, at `offset` or later. It ends at `u64::MAX` if the file system cannot tell.
+/// Returns the next data range at or after `offset`. Without `SEEK_HOLE` support, the range ends at `u64::MAX`.
 pub(crate) fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
     let start = data_from(file, offset)?;
     if start == u64::MAX {
@@ -37,7 +38,7 @@ pub(crate) fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64
     }
 }
 
-/// Zeroes `length` bytes from `offset`, and frees their room if the file system can.
+/// Zeroes `length` bytes at `offset`, and deallocates them if the file system supports it.
 pub(crate) fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
     match fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, length) {
         Err(Errno::OPNOTSUPP) => {
@@ -49,7 +50,7 @@ pub(crate) fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
     }
 }
 
-/// How the bytes of `file` from `offset` on are stored.
+/// Returns the stretch of data or hole that starts at `offset`, limited to `max` bytes.
 pub(crate) fn run_at(file: &File, path: &Path, offset: u64, max: u64) -> Result<Stretch, Refusal> {
     let failed = |error| fault("read", path, &error);
     match data_from(file, offset).map_err(failed)? - offset {

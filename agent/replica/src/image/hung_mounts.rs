@@ -16,7 +16,7 @@ use super::indirect::stored_in;
 
 /// A probe reads only metadata, so even overloaded storage answers much sooner.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// The wait for an overdue probe, whose mount may just have recovered.
+/// How long to wait for an overdue probe, whose mount may just have recovered.
 const GRACE: Duration = Duration::from_millis(20);
 
 /// The start time of each unfinished probe.
@@ -47,7 +47,7 @@ pub fn start_probes<'a>(paths: impl IntoIterator<Item = &'a Path>) {
 /// Fails if the file system of `path` hangs. The path need not exist. Blocks for at most ten seconds.
 pub fn check_responds(path: &Path) -> Result<(), Refusal> {
     let path = stored_in(path);
-    // A lack of threads says nothing about the storage.
+    // Failure to spawn a thread says nothing about the storage.
     let Ok(started) = start_probe(path) else { return Ok(()) };
     let deadline = (started + DEADLINE).max(Instant::now() + GRACE);
     let mut probes = PROBES.lock();

@@ -1,20 +1,22 @@
-//! The hashes of one disk as a file: of its 4 KiB blocks (a sender's index, a holder's newest content) or of its
-//! 64 KiB leaves (beside each point).
+//! The hash index: a file with the hash of each 4 KiB block or 64 KiB leaf of one disk.
+//!
+//! A sender keeps an index of each disk. A replica host keeps block hashes for its newest content, and leaf hashes for
+//! each recovery point.
 //!
 //! ```text
-//!   0     magic, version, node bytes, disk bytes, root, check       (one sector; written last)
-//!   4096  32 bytes a node, in order
+//!   0     magic, version, node bytes, disk bytes, root, checksum    (one sector; written last)
+//!   4096  32 bytes per node, in order
 //! ```
 //!
-//! That of a sender (version 3) has a table of regions before the hashes, and none of what is a hole. In version 2 the
-//! table has the hashes of holes only. Version 5 has a table of sections too, and an entry of 112 bytes for each leaf (`entry.rs`).
-//! Those of a holder (version 4) are sparse files: 32 zero bytes stand for the hash
-//! of a node of zeroes, so a hole of the disk is a hole of the file. Version 1 has every hash.
+//! - Version 1 stores every hash.
+//! - Versions 2 and 3 (sender) put a region table before the hashes, and omit the node hashes of holes.
+//! - Version 4 (replica host) stores 32 zero bytes for an all-zero node, so holes in the disk are holes in the file.
+//! - Version 5 (sender) adds a section table to version 3, and has a 112-byte entry per leaf (`entry.rs`).
 //!
-//! A file is either written in order to a temporary name and renamed when its root is in it ([`IndexWriter`]), or kept
-//! beside changing content and patched in place ([`HashIndex::patch`]); then its root is withdrawn or set by whoever
-//! patches. It is used only if its root is the wanted one. Reading and writing hold one buffer of [`BUFFER_BYTES`],
-//! whatever the disk. Everything here blocks.
+//! An index is either written sequentially and renamed into place ([`IndexWriter`]), or patched in place
+//! ([`HashIndex::patch`]), in which case the caller clears or sets the root. An index is used only if it has the
+//! expected root. Readers and writers need one buffer of [`BUFFER_BYTES`] for any disk size. All functions perform
+//! blocking I/O.
 
 use std::fs::File;
 use std::io;
@@ -34,27 +36,27 @@ use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
 use super::{holes, zeroes};
 
-/// What one reader or writer of an index holds in memory; an agent has at most a few dozen open at a time.
+/// Buffer size of an index reader or writer. An agent has at most a few dozen open at a time.
 pub const BUFFER_BYTES: usize = 256 * 1024;
-/// Where the table of regions begins, and where there is none the hashes.
+/// File offset of the region table, or of the hashes if the index has no table.
 pub(super) const TABLE_AT: u64 = 4096;
-/// The header proper: it fits one sector, which a disk writes whole.
+/// Size of the header. It fits in one sector, which disks write atomically.
 const HEADER_USED: usize = 128;
 const MAGIC: [u8; 8] = *b"LFHASHES";
-/// What has a hash for each node.
+/// Format with a hash for every node.
 pub(super) const PLAIN: u32 = 1;
-/// What has none of holes.
+/// Format that omits the node hashes of holes. Its region table has hashes for holes only.
 pub(super) const SPARSE: u32 = 2;
-/// And has those of all regions.
+/// Format that omits the node hashes of holes. Its region table has a hash for every region.
 pub(super) const SUMMED: u32 = 3;
-/// What has [`UNKNOWN`] for zeroes, and no table.
+/// Format without a region table, which stores [`UNKNOWN`] for all-zero nodes.
 pub(super) const THIN: u32 = 4;
-/// What has entries of leaves, and the hashes of all regions and sections.
+/// Format with an entry per leaf, plus the hashes of all regions and sections.
 pub(super) const COMPACT: u32 = 5;
 pub(super) const HASH_BYTES: u64 = 32;
-/// The largest node that hashes are asked for.
+/// The largest node size for which hashes can be requested.
 const NODE_BYTES_MAX: u64 = 1 << 30;
-/// The hash of a block whose content is not known: no block has it.
+/// Placeholder hash for a block of unknown content. It matches no real block.
 pub const UNKNOWN: Hash = [0; 32];
 
 pub(super) fn header(version: u32, node_bytes: u64, disk_bytes: u64, root: Option<Root>) -> [u8; HEADER_USED] {
@@ -69,7 +71,7 @@ pub(super) fn header(version: u32, node_bytes: u64, disk_bytes: u64, root: Optio
     bytes
 }
 
-/// Where the hashes of an index begin.
+/// Returns the file offset of the first node hash.
 pub(super) fn hashes_at(version: u32, disk_bytes: u64) -> u64 {
     match version {
         SPARSE | SUMMED => TABLE_AT + regions::table_bytes(disk_bytes),
@@ -78,12 +80,12 @@ pub(super) fn hashes_at(version: u32, disk_bytes: u64) -> u64 {
     }
 }
 
-/// What an index stores for each node.
+/// Returns the stored size of one node's entry in the given format version.
 pub(super) fn entry_bytes(version: u32) -> u64 {
     if version == COMPACT { LEAF_ENTRY_BYTES } else { HASH_BYTES }
 }
 
-/// An index, open.
+/// An open hash index file.
 #[derive(Debug)]
 pub struct HashIndex {
     file: File,
@@ -95,13 +97,13 @@ pub struct HashIndex {
 }
 
 impl HashIndex {
-    /// Opens the index at `path`; `None` where there is none, or one that is damaged or of another version.
+    /// Opens the index at `path`. Returns `None` if it is missing, damaged or of an unknown version.
     pub fn open(path: &Path) -> Result<Option<Self>, Refusal> {
         let Some(file) = durable::open_if_there(path)? else { return Ok(None) };
         Self::from_file(file, path)
     }
 
-    /// Opens the index at `path` for patching; `None` as for [`HashIndex::open`].
+    /// Like [`HashIndex::open`], but opens the index for patching.
     pub fn open_writable(path: &Path) -> Result<Option<Self>, Refusal> {
         let opened = File::options().read(true).write(true).open(path);
         let Some(file) = unless_gone("open", path, opened)? else { return Ok(None) };
@@ -133,39 +135,39 @@ impl HashIndex {
         Ok((length >= wanted).then(|| Self { file, path: path.to_owned(), version, node_bytes, disk_bytes, root }))
     }
 
-    /// The root of the disk that it describes; `None` while it is being patched towards one.
+    /// Returns the disk's root hash, or `None` while the index is being patched.
     pub fn root(&self) -> Option<Root> {
         self.root
     }
 
-    /// The size of the disk that it describes.
+    /// Returns the size of the indexed disk.
     pub fn disk_bytes(&self) -> u64 {
         self.disk_bytes
     }
 
-    /// What its file takes of the file system.
+    /// Returns the disk space allocated to the index file.
     pub fn stored_bytes(&self) -> Result<u64, Refusal> {
         Ok(512 * self.file.metadata().map_err(|error| fault("inspect", &self.path, &error))?.blocks())
     }
 
-    /// The size of its nodes.
+    /// Returns the number of disk bytes that each node covers.
     pub fn node_bytes(&self) -> u64 {
         self.node_bytes
     }
 
-    /// How many nodes it has.
+    /// Returns the number of nodes.
     pub fn count(&self) -> u64 {
         tree::node_count(self.disk_bytes, self.node_bytes)
     }
 
-    /// Its hashes in order, from node `first` on.
+    /// Returns a cursor over the hashes, starting at node `first`.
     pub fn hashes_from(&self, first: u64) -> Result<Hashes, Refusal> {
         let file = self.file.try_clone().map_err(|error| fault("open", &self.path, &error))?;
         let index = Self { file, path: self.path.clone(), ..*self };
         Ok(Hashes::new(index, first))
     }
 
-    /// The hashes of nodes `first` and after, at most `count` of them.
+    /// Reads up to `count` hashes, starting at node `first`.
     pub fn read(&self, first: u64, count: u64) -> Result<Vec<Hash>, Refusal> {
         if self.version == COMPACT {
             return Ok(self.entries(first, count)?.iter().map(|entry| entry.hash).collect());
@@ -176,34 +178,34 @@ impl HashIndex {
         self.by_regions(first, count, stored, |node| self.zeroes(node))
     }
 
-    /// Fills `bytes` with what is stored for `node` and after.
+    /// Fills `bytes` with the raw entries starting at `node`.
     pub(super) fn read_from(&self, node: u64, bytes: &mut [u8]) -> Result<(), Refusal> {
         self.file.read_exact_at(bytes, self.place(node)).map_err(|error| fault("read", &self.path, &error))
     }
 
-    /// What its nodes are, if it is a sender's.
+    /// Returns the index's granularity. Only meaningful for a sender's index.
     pub fn form(&self) -> IndexForm {
         if self.version == COMPACT { IndexForm::Leaves } else { IndexForm::Blocks }
     }
 
-    /// What it stores for each node.
+    /// Returns the stored size of one node's entry.
     pub(super) fn entry_bytes(&self) -> u64 {
         entry_bytes(self.version)
     }
 
-    /// As [`HashIndex::read`] for a holder's file, but a node of zeroes may have [`UNKNOWN`]: its hash costs time.
+    /// Like [`HashIndex::read`] for a replica host's index, but saves time by leaving zero nodes as [`UNKNOWN`].
     pub(crate) fn stored(&self, first: u64, count: u64) -> Result<Vec<Hash>, Refusal> {
         let mut hashes = vec![UNKNOWN; count.min(self.count().saturating_sub(first)) as usize];
         self.read_from(first, hashes.as_flattened_mut())?;
         Ok(hashes)
     }
 
-    /// The hash that `stored` stands for at `node`.
+    /// Returns the real hash of `node`, computing it if `stored` is the placeholder for zeroes.
     pub(crate) fn resolve(&self, node: u64, stored: Hash) -> Hash {
         if self.is_thin() && stored == UNKNOWN { self.zeroes(node) } else { stored }
     }
 
-    /// Whether `data`, or zeroes for `None`, has the hash that is `stored` at `node`.
+    /// Returns true if `data` (`None` for zeroes) matches the hash `stored` for `node`.
     pub(crate) fn agrees(&self, node: u64, stored: Hash, data: Option<&[u8]>) -> bool {
         match data {
             Some(data) => tree::data_hash(self.disk_bytes, node * self.node_bytes, data) == self.resolve(node, stored),
@@ -211,12 +213,12 @@ impl HashIndex {
         }
     }
 
-    /// Whether it is a holder's sparse file.
+    /// Returns true if the index has the replica host's sparse format.
     pub(crate) fn is_thin(&self) -> bool {
         self.version == THIN
     }
 
-    /// How many whole regions from region `first` on a sparse file knows to be zeroes. More may follow.
+    /// Returns a lower bound on the consecutive all-zero regions from region `first`, or 0 unless the index is thin.
     pub(crate) fn zero_regions(&self, first: u64) -> Result<u64, Refusal> {
         let (nodes, left) = (REGION_BYTES / self.node_bytes, regions::count(self.disk_bytes).saturating_sub(first));
         if !self.is_thin() || left == 0 {
@@ -230,12 +232,12 @@ impl HashIndex {
         }
     }
 
-    /// Whether a sparse file knows that `nodes`, which begin with a region, are all zeroes.
+    /// Returns true if a thin index records all `nodes` as zeroes. The range must start at a region boundary.
     pub(crate) fn has_only_zeroes(&self, nodes: Range<u64>) -> Result<bool, Refusal> {
         Ok(nodes.start + self.zero_regions(nodes.start / self.region_nodes())? * self.region_nodes() >= nodes.end)
     }
 
-    /// Where the hash of a node is in the file.
+    /// Returns the file offset of the entry for `node`.
     pub(super) fn place(&self, node: u64) -> u64 {
         hashes_at(self.version, self.disk_bytes) + node * self.entry_bytes()
     }
@@ -244,22 +246,22 @@ impl HashIndex {
         zeroes::node(self.disk_bytes, self.node_bytes, node)
     }
 
-    /// Entries `first` and after of its tables.
+    /// Reads `count` entries of the region and section tables, starting at entry `first`.
     pub(super) fn table(&self, first: u64, count: u64) -> Result<Vec<Region>, Refusal> {
         Region::read(&self.file, first, count).map_err(|error| fault("read", &self.path, &error))
     }
 
-    /// Whether it has a table of regions, and so can be made the index of another content in place.
+    /// Returns true if the index has a region table, which incremental updates require.
     pub(super) fn has_table(&self) -> bool {
         matches!(self.version, SPARSE | SUMMED | COMPACT)
     }
 
-    /// Its file.
+    /// Returns the path of the index file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Overwrites a part of it, as a log says.
+    /// Applies one write from a redo log. Fails if the write is out of bounds.
     pub(super) fn overwrite(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
         let end = self.place(self.count());
         if at < TABLE_AT || at.checked_add(bytes.len() as u64).is_none_or(|past| past > end) {
@@ -268,15 +270,15 @@ impl HashIndex {
         durable::step("redo index").and_then(|()| self.file.write_all_at(bytes, at))
     }
 
-    /// Says which root it has after everything was overwritten, and syncs all of it.
+    /// Stores the new `root` after a redo log has been applied, and syncs the file.
     pub(super) fn complete(&mut self, root: Root) -> Result<(), Refusal> {
         self.version = self.version.max(SUMMED);
         self.set_root(Some(root))?;
         self.sync()
     }
 
-    /// The hashes of the tree's nodes of `node_bytes`, from node `first` on, fewer than `count` only at the disk's end:
-    /// what a Compare asks for.
+    /// Returns the hashes of `count` tree nodes of size `node_bytes`, starting at node `first`, to answer a `Compare`
+    /// request. The result is shorter only at the end of the disk.
     pub fn node_hashes(&self, node_bytes: u64, first: u64, count: u32) -> Result<Vec<Hash>, Refusal> {
         check_question(node_bytes, first, count, self.disk_bytes)?;
         if node_bytes < self.node_bytes {
@@ -296,12 +298,12 @@ impl HashIndex {
         Ok(out)
     }
 
-    /// The root that its hashes have, read through.
+    /// Computes the root hash from the stored hashes.
     pub fn compute_root(&self) -> Result<Option<Root>, Refusal> {
         Ok(self.hashes_from(0)?.merge(self.count())?.finish(true).map(Root))
     }
 
-    /// Overwrites the hashes of nodes `first` and after, in place.
+    /// Overwrites hashes in place, starting at node `first`.
     pub fn patch(&mut self, first: u64, hashes: &[Hash]) -> Result<(), Refusal> {
         if self.version == COMPACT {
             return Err(fault("patch", &self.path, &io::Error::other("the index has no block hashes")));
@@ -320,7 +322,7 @@ impl HashIndex {
             .map_err(|error| fault("write", &self.path, &error))
     }
 
-    /// Makes a region one like any other, whose blocks have hashes of their own.
+    /// Prepares a region for patching: clears its table entry and, if it is a hole, writes out its block hashes.
     fn open_region(&self, number: u64) -> Result<(), Refusal> {
         let region = self.region(number)?;
         if region == Region::default() {
@@ -334,7 +336,7 @@ impl HashIndex {
         Region::default().write(&self.file, number).map_err(|error| fault("write", &self.path, &error))
     }
 
-    /// Makes `nodes` of a holder's index zeroes, in place.
+    /// Marks `nodes` as all zeroes in a replica host's index.
     pub(crate) fn zero(&mut self, nodes: Range<u64>) -> Result<(), Refusal> {
         if self.is_thin() && !nodes.is_empty() {
             let (at, length) = (self.place(nodes.start), (nodes.end - nodes.start) * HASH_BYTES);
@@ -349,7 +351,7 @@ impl HashIndex {
         Ok(())
     }
 
-    /// Marks the bytes of `range` as not known: a scan will find them changed.
+    /// Marks the byte `range` as unknown, so that the next scan reports it as changed.
     pub fn forget(&mut self, range: &Range<u64>) -> Result<(), Refusal> {
         let (mut block, end) = (range.start / self.node_bytes, range.end.div_ceil(self.node_bytes).min(self.count()));
         while block < end {
@@ -360,9 +362,8 @@ impl HashIndex {
         Ok(())
     }
 
-    /// Makes it the index of a disk of `disk_bytes`, grown by zeroes: a short last node and all new ones become those
-    /// of zeroes. Its root is withdrawn. The caller patches whatever of the grown part is not zero. A sender's index has
-    /// no room to grow: that is made anew.
+    /// Extends the index to a disk of `disk_bytes` and clears the root. All new nodes and a short last node are marked
+    /// as zeroes; the caller patches those that hold data. Fails for a sender's index, which must be rebuilt instead.
     pub fn grow(&mut self, disk_bytes: u64) -> Result<(), Refusal> {
         if self.has_table() {
             return Err(fault("grow", &self.path, &io::Error::other("a sender's hash index cannot be enlarged")));
@@ -374,7 +375,7 @@ impl HashIndex {
         self.zero(first..self.count())
     }
 
-    /// Says which root it describes now, or that it describes none. Not synced.
+    /// Sets or clears the root hash in the header. Does not sync.
     pub fn set_root(&mut self, root: Option<Root>) -> Result<(), Refusal> {
         durable::step("set root")
             .and_then(|()| self.file.write_all_at(&header(self.version, self.node_bytes, self.disk_bytes, root), 0))
@@ -383,13 +384,13 @@ impl HashIndex {
         Ok(())
     }
 
-    /// Syncs what was patched.
+    /// Syncs the index file to disk.
     pub fn sync(&self) -> Result<(), Refusal> {
         durable::sync(&self.file, &self.path)
     }
 }
 
-/// Refuses a question about nodes that no tree has.
+/// Fails if a hash request has an invalid node size, count or starting node.
 pub fn check_question(node_bytes: u64, first: u64, count: u32, disk_bytes: u64) -> Result<(), Refusal> {
     if !node_bytes.is_power_of_two() || !(BLOCK_BYTES..=NODE_BYTES_MAX).contains(&node_bytes) {
         let text = node_bytes.to_string();
@@ -404,7 +405,7 @@ pub fn check_question(node_bytes: u64, first: u64, count: u32, disk_bytes: u64) 
     Ok(())
 }
 
-/// Whether all of `hashes` are [`UNKNOWN`].
+/// Returns true if all `hashes` are [`UNKNOWN`].
 pub(crate) fn is_unknown(hashes: &[Hash]) -> bool {
     tree::is_zero(hashes.as_flattened())
 }

@@ -1,12 +1,12 @@
-//! A sender's indexes on disk: one for each disk and content, named by both.
+//! A sender's directory of hash indexes, each named after its disk and root hash.
 //!
-//! The index of content that follows on another one is that index and a log of changes. Once only the new content is
-//! wanted, the log is carried out in place:
+//! The index of a disk's next state is first stored as a redo log against the previous index. Once only the new state
+//! is needed, the log is applied in place:
 //!
 //! ```text
-//!   vda-OLD.index   vda-NEW.redo      both contents are there
-//!   vda-NEW.partly  vda-NEW.redo      the log is being carried out; after a crash, from its beginning
-//!   vda-NEW.index                     only the new one is
+//!   vda-OLD.index   vda-NEW.redo      both states are available
+//!   vda-NEW.partly  vda-NEW.redo      the log is being applied; restarted after a crash
+//!   vda-NEW.index                     only the new state is available
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ use super::regions::{self, REGION_BLOCKS};
 use super::tree::BLOCK_BYTES;
 use super::zeroes;
 
-/// A folder of a sender's indexes, each named by its disk and the root that it describes.
+/// A directory of a sender's hash indexes, each named after its disk and root hash.
 #[derive(Clone, Debug)]
 pub struct IndexFolder {
     folder: PathBuf,
@@ -32,11 +32,12 @@ pub struct IndexFolder {
 const INDEX_SUFFIX: &str = ".index";
 const LOG_SUFFIX: &str = ".redo";
 const PARTLY_SUFFIX: &str = ".partly";
-/// A fuzzy index has no root that names it: there is at most one for each disk.
+/// Suffix of a fuzzy index, which matches no single point in time. It has no root in its name, so a disk has at most
+/// one.
 const FUZZY_SUFFIX: &str = ".fuzzy";
 
 impl IndexFolder {
-    /// The indexes in `folder`, which is made where it is missing; what a crash left half written is removed.
+    /// Opens `folder`, creating it if necessary, and deletes temporary files left by a crash.
     pub fn open(folder: &Path) -> Result<Self, Refusal> {
         std::fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
         let this = Self { folder: folder.to_owned(), form: IndexForm::default() };
@@ -44,7 +45,7 @@ impl IndexFolder {
         Ok(this)
     }
 
-    /// The same folder, whose new indexes have this `form`.
+    /// Sets the `form` of newly created indexes.
     pub fn with_form(self, form: IndexForm) -> Self {
         Self { form, ..self }
     }
@@ -57,18 +58,19 @@ impl IndexFolder {
         self.folder.join(format!("{target}-{root}{suffix}"))
     }
 
-    /// Where an index of `target` that describes no instant is kept.
+    /// Returns the path of the fuzzy index of `target`, which need not match any single point in time.
     pub fn fuzzy_path(&self, target: &DiskTarget) -> PathBuf {
         self.folder.join(format!("{target}{FUZZY_SUFFIX}"))
     }
 
-    /// The index that describes `root` of `target`, where there is one. From now on the content before it is not wanted.
+    /// Opens the index of `target` with the given `root`, if any. Applies a pending redo log first, which consumes the
+    /// previous index.
     pub fn find(&self, target: &DiskTarget, root: &Root) -> Result<Option<HashIndex>, Refusal> {
         self.redo(target, root)?;
         Ok(HashIndex::open(&self.path(target, root))?.filter(|index| index.root() == Some(*root)))
     }
 
-    /// An index of `target` for a disk of that size, of whatever root, to guess by; `None` where there is none.
+    /// Returns any block index of `target` for a disk of `disk_bytes`, regardless of its root.
     pub fn any(&self, target: &DiskTarget, disk_bytes: u64) -> Result<Option<HashIndex>, Refusal> {
         let failed = |error| fault("list", &self.folder, &error);
         let begins = format!("{target}-");
@@ -86,7 +88,7 @@ impl IndexFolder {
         Ok(None)
     }
 
-    /// As [`IndexFolder::find`], of a form that can be updated: an index that an earlier version wrote is written anew.
+    /// Like [`IndexFolder::find`], but first converts an index whose older format does not support updates.
     pub fn find_to_update(&self, target: &DiskTarget, root: &Root) -> Result<Option<HashIndex>, Refusal> {
         let Some(index) = self.find(target, root)?.filter(|index| !index.has_table()) else {
             return self.find(target, root);
@@ -95,13 +97,13 @@ impl IndexFolder {
         self.find(target, root)
     }
 
-    /// Writes an `index` of the blocks of `target` anew, in this folder's form. No disk is read. Updates of it that were not
-    /// carried out are given up, and so is an index that turns out to be damaged.
+    /// Rewrites a block `index` of `target` in this folder's form, without reading the disk. Discards pending redo
+    /// logs, and deletes the index if it turns out to be damaged.
     pub fn convert(&self, target: &DiskTarget, index: &HashIndex) -> Result<(), Refusal> {
         let mut writer = self.begin(target, index.disk_bytes())?;
         let written = writer.push_index(index).and_then(|()| writer.finish());
         let root = written.inspect_err(|_| _ = durable::remove(&durable::temporary(&self.fuzzy_path(target))))?;
-        // A log names places in the file, which are other ones from now on.
+        // Redo logs refer to file offsets, which the conversion invalidates.
         self.remove_where(|name| {
             name.ends_with(LOG_SUFFIX) && name.rsplit_once('-').is_some_and(|(disk, _)| disk == target.as_str())
         })?;
@@ -112,7 +114,7 @@ impl IndexFolder {
         }
     }
 
-    /// Begins to note what changes on `target` against `index`.
+    /// Starts recording the changes to `target` relative to `index`.
     pub fn begin_update<'a>(&self, target: &DiskTarget, index: &'a HashIndex) -> Result<IndexUpdate<'a>, Refusal> {
         IndexUpdate::create(&self.update_path(target), index)
     }
@@ -121,8 +123,8 @@ impl IndexFolder {
         durable::temporary(&self.folder.join(format!("{target}{LOG_SUFFIX}")))
     }
 
-    /// Keeps the index of what `target` has after an update, and returns its root. The index before it stays as well
-    /// until the new one is asked for; one that describes no instant becomes the new one.
+    /// Persists `update` and returns the new root hash of `target`. The previous index remains until the new index is
+    /// requested, except that a fuzzy index is updated immediately.
     pub fn keep_update(&self, target: &DiskTarget, update: IndexUpdate<'_>) -> Result<Root, Refusal> {
         let (before, fuzzy, log) = (update.index().root(), self.fuzzy_path(target), self.update_path(target));
         let is_fuzzy = update.index().path() == fuzzy;
@@ -143,7 +145,7 @@ impl IndexFolder {
         Ok(root)
     }
 
-    /// Makes the index of `root` out of the one before it, where that is still to be done.
+    /// Applies the pending redo log, if any, that turns the previous index into the index for `root`.
     fn redo(&self, target: &DiskTarget, root: &Root) -> Result<(), Refusal> {
         let log = self.named(target, root, LOG_SUFFIX);
         let Some(step) = read_log(&log)? else { return Ok(()) };
@@ -152,7 +154,7 @@ impl IndexFolder {
             let before = self.path(target, &step.from);
             if before.exists() {
                 durable::rename(&before, &partly)?;
-                // Under its old name nothing of it may be overwritten.
+                // Make the rename durable first: the index must never be modified under its old name.
                 durable::sync_folder(&self.folder)?;
             }
             if carry_out(&log, &partly)?.is_none() {
@@ -164,12 +166,12 @@ impl IndexFolder {
         durable::remove(&log)
     }
 
-    /// Begins an index of `target`, to be given its name by [`IndexFolder::keep`].
+    /// Starts writing a new index of `target`. [`IndexFolder::keep`] gives the index its final name.
     pub fn begin(&self, target: &DiskTarget, disk_bytes: u64) -> Result<IndexWriter, Refusal> {
         IndexWriter::of_sender(&self.fuzzy_path(target), disk_bytes, self.form)
     }
 
-    /// Keeps an index of `target` as a disk of zeroes, and returns its root.
+    /// Stores an index that describes `target` as all zeroes, and returns its root hash.
     pub fn keep_zeroes(&self, target: &DiskTarget, disk_bytes: u64) -> Result<Root, Refusal> {
         let mut writer = self.begin(target, disk_bytes)?;
         let whole = regions::count(disk_bytes);
@@ -181,13 +183,13 @@ impl IndexFolder {
         self.keep(target, &root).map(|()| root)
     }
 
-    /// Names the index of `target` that was finished last after the root that it describes.
+    /// Renames the most recently finished index of `target` to its final name, which includes `root`.
     pub fn keep(&self, target: &DiskTarget, root: &Root) -> Result<(), Refusal> {
         durable::rename(&self.fuzzy_path(target), &self.path(target, root))?;
         durable::sync_folder(&self.folder)
     }
 
-    /// Copies the index of `root` from `other`, if that has one of this folder's form.
+    /// Copies the index for `root` from `other`, if it exists and has this folder's form.
     pub(crate) fn copy_from(&self, other: &Self, target: &DiskTarget, root: &Root) -> Result<(), Refusal> {
         let Some(index) = other.find(target, root)?.filter(|index| index.form() == self.form) else { return Ok(()) };
         let to = self.folder.join(index.path().file_name().unwrap_or_default());
@@ -197,14 +199,14 @@ impl IndexFolder {
         durable::sync_folder(&self.folder)
     }
 
-    /// Moves the index of `root` to `other`, on the same file system, if there is one.
+    /// Moves the index for `root`, if it exists, to `other`, which must be on the same file system.
     pub(crate) fn move_to(&self, other: &Self, target: &DiskTarget, root: &Root) -> Result<(), Refusal> {
         let Some(index) = self.find(target, root)? else { return Ok(()) };
         durable::rename(index.path(), &other.folder.join(index.path().file_name().unwrap_or_default()))?;
         durable::sync_folder(&other.folder)
     }
 
-    /// Removes every named index that is not one of `wanted`.
+    /// Deletes all indexes and redo logs that are not in `wanted`, except fuzzy indexes.
     pub fn retain(&self, wanted: &[(DiskTarget, Root)]) -> Result<(), Refusal> {
         wanted.iter().try_for_each(|(target, root)| self.redo(target, root))?;
         let names: Vec<String> = wanted.iter().map(|(target, root)| format!("{target}-{root}")).collect();

@@ -1,4 +1,4 @@
-//! An index in parts that fit into a message, so that another node can have it without reading the disk.
+//! Splits a hash index into message-sized parts, so that another host can copy it instead of reading the disk.
 
 use landfall_proto::Refusal;
 use landfall_proto::message::index::IndexPart;
@@ -9,11 +9,11 @@ use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
 use super::tree::{self, BLOCK_BYTES, LEAF_BYTES};
 use super::{HashIndex, IndexWriter, zeroes};
 
-/// The most holes in one part: with the blocks of one region that is 48 KiB.
+/// Maximum number of hole regions in a part. With one region's block hashes, a part is at most 48 KiB.
 const HOLES_MAX: u64 = 512;
 
 impl HashIndex {
-    /// The part that begins with region `first`. Blocks.
+    /// Returns the part of the index that starts at region `first`. Performs blocking I/O.
     pub fn part(&self, first: u64) -> Result<IndexPart, Refusal> {
         let first = first.min(self.disk_bytes().div_ceil(REGION_BYTES));
         let holes: Vec<_> = self.regions(first, HOLES_MAX)?.iter().map_while(Region::hole_hash).collect();
@@ -29,7 +29,7 @@ impl HashIndex {
 }
 
 impl IndexWriter {
-    /// Takes all hashes of an index of blocks. Its regions of zeroes become holes. Blocks.
+    /// Appends all hashes of a block index, storing all-zero regions as holes. Performs blocking I/O.
     pub(crate) fn push_index(&mut self, index: &HashIndex) -> Result<(), Refusal> {
         let mut region = 0;
         while region * REGION_BLOCKS < index.count() {
@@ -43,14 +43,15 @@ impl IndexWriter {
         Ok(())
     }
 
-    /// Takes the part that begins with region `first`. Returns where the next one begins, unless this was the last.
-    /// Only the root that [`IndexWriter::finish`] computes shows whether the hashes were right. Blocks.
+    /// Appends the part that starts at region `first`. Returns the next part's first region, or `None` after the last.
+    ///
+    /// The hashes can only be verified by the root that [`IndexWriter::finish`] returns. Performs blocking I/O.
     pub fn push_part(&mut self, first: u64, part: &IndexPart) -> Result<Option<u64>, Refusal> {
         let after_holes = first + part.holes.len() as u64;
         let next = after_holes + u64::from(!part.blocks.is_empty());
         let is_last = next >= self.disk_bytes().div_ceil(REGION_BYTES);
         let length = tree::node_length(self.disk_bytes(), REGION_BYTES, after_holes);
-        // No region takes the same in both forms.
+        // The length identifies the form, because no region has the same encoded size in both.
         let has_leaves = part.blocks.len() as u64 == length.div_ceil(LEAF_BYTES) * LEAF_ENTRY_BYTES;
         let has_blocks = part.blocks.len() as u64 == length.div_ceil(BLOCK_BYTES) * HASH_BYTES;
         let is_whole = part.blocks.is_empty() || has_leaves || has_blocks;

@@ -1,17 +1,15 @@
-//! What makes the index of a disk that of its next content, at the cost of what has changed.
+//! Updates a hash index incrementally, at a cost proportional to the changes.
 //!
-//! The index has the hashes of regions and sections, so the root of the disk follows from those and from the nodes that
-//! changed. Nothing is written into the index meanwhile. What is to be overwritten in it
-//! goes into a log, which is carried out once the new content is the one that counts:
+//! The new root is computed from the changed nodes and the stored region and section hashes. The index itself is not
+//! modified: the writes go to a redo log, which is applied once the previous state is no longer needed.
 //!
 //! ```text
-//!   0     magic; the root that the index has now
-//!   40    overwrites: where, how many bytes, the bytes
-//!   end   u64::MAX; the root that it has afterwards; BLAKE3 of all of this
+//!   0     magic; the current root of the index
+//!   40    writes: offset, length, data
+//!   end   u64::MAX; the new root; BLAKE3 of everything before
 //! ```
 //!
-//! Each overwrite is complete in itself: a log that was carried out in part is carried out once more, and the result is
-//! the same.
+//! The writes are idempotent, so a partly applied log can be applied again from the start.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -34,42 +32,42 @@ use crate::codes;
 
 const MAGIC: [u8; 8] = *b"LFREDO01";
 const END: u64 = u64::MAX;
-/// The longest overwrite: the hashes of a region.
+/// Maximum length of one logged write: the block hashes of one region.
 const OVERWRITE_MAX: u32 = (REGION_BLOCKS * HASH_BYTES) as u32;
 
-/// The changes of one disk against the index that it had.
+/// Records one disk's changes as a redo log against its current index.
 pub struct IndexUpdate<'a> {
     index: &'a HashIndex,
     path: PathBuf,
     log: BufWriter<File>,
     check: blake3::Hasher,
-    /// Has the sections that are done.
+    /// Accumulates the hashes of the finished sections.
     merger: Merger,
-    /// The entries of the sections after those.
+    /// Prefetched table entries of the unfinished sections.
     ahead: IntoIter<Region>,
     section: Option<OpenSection>,
     region: Option<OpenRegion>,
 }
 
-/// The section that changes come for now.
+/// The section that is currently receiving changes.
 struct OpenSection {
-    /// Its entry, if it has one.
+    /// The section's table entry, if any.
     stored: Option<Region>,
-    /// Its regions before the update, as far as they have entries.
+    /// The stored entries of the section's regions before the update.
     before: Vec<Region>,
-    /// All its regions, with the changes so far.
+    /// The entries of all the section's regions, including the changes so far.
     regions: Vec<Region>,
 }
 
-/// The region that changes come for now.
+/// The region that is currently receiving changes.
 struct OpenRegion {
     number: u64,
-    /// The nodes that have changed, by their places in it.
+    /// The changed nodes, keyed by position within the region.
     changed: BTreeMap<usize, Entry>,
 }
 
 impl<'a> IndexUpdate<'a> {
-    /// Begins the log at `path` of what changes against `index`, which has a table of regions.
+    /// Creates a redo log at `path` for changes to `index`. Fails if the index has no region table.
     pub(super) fn create(path: &Path, index: &'a HashIndex) -> Result<Self, Refusal> {
         if !index.has_table() {
             return Err(fault(
@@ -95,12 +93,12 @@ impl<'a> IndexUpdate<'a> {
         Ok(this)
     }
 
-    /// The index that changes are found against.
+    /// Returns the index that is being updated.
     pub(super) fn index(&self) -> &'a HashIndex {
         self.index
     }
 
-    /// The length of the log so far.
+    /// Returns the current length of the log.
     pub(super) fn log_bytes(&self) -> u64 {
         self.check.count()
     }
@@ -116,7 +114,7 @@ impl<'a> IndexUpdate<'a> {
         self.write(bytes)
     }
 
-    /// Takes the new `entry` of `node`; nodes come in order.
+    /// Records the new `entry` of `node`. Nodes must be passed in ascending order.
     pub(super) fn change(&mut self, node: u64, entry: Entry) -> Result<(), Refusal> {
         let number = node / self.index.region_nodes();
         if self.region.as_ref().is_some_and(|open| open.number != number) {
@@ -138,7 +136,7 @@ impl<'a> IndexUpdate<'a> {
         let mut entries = Vec::new();
         let mut written: Vec<usize> = changed.keys().copied().collect();
         if was_hole {
-            // The index has no entries there yet. Only the nodes that stay zeroes are hashed.
+            // A hole has no stored entries, so write all of them. Only the nodes that remain zero need hashing.
             written = (0..index.region_nodes() as usize).collect();
             entries.extend(
                 written
@@ -154,7 +152,7 @@ impl<'a> IndexUpdate<'a> {
             self.overwrite(index.place(first + run[0] as u64), &bytes)?;
         }
         let hash = self.region_hash(number, &entries)?;
-        // Cleared data becomes a hole again, or each cycle would search through it for the disk's last data.
+        // Turn a zeroed region back into a hole, or every cycle would search it for the disk's last data block.
         let is_cleared = !was_hole
             && number < regions::count(index.disk_bytes())
             && entries[0] == index.zero_entry(first)
@@ -174,7 +172,7 @@ impl<'a> IndexUpdate<'a> {
         Ok(tree::above(&hashes, self.index.disk_bytes() <= REGION_BYTES))
     }
 
-    /// The entry of the first section that is not done, if it has one.
+    /// Returns the table entry of the first unfinished section, if it has one.
     fn stored_section(&mut self) -> Result<Option<Region>, Refusal> {
         if self.ahead.len() == 0 {
             self.ahead = self.index.sections(self.merger.pushed(), REGIONS_AHEAD)?.into_iter();
@@ -182,7 +180,7 @@ impl<'a> IndexUpdate<'a> {
         Ok(self.ahead.as_slice().first().copied())
     }
 
-    /// Takes the first section that is not done.
+    /// Takes the first unfinished section out of `self`, or loads it from the index.
     fn open_section(&mut self) -> Result<OpenSection, Refusal> {
         if let Some(open) = self.section.take() {
             return Ok(open);
@@ -195,7 +193,7 @@ impl<'a> IndexUpdate<'a> {
         Ok(OpenSection { stored: self.stored_section()?, before, regions })
     }
 
-    /// Completes the sections before the section `end`.
+    /// Finishes all sections before section `end`.
     fn merge_sections(&mut self, end: u64) -> Result<(), Refusal> {
         while self.merger.pushed() < end {
             let hash = match self.stored_section()?.unwrap_or_default().hash() {
@@ -208,7 +206,7 @@ impl<'a> IndexUpdate<'a> {
         Ok(())
     }
 
-    /// Logs what has changed in the tables of the first section that is not done, and returns its hash.
+    /// Logs the table changes of the first unfinished section, and returns the section's hash.
     fn close_section(&mut self) -> Result<Hash, Refusal> {
         let OpenSection { stored, before, mut regions } = self.open_section()?;
         let disk_bytes = self.index.disk_bytes();
@@ -232,7 +230,7 @@ impl<'a> IndexUpdate<'a> {
         Ok(hash)
     }
 
-    /// Completes the log, unsynced; the root that the disk has now.
+    /// Finishes the log without syncing it, and returns the disk's new root hash.
     pub fn finish(mut self) -> Result<Root, Refusal> {
         self.close_region()?;
         self.merge_sections(self.index.disk_bytes().div_ceil(SECTION_BYTES))?;
@@ -248,20 +246,20 @@ impl<'a> IndexUpdate<'a> {
     }
 }
 
-/// What a log is for: the root that its index has before and after it.
+/// The root hashes of an index before and after a redo log is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Step {
     pub from: Root,
     pub to: Root,
 }
 
-/// Reads the log at `path`; `None` where there is none, or one that is damaged.
+/// Verifies the log at `path` and returns its roots, or `None` if the log is missing or damaged.
 pub(super) fn read_log(path: &Path) -> Result<Option<Step>, Refusal> {
     let Some(file) = durable::open_if_there(path)? else { return Ok(None) };
     read(file, &mut |_, _| Ok(())).map_err(|error| fault("read", path, &error))
 }
 
-/// Overwrites the index at `path` as the log says, and syncs it. Nobody may use it until that is done.
+/// Applies `log` to the index at `path`, syncs it and returns the new root. The index must not be used meanwhile.
 pub(super) fn carry_out(log: &Path, path: &Path) -> Result<Option<Root>, Refusal> {
     let Some(step) = read_log(log)? else { return Ok(None) };
     let Some(mut index) = HashIndex::open_writable(path)? else { return Ok(None) };

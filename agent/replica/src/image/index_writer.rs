@@ -1,4 +1,4 @@
-//! Writes the hashes of one disk in order: see [`index`](super::index).
+//! Writes a disk's hash index sequentially. See [`index`](super::index) for the format.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
@@ -16,34 +16,34 @@ use super::regions::{self, REGION_BYTES, Region, SECTION_BYTES, SECTION_REGIONS}
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use crate::codes;
 
-/// Writes an index in order; it exists under its name only once it is finished.
+/// Writes a hash index sequentially to a temporary file, which is renamed into place when finished.
 pub struct IndexWriter {
     file: BufWriter<File>,
     path: PathBuf,
     node_bytes: u64,
     disk_bytes: u64,
     merger: Merger,
-    /// The regions of the section under way.
+    /// The finished regions of the current section.
     regions: Vec<Region>,
-    /// In an index of leaves, the blocks of the leaf under way.
+    /// The block hashes of the current leaf. Used only for a leaf index.
     blocks: Vec<Hash>,
     version: u32,
-    /// Bytes of the file that are passed over before the next hash.
+    /// The number of file bytes to skip before writing the next hash.
     gap: u64,
 }
 
 impl IndexWriter {
-    /// Begins the index of a disk's nodes of `node_bytes` at `path`.
+    /// Creates an index at `path` that stores a hash for every node of size `node_bytes`.
     pub fn create(path: &Path, disk_bytes: u64, node_bytes: u64) -> Result<Self, Refusal> {
         Self::begin(path, disk_bytes, node_bytes, PLAIN)
     }
 
-    /// Begins the index of a disk's blocks at `path`, which has no hashes of holes.
+    /// Creates a block index at `path` that omits the block hashes of holes.
     pub fn create_sparse(path: &Path, disk_bytes: u64) -> Result<Self, Refusal> {
         Self::begin(path, disk_bytes, BLOCK_BYTES, SUMMED)
     }
 
-    /// Begins a sender's index of this `form`. It takes the hashes of blocks in either.
+    /// Creates a sender's index of the given `form`. The writer accepts block hashes for both forms.
     pub(super) fn of_sender(path: &Path, disk_bytes: u64, form: IndexForm) -> Result<Self, Refusal> {
         match form {
             IndexForm::Blocks => Self::create_sparse(path, disk_bytes),
@@ -51,7 +51,7 @@ impl IndexWriter {
         }
     }
 
-    /// Begins a holder's index of a disk's blocks at `path`, which is a sparse file.
+    /// Creates a replica host's block index at `path`, as a sparse file.
     pub fn create_thin(path: &Path, disk_bytes: u64) -> Result<Self, Refusal> {
         Self::begin(path, disk_bytes, BLOCK_BYTES, THIN)
     }
@@ -76,22 +76,22 @@ impl IndexWriter {
         })
     }
 
-    /// Whether it takes whole regions of holes.
+    /// Returns true if the writer accepts whole regions as holes.
     pub(super) fn is_sparse(&self) -> bool {
         self.version != PLAIN && regions::count(self.disk_bytes) > 0
     }
 
-    /// The size of the disk.
+    /// Returns the size of the disk.
     pub fn disk_bytes(&self) -> u64 {
         self.disk_bytes
     }
 
-    /// Takes the next node's hash.
+    /// Appends the next node's hash.
     pub fn push(&mut self, hash: Hash) -> Result<(), Refusal> {
         self.push_all(&[hash], hash)
     }
 
-    /// Takes the hashes of all nodes below an aligned one, a power of two of them, whose hash is `above`.
+    /// Appends the `hashes` of an aligned subtree whose combined hash is `above`. Their count must be a power of two.
     pub fn push_all(&mut self, hashes: &[Hash], above: Hash) -> Result<(), Refusal> {
         if self.version != COMPACT {
             return self.append(hashes.as_flattened(), above);
@@ -107,7 +107,7 @@ impl IndexWriter {
         Ok(())
     }
 
-    /// Takes the entry of the next leaf.
+    /// Appends the entry of the next leaf.
     pub(super) fn push_leaf(&mut self, entry: Entry) -> Result<(), Refusal> {
         if self.version != COMPACT {
             return Err(self.failed(&io::Error::other("an index of blocks cannot be made of leaves")));
@@ -132,7 +132,7 @@ impl IndexWriter {
         Ok(())
     }
 
-    /// Takes a region that is one hole, whose hash is `hash`.
+    /// Appends a region that is entirely a hole and has the given `hash`.
     pub(super) fn push_hole(&mut self, hash: Hash) -> Result<(), Refusal> {
         let nodes = REGION_BYTES / self.node_bytes;
         self.merger.push_subtree(hash, nodes);
@@ -140,7 +140,7 @@ impl IndexWriter {
         self.end_region(Region::hole(hash)).map_err(|error| self.failed(&error))
     }
 
-    /// Enters `region` into the tables, which are written a section at a time.
+    /// Adds `region` to the tables, which are written one section at a time.
     fn end_region(&mut self, region: Region) -> io::Result<()> {
         let done = self.merger.pushed() * self.node_bytes / REGION_BYTES;
         let count = regions::count(self.disk_bytes);
@@ -164,7 +164,7 @@ impl IndexWriter {
         self.file.get_ref().write_all_at(&entries, regions::place(number * SECTION_REGIONS))
     }
 
-    /// Completes it: syncs the hashes, then writes the root, then gives the file its name. Returns the disk's root.
+    /// Syncs the hashes, writes the header and renames the file into place. Returns the disk's root hash.
     pub fn finish(self) -> Result<Root, Refusal> {
         let temporary = durable::temporary(&self.path);
         let wanted = tree::node_count(self.disk_bytes, self.node_bytes);
@@ -176,14 +176,14 @@ impl IndexWriter {
         durable::step("write hashes").map_err(|error| fault("write", &temporary, &error))?;
         let file = self.file.into_inner().map_err(|error| fault("write", &temporary, error.error()))?;
         let version = self.version;
-        // What ends in a hole is as long as if it did not.
+        // Extend the file to its full length, in case it ends with a hole.
         file.set_len(hashes_at(version, self.disk_bytes) + wanted * entry_bytes(version))
             .map_err(|error| fault("write", &temporary, &error))?;
         publish(&file, &self.path, &header(version, self.node_bytes, self.disk_bytes, Some(root)))?;
         Ok(root)
     }
 
-    /// A refusal for a writer that was given the wrong disk.
+    /// Returns the error for a disk whose size, `found`, is not the size that the writer was created for.
     pub(crate) fn wrong_size(&self, found: u64) -> Refusal {
         let message =
             format!("an index was started for a disk of {} bytes, but the disk has {found} bytes", self.disk_bytes);
@@ -191,7 +191,7 @@ impl IndexWriter {
     }
 }
 
-/// Syncs the hashes in the temporary `file` of `path`, then writes `header`, then gives the file its name.
+/// Syncs the temporary `file`, then writes `header` and durably renames the file to `path`.
 pub(super) fn publish(file: &File, path: &Path, header: &[u8]) -> Result<(), Refusal> {
     let temporary = durable::temporary(path);
     durable::sync(file, &temporary)?;

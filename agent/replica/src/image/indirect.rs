@@ -1,38 +1,38 @@
-//! Disks that only their VM service can open, because that takes a secret or a driver of QEMU's.
+//! *Indirect* disks, which only the VM service can open because they need a secret or a QEMU block driver.
 //!
-//! Their path names no file, such as `rbd:vms/db` or `luks:/srv/db.img`. So whoever does not know of them, as older
-//! versions, finds the image missing, and never takes an encrypted file for the disk.
+//! They have pseudo-paths such as `rbd:vms/db` or `luks:/srv/db.img`. Code that is unaware of them, including older
+//! versions, therefore sees a missing image and never mistakes an encrypted file for the disk's content.
 
 use std::path::{Path, PathBuf};
 
 const ENCRYPTED: &str = "luks:";
 
-/// The path of the volume `name` that QEMU reaches by `protocol`.
+/// Returns the pseudo-path of the network volume `name`, which QEMU accesses over `protocol`.
 pub fn of_network(protocol: &str, name: &str) -> PathBuf {
     format!("{protocol}:{name}").into()
 }
 
-/// The path of the disk that QEMU keeps encrypted in `below`.
+/// Returns the pseudo-path of the LUKS-encrypted disk stored at `below`.
 pub fn encrypted(below: &Path) -> PathBuf {
     format!("{ENCRYPTED}{}", below.display()).into()
 }
 
-/// Whether `path` is that of such a disk.
+/// Returns true if `path` is the pseudo-path of a network or encrypted disk.
 pub fn is_indirect(path: &Path) -> bool {
     path.is_relative() && path.as_os_str().as_encoded_bytes().contains(&b':')
 }
 
-/// Whether QEMU encrypts the disk at `path`.
+/// Returns true if QEMU encrypts the disk at `path`.
 pub fn is_encrypted(path: &Path) -> bool {
     stored_in(path) != path
 }
 
-/// The file, device or network volume that has the bytes of the disk at `path`.
+/// Returns the file, device or network volume that stores the disk at `path`.
 pub fn stored_in(path: &Path) -> &Path {
     path.to_str().and_then(|path| path.strip_prefix(ENCRYPTED)).map_or(path, Path::new)
 }
 
-/// The name of the network volume that has them, if one does.
+/// Returns the name of the network volume that stores the disk at `path`, if any.
 pub fn network_name(path: &Path) -> Option<&str> {
     Some(stored_in(path)).filter(|path| is_indirect(path))?.to_str()?.split_once(':').map(|(_, name)| name)
 }

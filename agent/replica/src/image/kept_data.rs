@@ -1,4 +1,4 @@
-//! Whether a disk has kept some of its data through a change. That tells a copy of a disk from another disk.
+//! Checks how much of a disk's data survives a change, to distinguish a modified copy from an unrelated disk.
 
 use std::ops::Range;
 
@@ -10,13 +10,13 @@ use super::tree::BLOCK_BYTES;
 use super::{Blocks, HashIndex};
 
 impl HashIndex {
-    /// Whether enough of the data that this index describes lies outside the `changed` ranges, which are in
-    /// order. Blocks until it has found enough.
+    /// Returns true if enough indexed data is outside the sorted `changed` ranges for this to be the same disk.
+    /// Performs blocking I/O, and stops as soon as it has found enough.
     pub fn keeps_data(&self, changed: &[Range<u64>]) -> Result<bool, Refusal> {
         self.keeps_data_outside(&changed.iter().cloned().collect())
     }
 
-    /// As [`HashIndex::keeps_data`], for any number of `changed` blocks.
+    /// Like [`HashIndex::keeps_data`], but takes `changed` as a block set of any size.
     pub fn keeps_data_outside(&self, changed: &Blocks) -> Result<bool, Refusal> {
         let mut lacking = Overlap::least_kept(changed.bytes());
         let mut end = self.disk_bytes().div_ceil(REGION_BYTES);

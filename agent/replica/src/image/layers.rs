@@ -1,4 +1,4 @@
-//! A qcow2 image with everything that it is based on, as one disk.
+//! Reads a qcow2 image and its backing chain as a single disk.
 
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
@@ -12,40 +12,40 @@ use super::durable::fault;
 use super::source::{Readable, Stretch};
 use super::{holes, qcow2};
 
-/// Up to which length runs of data are joined: beyond any one read.
+/// Adjacent data ranges are merged up to this length, which is enough for any single read.
 const DATA_JOINED: u64 = 4 << 20;
 
-/// From which length on it is worth asking the file system for holes: less is read in the same time.
+/// Minimum length worth querying the file system for holes. Shorter ranges can be read in the same time.
 const SPARSE_FROM: u64 = 64 << 10;
 
-/// A qcow2 image with everything that it is based on, open for reading.
+/// A qcow2 image and its backing chain, open for reading.
 pub struct Layers {
     path: PathBuf,
     /// The qcow2 files, top first.
     images: Vec<Clusters>,
-    /// A base that has the disk byte for byte, and its size.
+    /// The raw file at the bottom of the chain, if any, with its path and size.
     raw: Option<(File, PathBuf, u64)>,
 }
 
-/// Where a run of bytes is, over all files.
+/// The location of a range of disk bytes within the backing chain.
 enum Spot<'a> {
-    /// In a file, from this offset on; past the file's end there are zeroes.
+    /// In a file, at the given offset. Bytes past the end of the file read as zeroes.
     File(&'a File, &'a Path, u64),
-    /// In a compressed cluster, from this offset in it on.
+    /// In a compressed cluster, given by its L2 entry and the offset within the cluster.
     Packed(&'a Clusters, u64, usize),
-    /// Nowhere: they are zeroes.
+    /// Not stored: the range reads as zeroes.
     Zero,
 }
 
 impl Layers {
-    /// Opens the image at `path`; refuses what is missing, truncated or no qcow2 image.
+    /// Opens the image at `path`. Fails if it is missing, truncated or not a qcow2 image.
     pub fn open(path: &Path) -> Result<Self, Refusal> {
         let (layers, raw) = qcow2::chain(path)?;
         let images = layers.into_iter().map(Clusters::open).collect::<Result<Vec<_>, _>>()?;
         Ok(Self { path: path.to_owned(), images, raw: raw.map(open_raw).transpose()? })
     }
 
-    /// How many files it is.
+    /// Returns the number of files in the chain.
     pub(super) fn files(&self) -> usize {
         self.images.len() + usize::from(self.raw.is_some())
     }
@@ -61,8 +61,7 @@ impl Layers {
             .remedy("run `qemu-img check` on the image, and restore it from a backup if it is damaged")
     }
 
-    /// As [`Layers::find`], but a cluster that is allocated and was never written counts as the hole that it is in its
-    /// file.
+    /// Classifies the range from [`Layers::find`] as data or hole. Preallocated but unwritten clusters count as holes.
     fn find_hole(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         match self.find(offset, max)? {
             (Spot::File(file, path, at), length @ SPARSE_FROM..) => holes::run_at(file, path, at, length),
@@ -70,11 +69,11 @@ impl Layers {
         }
     }
 
-    /// Where the bytes from `offset` on are, and how many of them, at most `max`.
+    /// Returns the location of the range at `offset` and its length, at most `max`.
     fn find(&self, offset: u64, max: u64) -> Result<(Spot<'_>, u64), Refusal> {
         let mut length = max;
         for image in &self.images {
-            // What is based on a shorter disk has zeroes past its end.
+            // An overlay reads as zeroes past the end of a smaller backing file.
             let Some(here) = image.layer.bytes.checked_sub(offset).filter(|here| *here > 0) else {
                 return Ok((Spot::Zero, length));
             };
@@ -97,7 +96,7 @@ impl Layers {
 
     fn in_file<'a>(&self, image: &'a Clusters, offset: u64, at: u64, length: u64) -> Result<(Spot<'a>, u64), Refusal> {
         let (path, end) = (&image.layer.path, at.saturating_add(length));
-        // The last cluster of a file may end early; what was cut off further in is missing data.
+        // A file's last cluster may be incomplete. Any cluster beyond it was lost to truncation.
         if let Some(found) = image.ends_before(end)?
             && end > found.next_multiple_of(image.layer.cluster_bytes)
         {
@@ -112,7 +111,7 @@ impl Layers {
 }
 
 fn open_raw(path: PathBuf) -> Result<(File, PathBuf, u64), Refusal> {
-    // A block device has no length of its own; its end is where seeking gets to.
+    // A block device's metadata has no length, so seek to the end to find its size.
     let opened = File::open(&path).and_then(|mut file| file.seek(SeekFrom::End(0)).map(|end| (file, end)));
     let (file, bytes) = opened.map_err(|error| fault("open", &path, &error))?;
     Ok((file, path, bytes))
@@ -126,7 +125,7 @@ impl Readable for Layers {
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let Stretch { hole, mut length } = self.find_hole(offset, max)?;
         while length < max && (hole || length < DATA_JOINED) {
-            // A damaged table fails the run that begins at it.
+            // On error, end the stretch here. The next call starts at the damaged table and reports the error.
             match self.find_hole(offset + length, max - length) {
                 Ok(next) if next.hole == hole => length += next.length,
                 _ => break,

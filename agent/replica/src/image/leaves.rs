@@ -1,8 +1,10 @@
-//! Writes the leaf hashes of a point at the cost of what has changed: over those of an earlier point that nobody needs.
+//! Writes a recovery point's leaf hashes. Reusing the file of an obsolete point keeps the cost proportional to the
+//! changes.
 //!
-//! The file is an [`index`](super::index) of leaves. Behind them stands the hash of each whole page of 128 leaves, which
-//! tells the pages that two files have in common, and then that of each section. Readers need neither, and files of earlier
-//! versions lack them. In a sparse file, a region of zeroes has no leaf hashes, and a section of zeroes none of pages.
+//! The file is a leaf [`index`](super::index), followed by the hash of each full *page* of 128 leaves and then of each
+//! 1 GiB section. These summary hashes identify the pages that two files share. Readers do not need them, and files
+//! from earlier versions lack them. A sparse file omits the leaf hashes of all-zero regions and the page hashes of
+//! all-zero sections.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,18 +21,18 @@ use super::regions::{self, REGION_BYTES};
 use super::tree::{self, Hash, LEAF_BYTES, Merger};
 use super::{holes, zeroes};
 
-/// The leaves whose hashes fill one page of the file: 8 MiB of disk.
+/// Number of leaves whose hashes fill one page of the file. They cover 8 MiB of disk.
 pub const PAGE_LEAVES: u64 = 128;
 
-/// The leaves of a section, and its pages.
+/// Number of leaves in a section.
 pub const SECTION_LEAVES: u64 = regions::SECTION_BYTES / LEAF_BYTES;
 pub const SECTION_PAGES: u64 = SECTION_LEAVES / PAGE_LEAVES;
 
-/// The leaves of a region: half a page.
+/// Number of leaves in a region (half a page).
 const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
 
-/// Merges the `leaves` of a page, which begin with leaf `first`; [`UNKNOWN`] stands for zeroes. Those are replaced by
-/// their hashes, except in whole regions of a `thin` file.
+/// Pushes a page's `leaves`, which start at leaf `first`, into `merger`. [`UNKNOWN`] denotes an all-zero leaf and is
+/// replaced with the real hash, except in all-zero regions of a `thin` file.
 pub fn merge_page(merger: &mut Merger, disk_bytes: u64, first: u64, leaves: &mut [Hash], thin: bool) {
     for (first, region) in (first..).step_by(REGION_LEAVES as usize).zip(leaves.chunks_mut(REGION_LEAVES as usize)) {
         let is_whole = region.len() as u64 == REGION_LEAVES && first / REGION_LEAVES < regions::count(disk_bytes);
@@ -47,29 +49,29 @@ pub fn merge_page(merger: &mut Merger, disk_bytes: u64, first: u64, leaves: &mut
     }
 }
 
-/// How many pages of a disk have a hash: the whole ones, unless one is the whole disk, whose hash is the root.
+/// Returns the number of pages with a stored hash: all full pages, or none if the disk fits in one page.
 pub const fn hashed_pages(disk_bytes: u64) -> u64 {
     if disk_bytes > PAGE_LEAVES * LEAF_BYTES { disk_bytes / (PAGE_LEAVES * LEAF_BYTES) } else { 0 }
 }
 
-/// Where the hash of a page is in the file.
+/// Returns the file offset of a page's hash.
 const fn place_of_page_hash(disk_bytes: u64, page: u64) -> u64 {
     TABLE_AT + (tree::node_count(disk_bytes, LEAF_BYTES) + page) * HASH_BYTES
 }
 
-/// Where the hash of a section is in the file.
+/// Returns the file offset of a section's hash.
 const fn place_of_section_hash(disk_bytes: u64, section: u64) -> u64 {
     place_of_page_hash(disk_bytes, hashed_pages(disk_bytes) + section)
 }
 
-/// The hashes of a file's pages and sections. One that is missing or cannot be read only costs time: it is computed again.
+/// Reads the page and section hashes of a leaf file. A missing or unreadable hash is harmless, as it is recomputed.
 pub struct Sums {
     file: File,
     pages: Table,
     sections: Table,
 }
 
-/// Hashes in a row, of which one page is held.
+/// An array of hashes in a file, with a one-page cache.
 #[derive(Default)]
 struct Table {
     at: u64,
@@ -92,7 +94,7 @@ impl Table {
 }
 
 impl Sums {
-    /// Those of `leaves`, if it has any.
+    /// Opens the page and section hashes of `leaves`. Returns `None` if the file has none.
     pub fn of(leaves: &HashIndex) -> Option<Self> {
         let file = File::open(leaves.path()).ok()?;
         let bytes = leaves.disk_bytes();
@@ -113,14 +115,14 @@ impl Sums {
     }
 }
 
-/// Writes leaf hashes page by page; the file has its name only once it is finished.
+/// Writes leaf hashes page by page to a temporary file, which is renamed into place when finished.
 pub struct LeafWriter {
     file: File,
     path: PathBuf,
     disk_bytes: u64,
     thin: bool,
     merger: Merger,
-    /// What the file had before.
+    /// The page and section hashes of the reused file, if any.
     before: Option<Sums>,
     leaves: Pending,
     pages: Pending,
@@ -128,18 +130,17 @@ pub struct LeafWriter {
 }
 
 impl LeafWriter {
-    /// Begins the file at `path`, sparse if it is `thin`. It is made of the file `spare`, if that is of the same kind and
-    /// of a disk of this size.
+    /// Creates the file at `path`, sparse if `thin` is set. Reuses the file `spare` if its format and disk size match.
     pub fn create(path: &Path, disk_bytes: u64, thin: bool, spare: &Path) -> Result<Self, Refusal> {
         let temporary = durable::temporary(path);
-        // A copy of the replica may have a link to it.
+        // A copy of the replica may have a hard link to the spare file.
         let is_alone = fs::metadata(spare).is_ok_and(|found| found.nlink() == 1);
         let fits = |old: &HashIndex| {
             is_alone && (old.node_bytes(), old.disk_bytes(), old.is_thin()) == (LEAF_BYTES, disk_bytes, thin)
         };
         let before = HashIndex::open(spare).ok().flatten().filter(fits).as_ref().and_then(Sums::of);
         let file = if before.is_some() {
-            // Durably, or a power cut could leave a spare whose pages are not what their hashes say.
+            // Sync the rename first, or a power failure could leave a spare file whose pages do not match their hashes.
             durable::rename(spare, &temporary)?;
             durable::sync_folder(durable::folder_of(path))?;
             durable::set_read_only(&temporary, false)?;
@@ -151,7 +152,7 @@ impl LeafWriter {
         Ok(Self { file, path: path.to_owned(), disk_bytes, thin, merger, before, leaves, pages, sections })
     }
 
-    /// Passes over the next page if the file already has one with this hash there; whether it did.
+    /// Skips the next page if it already has `hash` in the reused file. Returns true if it was skipped.
     pub fn skip_page_if_same(&mut self, hash: Hash) -> Result<bool, Refusal> {
         let is_same = self.before.as_mut().and_then(|sums| sums.page(self.merger.pushed() / PAGE_LEAVES)) == Some(hash);
         if is_same {
@@ -160,7 +161,7 @@ impl LeafWriter {
         Ok(is_same)
     }
 
-    /// The same for the next section.
+    /// Skips the next section if it already has `hash` in the reused file. Returns true if it was skipped.
     pub fn skip_section_if_same(&mut self, hash: Hash) -> bool {
         let is_same =
             self.before.as_mut().and_then(|sums| sums.section(self.merger.pushed() / SECTION_LEAVES)) == Some(hash);
@@ -170,7 +171,7 @@ impl LeafWriter {
         is_same
     }
 
-    /// Writes the next section as zeroes, if that can be done in one step; whether it did.
+    /// Writes the next section as zeroes in one step. Returns false if the section must be written page by page.
     pub fn write_zero_section(&mut self) -> Result<bool, Refusal> {
         let first = self.merger.pushed();
         if !self.thin || first / SECTION_LEAVES >= regions::sections(self.disk_bytes) {
@@ -186,7 +187,7 @@ impl LeafWriter {
         Ok(true)
     }
 
-    /// Writes the next page, which is short only at the disk's end; [`UNKNOWN`] stands for zeroes.
+    /// Writes the next page, which may be short only at the end of the disk. [`UNKNOWN`] denotes an all-zero leaf.
     pub fn write(&mut self, leaves: &mut [Hash]) -> Result<(), Refusal> {
         let (first, mut written) = (self.merger.pushed(), Ok(()));
         if first / PAGE_LEAVES < hashed_pages(self.disk_bytes) {
@@ -207,7 +208,7 @@ impl LeafWriter {
         written.map_err(|error| self.failed(&error))
     }
 
-    /// Takes the `hash` of the next `leaves`, which may end a section.
+    /// Records the combined `hash` of the next `leaves` leaves, and writes the section's hash if they complete one.
     fn advance(&mut self, hash: Hash, leaves: u64) -> io::Result<()> {
         self.merger.push_subtree(hash, leaves);
         let done = self.merger.pushed();
@@ -222,7 +223,7 @@ impl LeafWriter {
         fault("write", &durable::temporary(&self.path), error)
     }
 
-    /// Completes the file, durably. Returns the disk's root.
+    /// Syncs the file and renames it into place. Returns the disk's root hash.
     pub fn finish(mut self) -> Result<Root, Refusal> {
         durable::step("write hashes")
             .and_then(|()| self.leaves.flush(&self.file))
@@ -242,7 +243,7 @@ impl LeafWriter {
     }
 }
 
-/// Joins writes that follow one another.
+/// Coalesces adjacent writes.
 #[derive(Default)]
 struct Pending {
     at: u64,

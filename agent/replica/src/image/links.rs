@@ -1,7 +1,7 @@
-//! Which files an image needs beside itself, and which images need it.
+//! Finds the files that an image depends on (backing and data files), and the images that depend on it.
 //!
-//! Unlike [`qcow2`] this takes every image as it is, and follows every name: a file too many only keeps
-//! something from being overwritten. Everything here blocks.
+//! Unlike [`qcow2`], this module validates nothing and follows every reference: a false positive only prevents a file
+//! from being overwritten. All functions perform blocking I/O.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -20,12 +20,12 @@ use super::qcow2::{self, CHAIN_MAX, MAGIC, be32, be64};
 use super::qemu::is_device;
 use super::{Image, ImageFormat};
 
-/// The header extension that names the file with an image's data.
+/// Type of the header extension that names an image's external data file.
 const DATA_FILE: u64 = 0x4441_5441;
-/// What is read of a header with its extensions and its backing name: QEMU writes some hundred bytes and two paths.
+/// Bytes to read for a header, its extensions and the backing file name. QEMU writes a few hundred bytes and two paths.
 const HEADER_MAX: usize = 8 << 10;
 
-/// What tells a file from all others, by whatever name it is reached; `None` if it is not there.
+/// Returns a unique ID of the file that is the same for every path to it, or `None` if the file does not exist.
 pub fn identity(path: &Path) -> Option<(u64, u64)> {
     let path = stored_in(path);
     if is_indirect(path) {
@@ -35,12 +35,12 @@ pub fn identity(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().as_ref().map(identity_of)
 }
 
-/// The same for a file that was `found`.
+/// Returns a file's unique ID: the device and inode numbers, or the device number of a block device.
 pub(super) fn identity_of(found: &fs::Metadata) -> (u64, u64) {
     if found.file_type().is_block_device() { (u64::MAX, found.rdev()) } else { (found.dev(), found.ino()) }
 }
 
-/// The header of a qcow2 image; `None` for anything else, and for what is not there.
+/// Reads the header of a qcow2 image. Returns `None` if the file is missing or is not qcow2.
 fn header(path: &Path) -> Result<Option<Vec<u8>>, Refusal> {
     check_responds(path)?;
     let read = || -> io::Result<Option<Vec<u8>>> {
@@ -58,7 +58,7 @@ fn header(path: &Path) -> Result<Option<Vec<u8>>, Refusal> {
     }
 }
 
-/// The file that `name` in the image at `path` stands for.
+/// Resolves a file `name` stored in the image at `path`, including the `json:` and `file:` forms.
 fn resolve(path: &Path, name: &[u8]) -> PathBuf {
     let options: Value =
         name.strip_prefix(b"json:").and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default();
@@ -85,7 +85,7 @@ fn base(path: &Path, header: &[u8]) -> Option<PathBuf> {
     Some(resolve(path, header.get(at..)?.get(..be32(header, 16) as usize)?))
 }
 
-/// The files that change if the image at `path` is written: itself, and the file or volume that has its data.
+/// Returns the files that a write to the image at `path` modifies: the image, and the file or volume with its data.
 pub fn written(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
     if is_indirect(path) {
         let below = if network_name(path).is_some() { Vec::new() } else { written(stored_in(path))? };
@@ -95,12 +95,12 @@ pub fn written(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
     Ok([path.to_owned()].into_iter().chain(data).collect())
 }
 
-/// `images`, each followed by its data file as a raw image if it has one: a VM can have that as its disk too.
+/// Returns `images`, each followed by its external data file, if any, which a VM could also attach as a raw disk.
 pub fn with_data_files(images: &[Image]) -> Result<Vec<Image>, Refusal> {
     let mut all = Vec::new();
     for image in images {
         all.push(image.clone());
-        // The first bytes of a raw disk are its guest's.
+        // Never parse a raw disk's header, because the guest controls those bytes.
         if image.format == ImageFormat::Qcow2 {
             let data = written(stored_in(&image.path))?.split_off(1);
             all.extend(data.into_iter().map(|path| Image { path, format: ImageFormat::Raw, ..image.clone() }));
@@ -109,12 +109,12 @@ pub fn with_data_files(images: &[Image]) -> Result<Vec<Image>, Refusal> {
     Ok(all)
 }
 
-/// Whether the image at `path` has its data on a volume, which other hosts may reach and no lock guards.
+/// Returns true if the image's data is on a volume, which other hosts may access and no lock protects.
 pub fn is_on_volume(path: &Path) -> bool {
     network_name(path).is_some() || written(path).is_ok_and(|files| files.iter().any(|file| is_device(file)))
 }
 
-/// The files that lie below the image at `path`.
+/// Returns the backing files of the image at `path`, including their data files.
 pub fn bases(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
     let mut found = Vec::new();
     let mut above = stored_in(path).to_owned();
@@ -126,7 +126,8 @@ pub fn bases(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
     Ok(found)
 }
 
-/// The other files in the folder of `path`, and what each needs. Every device of the host counts as no folder.
+/// Lists the other files in the directory of `path`, each with the files that it depends on. Skips directories that
+/// list all of the host's devices, such as `/dev`.
 pub fn beside(path: &Path) -> Result<Vec<(PathBuf, Vec<PathBuf>)>, Refusal> {
     let real = fs::canonicalize(path).map_err(|error| fault("find", path, &error))?;
     let mut folders = vec![folder_of(path), folder_of(&real)];
@@ -137,10 +138,10 @@ pub fn beside(path: &Path) -> Result<Vec<(PathBuf, Vec<PathBuf>)>, Refusal> {
     for folder in folders {
         for entry in fs::read_dir(folder).map_err(|error| fault("list", folder, &error))? {
             let other = entry.map_err(|error| fault("list", folder, &error))?.path();
-            // It may be a symbolic link to a mount that hangs.
+            // The entry may be a symbolic link to a hung mount.
             if check_responds(&other).is_ok() && identity(&other) != identity(path) {
                 let needed = bases(&other).and_then(|bases| Ok([written(&other)?.split_off(1), bases].concat()));
-                // A volume that is not active here cannot be opened, and neither can an image that is being replaced for its damage.
+                // Tolerate volumes that are inactive on this host, and damaged images that are being replaced.
                 let is_damaged = needed.as_ref().is_err_and(|why| why.code == crate::codes::IO_ERROR);
                 let needed = if other.is_file() && !is_damaged { needed? } else { needed.unwrap_or_default() };
                 found.push((other, needed));
@@ -150,7 +151,7 @@ pub fn beside(path: &Path) -> Result<Vec<(PathBuf, Vec<PathBuf>)>, Refusal> {
     Ok(found)
 }
 
-/// Each loop device, and the file that it shows.
+/// Lists each loop device with its backing file.
 pub fn loop_devices() -> Vec<(PathBuf, PathBuf)> {
     let shown = |device: fs::DirEntry| {
         let file = fs::read_to_string(device.path().join("loop/backing_file")).ok()?;
@@ -159,19 +160,19 @@ pub fn loop_devices() -> Vec<(PathBuf, PathBuf)> {
     fs::read_dir("/sys/block").into_iter().flatten().flatten().filter_map(shown).collect()
 }
 
-/// Whether the image at `path` has, or may have, internal snapshots.
+/// Returns true if the image at `path` has internal snapshots, or if its header cannot be read.
 pub fn has_snapshots(path: &Path) -> bool {
     header(path).map_or(true, |header| header.is_some_and(|header| be32(&header, 60) > 0))
 }
 
-/// Whether the file at `path` is a qcow2 image into which nothing was ever written.
+/// Returns true if the file at `path` is a qcow2 image that has never been written to.
 pub fn is_empty(path: &Path) -> bool {
     let tables =
         File::open(path).ok().and_then(|file| qcow2::first_table(&file, &qcow2::header(&file, path).ok()?).ok());
     tables.is_some_and(|tables| tables.iter().all(|table| *table == 0)) && !has_snapshots(path)
 }
 
-/// Whether the image at `path` has a base or a snapshot. What that holds is not overwritten, but written once more.
+/// Returns true if the image has a backing file or a snapshot, so that overwriting data allocates new space.
 pub fn keeps_old_data(path: &Path) -> Result<bool, Refusal> {
     Ok(has_snapshots(path) || !bases(path)?.is_empty())
 }

@@ -1,15 +1,18 @@
-//! A primary's disks: reading them at one instant, finding what changed, and keeping it until it is acknowledged.
+//! Reads a primary's disks at a point in time, finds the changes, and spools them until they are acknowledged.
 //!
 //! ```text
-//!   Image --open--> Source --scan--> HashIndex (named by the disk's root)
+//!   Image --open--> Source --scan--> HashIndex (named after the disk's root hash)
 //!                              |
-//!                              +---> Extents --> ChangeSetWriter (spool) --> the session
-//!   HashIndex + what was written since --scan_ranges--> IndexUpdate, Extents
-//!   HashIndex + the holder's hashes --Alignment--> Blocks --scan_part--> IndexUpdate, Extents
+//!                              +---> Extents --> ChangeSetWriter (spool) --> the connection
+//!   HashIndex + dirty ranges --scan_ranges--> IndexUpdate, Extents
+//!   HashIndex + the replica's hashes --Alignment--> Blocks --scan_part--> IndexUpdate, Extents
 //! ```
 //!
-//! Every function here that takes a path, a file or a [`Readable`] blocks on disk IO: call it where blocking is
-//! allowed. Only [`tree`], [`compare`] and [`skip`] never do. Nothing here knows of sessions, VMs' states or points.
+//! A *node* is an aligned range in a disk's hash tree. The named sizes are the *block* (4 KiB), the *leaf* (64 KiB),
+//! the *region* (4 MiB) and the *section* (1 GiB). The *root* is the hash of the whole disk.
+//!
+//! Every function that takes a path, a file or a [`Readable`] performs blocking I/O. [`tree`] and [`compare`] perform
+//! none, and [`skip`] reads only metadata. This module is independent of connections, VM states and recovery points.
 
 pub mod align;
 mod baseline;
@@ -95,7 +98,7 @@ pub use part::{Budget, scan_part};
 pub use regions::{data_bytes, index_bytes};
 pub use scan::{Baseline, Delta, ExtentSink, Proven, ScanReport, scan, scan_ranges, search, search_range, send_ranges};
 pub use skip::{FileStamp, LastScan, may_skip};
-// The name under which it was released.
+// `Run` is the released name of `Stretch`, kept for compatibility.
 #[doc(hidden)]
 pub use source::Stretch as Run;
 pub use source::{Readable, Source, Stretch};

@@ -1,4 +1,4 @@
-//! Whether a folder lies on the file system that is meant to be there. Everything blocks.
+//! Detects directories whose file system is not mounted. All functions that take a path perform blocking I/O.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -8,23 +8,23 @@ fn is_mount_point(folder: &Path) -> bool {
     device(folder).is_some_and(|own| folder.parent().is_none_or(|parent| device(parent) != Some(own)))
 }
 
-/// The folder at which the file system of `path` is mounted now.
+/// Returns the mount point of the file system that currently contains `path`.
 pub fn mount_point_of(path: &Path) -> Option<PathBuf> {
     path.canonicalize().ok()?.ancestors().skip(1).find(|folder| is_mount_point(folder)).map(Path::to_owned)
 }
 
-/// The mount points that the text of an fstab names.
+/// Parses the mount points from the `text` of an fstab file.
 pub fn in_fstab(text: &str) -> Vec<PathBuf> {
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let points = lines.filter_map(|line| line.split_whitespace().nth(1)).filter(|point| point.starts_with('/'));
     points.map(|point| point.replace("\\040", " ").replace("\\011", "\t").into()).collect()
 }
 
-/// No image is smaller. A smaller file is a note, such as `NOT_MOUNTED`.
+/// Minimum size of an image. Smaller files are markers, such as `NOT_MOUNTED`.
 const IMAGE_LEAST: u64 = 64 << 10;
 
-/// Whether `folder` has no image, and lies at or below one of `mount_points` at which nothing is mounted. A file made there
-/// would be hidden by the next mount.
+/// Returns true if `folder` contains no image and is at or below one of `mount_points` that is not mounted. A file
+/// created in such a folder would be hidden by the next mount.
 pub fn awaits_mount(folder: &Path, mount_points: &[PathBuf]) -> bool {
     let Ok(folder) = folder.canonicalize() else { return false };
     let is_image =

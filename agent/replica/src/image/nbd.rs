@@ -1,9 +1,9 @@
-//! A disk that an NBD server on this machine shows: how a VM service lets one instant of a running VM be read.
+//! A client for local NBD servers, through which a VM service exposes a point-in-time view of a running VM's disk.
 //!
-//! One connection carries several reads at a time: whoever wants bytes sends a request, and one thread takes in what the
-//! server answers. Which parts are holes, and which were written since a mark, comes from the server's meta contexts.
-//! The server is bounded in everything: its time, its lengths and its lists. A connection on which anything went wrong is
-//! over; every later read says so. Everything here blocks.
+//! Requests are pipelined on one connection: callers send them, and a dedicated thread receives the replies. Holes and
+//! dirty ranges come from the server's metadata contexts. Reply times and sizes are bounded. A timeout, socket error or
+//! protocol violation closes the connection, and all later requests fail with that reason. All functions perform
+//! blocking I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, BufReader, Write};
@@ -26,12 +26,12 @@ use super::nbd_reply::{Extents, Found, Request, receive};
 use super::source::Stretch;
 use crate::codes;
 
-/// How long the server may take to answer a request: a worn disk under load, with time to spare.
+/// Timeout for one request, generous enough for a worn disk under load.
 pub const DEADLINE: Duration = Duration::from_secs(30);
-/// The length of one read, and how many of them one caller has under way.
+/// Maximum length of one read request.
 const READ_BYTES: usize = 256 << 10;
 const READS_AHEAD: usize = 4;
-/// The longest stretch whose status is asked for at once: lengths have 32 bits.
+/// Maximum length of one block status request, whose length field has 32 bits.
 const STATUS_BYTES: u64 = (1 << 32) - (1 << 16);
 const REQUEST: u32 = 0x2560_9513;
 const READ: u16 = 0;
@@ -41,30 +41,30 @@ const DISCONNECT: u16 = 2;
 const FLUSH: u16 = 3;
 const WRITE_ZEROES: u16 = 6;
 const BLOCK_STATUS: u16 = 7;
-/// `NBD_STATE_ZERO`: the bytes are zeroes, whether or not they take room.
+/// `NBD_STATE_ZERO`: the range reads as zeroes, whether or not it is allocated.
 const IS_ZERO: u32 = 2;
 
-/// Where a disk is read, by an NBD server.
+/// The address of a disk on an NBD server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Export {
     /// The server's unix socket.
     pub socket: PathBuf,
     /// The export's name.
     pub name: String,
-    /// The meta context whose set bits cover everything that was written since a mark.
+    /// The metadata context of the dirty bitmap, which covers all writes since the bitmap was created.
     pub changed: Option<String>,
 }
 
-/// An export that is open for reading.
+/// A connection to an NBD export.
 #[derive(Debug)]
 pub(super) struct Nbd {
     export: Export,
     agreed: Agreed,
     deadline: Duration,
     link: Arc<Link>,
-    /// The newest answer about holes, for the next questions.
+    /// The most recent allocation status, cached for later queries.
     seen: Mutex<Seen>,
-    /// The buffers of reads that are done.
+    /// Buffers of completed reads, kept for reuse.
     buffers: Mutex<Vec<Vec<u8>>>,
     listener: Option<JoinHandle<()>>,
 }
@@ -72,33 +72,33 @@ pub(super) struct Nbd {
 #[derive(Debug)]
 struct Link {
     stream: UnixStream,
-    /// The number of the next request; whoever holds it writes.
+    /// The last request handle issued. The lock also serializes writes to the socket.
     next: Mutex<u64>,
     open: Mutex<Open>,
 }
 
-/// The requests without an answer, and why there will be none.
+/// The requests that await a reply, or the reason why the connection was closed.
 #[derive(Debug, Default)]
 struct Open {
     requests: BTreeMap<u64, (Request, Sender<Request>)>,
     ended: Option<String>,
 }
 
-/// Where runs of zeroes and of data end, from `start` on.
+/// Consecutive ranges from `start`, each given by its end offset and whether it is a hole.
 #[derive(Debug, Default)]
 struct Seen {
     start: u64,
     runs: Vec<(u64, bool)>,
 }
 
-/// A command, and the offset and length that it is about.
+/// A request's command, offset and length.
 type Head = (u16, u64, u32);
 
 impl Link {
-    /// Takes in answers until the connection ends or says something that is no answer.
+    /// Dispatches replies until the connection closes or the server sends an invalid reply.
     fn listen(&self) {
         let mut from = BufReader::with_capacity(64 << 10, &self.stream);
-        // Who waits for the answer under way hears that it has failed only once the reason is there.
+        // Declared outside the loop, so that the waiting caller sees a failure only after the reason is recorded.
         let mut waiter;
         let why = loop {
             waiter = None;
@@ -109,7 +109,7 @@ impl Link {
             };
             let received = receive(&mut from, asked);
             match (received, &waiter) {
-                // Nobody waits for it where the caller gave up.
+                // Sending fails if the caller has stopped waiting.
                 (Ok((_, request, true)), Some(answer)) => drop(answer.send(request)),
                 (Ok((handle, request, false)), Some(answer)) => {
                     self.open.lock().requests.insert(handle, (request, answer.clone()));
@@ -124,12 +124,12 @@ impl Link {
         self.end(why);
     }
 
-    /// Nothing more is read; the first reason stays.
+    /// Closes the connection and fails all pending requests. Only the first reason is kept.
     fn end(&self, why: String) {
         let mut open = self.open.lock();
         open.ended.get_or_insert(why);
         open.requests.clear();
-        // It may be closed already.
+        // The socket may already be closed.
         drop(self.stream.shutdown(Shutdown::Both));
     }
 
@@ -167,13 +167,13 @@ fn message(flags: u16, command: u16, handle: u64, offset: u64, length: u32) -> V
 }
 
 impl Nbd {
-    /// Opens `export`; each answer may take `deadline`.
+    /// Connects to `export`. `deadline` is the timeout for each reply.
     pub fn open(export: &Export, deadline: Duration) -> Result<Self, Refusal> {
         let stream = UnixStream::connect(&export.socket).map_err(|error| fault(export, &error.to_string()))?;
         Self::over(stream, export, deadline)
     }
 
-    /// The same on a `stream` that is connected already.
+    /// Opens `export` over an already connected `stream`.
     pub(super) fn over(stream: UnixStream, export: &Export, deadline: Duration) -> Result<Self, Refusal> {
         Self::begin(stream, export, true, deadline)
     }
@@ -193,7 +193,7 @@ impl Nbd {
         Ok(Self { export, agreed, deadline, link, seen, buffers: Mutex::default(), listener })
     }
 
-    /// The size of the disk.
+    /// Returns the size of the disk.
     pub fn bytes(&self) -> u64 {
         self.agreed.bytes
     }
@@ -209,7 +209,7 @@ impl Nbd {
 
     fn answer(&self, answer: &Receiver<Request>) -> Result<Found, Refusal> {
         let request = answer.recv_timeout(self.deadline).map_err(|_| {
-            // The reason is there already unless the server is only silent.
+            // Unless this is a real timeout, another reason is already recorded and takes precedence.
             self.link.end(format!("the server did not answer within {} s", self.deadline.as_secs_f32()));
             let why = self.link.open.lock().ended.clone().unwrap_or_default();
             fault(&self.export, &why)
@@ -225,7 +225,7 @@ impl Nbd {
         })
     }
 
-    /// Fills `buffer` from `offset` on.
+    /// Fills `buffer` with the bytes at `offset`.
     pub fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
         let (mut asked, mut at) = (VecDeque::new(), offset);
         let end = offset + buffer.len() as u64;
@@ -248,7 +248,7 @@ impl Nbd {
         Ok(())
     }
 
-    /// Writes `data` at `offset`, or `length` zeroes. A piece of a disk is short enough for one request.
+    /// Writes `data` at `offset`, or `length` zeroes if `data` is `None`. The write must fit in one request.
     pub fn write_at(&self, offset: u64, length: u64, data: Option<&[u8]>) -> Result<(), Refusal> {
         let length = u32::try_from(length).map_err(|_| fault(&self.export, "a write request is too large"))?;
         let command = if data.is_some() { WRITE } else { WRITE_ZEROES };
@@ -256,12 +256,12 @@ impl Nbd {
         self.answer(&self.ask((command, offset, length), data.unwrap_or_default(), Request::change())?).map(drop)
     }
 
-    /// Makes what was written durable.
+    /// Makes all previous writes durable.
     pub fn flush(&self) -> Result<(), Refusal> {
         self.answer(&self.ask((FLUSH, 0, 0), &[], Request::change())?).map(drop)
     }
 
-    /// The extents of context `number` from `offset` on; never none.
+    /// Queries the block status of metadata context `number` from `offset`. Returns at least one extent.
     fn extents(&self, number: u32, offset: u64) -> Result<Extents, Refusal> {
         let length = (self.agreed.bytes - offset).min(STATUS_BYTES) as u32;
         let answer = self.ask((BLOCK_STATUS, offset, length), &[], Request::status(offset, length))?;
@@ -273,12 +273,12 @@ impl Nbd {
         extents.ok_or_else(|| fault(&self.export, "the server's reply is missing a negotiated metadata context"))
     }
 
-    /// How the bytes from `offset` on are stored.
+    /// Returns the stretch of data or hole that starts at `offset`, limited to `max` bytes.
     pub fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let Some(allocation) = self.agreed.allocation else { return Ok(Stretch { hole: false, length: max }) };
         let mut seen = self.seen.lock();
         let known = seen.start <= offset && seen.runs.last().is_some_and(|(end, _)| offset < *end);
-        // Scattered changes are read sooner than the server has searched the gigabytes behind them for holes.
+        // Reading a small range is faster than having the server search the following gigabytes for holes.
         if !known && max <= READ_BYTES as u64 {
             return Ok(Stretch { hole: false, length: max });
         }
@@ -298,17 +298,18 @@ impl Nbd {
         Ok(Stretch { hole, length: (end - offset).min(max) })
     }
 
-    /// What was written since the mark, in whole blocks; it may be more. `None` where the server does not know.
+    /// Returns block-aligned ranges that cover at least all dirty blocks, or `None` if the server has no dirty bitmap.
     pub fn changed(&self) -> Result<Option<Vec<Range<u64>>>, Refusal> {
         let mut ranges = Ranges::new(self.agreed.bytes);
         Ok(self.each_changed(&mut |range| ranges.push(range))?.then(|| ranges.finish()))
     }
 
-    /// Hands out exactly what the server's bitmap names. Returns whether it has one.
+    /// Calls `each` with the exact ranges in the server's dirty bitmap. Returns false if there is no bitmap.
     pub fn each_changed(&self, each: &mut dyn FnMut(Range<u64>)) -> Result<bool, Refusal> {
         let Some(changed) = self.agreed.changed else { return Ok(false) };
         if self.agreed.allocation.is_some() && self.agreed.is_shared && self.agreed.bytes > STATUS_BYTES {
-            // Each answer has all contexts of its connection, and to find the holes QEMU would read every table of the image.
+            // Use a second connection without the allocation context. Every reply includes all negotiated contexts, and
+            // QEMU would read every table of the image to find the holes.
             let stream =
                 UnixStream::connect(&self.export.socket).map_err(|error| fault(&self.export, &error.to_string()))?;
             let mut second = Self::begin(stream, &self.export, false, self.deadline)?;
@@ -331,7 +332,7 @@ impl Nbd {
 
 impl Drop for Nbd {
     fn drop(&mut self) {
-        // A server that is gone needs no farewell.
+        // Ignore errors, since the server may already have exited.
         drop((&self.link.stream).write_all(&message(0, DISCONNECT, 0, 0, 0)));
         self.link.end("Landfall has stopped reading the disk".to_owned());
         if let Some(listener) = self.listener.take() {

@@ -1,4 +1,4 @@
-//! Agreeing with an NBD server on an export: see [`nbd`](super::nbd).
+//! The NBD handshake, which negotiates an export and its options for the [`nbd`](super::nbd) client.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -18,31 +18,31 @@ const ACK: u32 = 1;
 const INFO: u32 = 3;
 const META_CONTEXT: u32 = 4;
 const UNSUPPORTED: u32 = 0x8000_0001;
-/// What the protocol allows a text to have, and the numbers around it.
+/// Maximum length of an option reply: the protocol's string limit plus the fixed fields.
 const ANSWER_MAX: u32 = 4096 + 64;
-/// Answers to one option: more than there are kinds of them.
+/// Maximum number of replies to one option. This exceeds the number of reply types.
 const ANSWERS_MAX: usize = 64;
 const SEND_DF: u16 = 1 << 7;
 const CAN_MULTI_CONN: u16 = 1 << 8;
 
 const ALLOCATION: &str = "base:allocation";
 
-/// What was agreed on.
+/// The parameters negotiated in the handshake.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Agreed {
     /// The size of the export.
     pub bytes: u64,
-    /// The number of the context that tells of holes.
+    /// The ID of the metadata context that reports holes.
     pub allocation: Option<u32>,
-    /// The number of the context that tells of changes.
+    /// The ID of the metadata context that reports dirty ranges.
     pub changed: Option<u32>,
-    /// Whether the server takes a second connection.
+    /// Whether the server accepts multiple connections.
     pub is_shared: bool,
-    /// Whether a read can ask for its data in one chunk.
+    /// Whether the server supports the "don't fragment" flag on reads.
     pub reads_whole: bool,
 }
 
-/// A stream whose reads must all be done at one time: a server that says a byte now and then gains nothing by it.
+/// A reader with one deadline for all reads, so that a server cannot extend the timeout by trickling bytes.
 struct Timed<'a> {
     stream: &'a UnixStream,
     until: Instant,
@@ -66,7 +66,7 @@ fn failed<T>(why: impl Into<String>) -> io::Result<T> {
     Err(io::Error::other(why.into()))
 }
 
-/// Takes up `export`, with structured replies and the contexts that it names.
+/// Negotiates `export` with structured replies, its dirty bitmap and, if `wants_holes` is set, allocation status.
 pub(super) fn shake_hands(
     stream: &UnixStream,
     export: &Export,
@@ -123,14 +123,14 @@ pub(super) fn shake_hands(
     }
 }
 
-/// A text behind its length.
+/// Encodes a string with a 32-bit length prefix.
 fn text(text: &str) -> Vec<u8> {
     let mut bytes = (text.len() as u32).to_be_bytes().to_vec();
     bytes.extend(text.as_bytes());
     bytes
 }
 
-/// Sends an option and hands out the answers to it; returns the last one's kind, which is [`ACK`] or an error.
+/// Sends an option and passes intermediate replies to `each`. Returns the final reply's type: [`ACK`] or an error.
 fn ask(
     mut stream: &UnixStream,
     from: &mut Timed<'_>,

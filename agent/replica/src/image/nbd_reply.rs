@@ -1,7 +1,7 @@
-//! What an NBD server answers, checked piece by piece: see [`nbd`](super::nbd).
+//! Parses and validates server replies for the [`nbd`](super::nbd) client.
 //!
-//! The server decides nothing here but the content: each length that it names is held against what was asked for before
-//! anything is read or allocated. The numbers are those of the protocol's description (doc/proto.md of the NBD project).
+//! Every length from the server is checked against the request before anything is read or allocated. The constants are
+//! from the protocol specification (doc/proto.md of the NBD project).
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -16,37 +16,37 @@ const BLOCK_STATUS: u16 = 5;
 /// Set in the type of every chunk that reports an error.
 const ERROR: u16 = 1 << 15;
 
-/// The longest text that comes with an error, by the protocol, and the numbers around it.
+/// Maximum length of an error chunk: the protocol's string limit plus the fixed fields.
 const ERROR_MAX: u32 = 4096 + 14;
-/// The longest list of extents that QEMU sends (`NBD_MAX_BLOCK_STATUS_EXTENTS` in its nbd/server.c) and its head.
+/// Maximum length of a status chunk: QEMU's limit (`NBD_MAX_BLOCK_STATUS_EXTENTS` in nbd/server.c) plus the context ID.
 const STATUS_MAX: u32 = (1 << 20) + 4;
-/// Separate pieces of one read. QEMU sends them in order, which makes one of them.
+/// Maximum number of non-adjacent fragments in one read. QEMU sends chunks in order, so they merge into one.
 const PIECES_MAX: usize = 1024;
-/// The contexts that are asked for.
+/// Maximum number of metadata contexts that the client negotiates.
 const CONTEXTS_MAX: usize = 2;
 
-/// The extents of one context, from where it was asked for: their lengths and flags.
+/// The (length, flags) pairs of one metadata context, starting at the requested offset.
 pub(super) type Extents = Vec<(u32, u32)>;
 
-/// One request, and what has come of it until now.
+/// A pending request and the part of its reply received so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Request {
     offset: u64,
     length: u32,
     found: Found,
     failed: Option<String>,
-    /// Whether the server's disk has failed, and not the server.
+    /// Whether the server reported an I/O error from its disk, as opposed to a failure of its own.
     pub has_read_error: bool,
 }
 
-/// What a request has brought.
+/// The payload of a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Found {
-    /// The bytes, and which of them have come.
+    /// The read buffer, and the ranges of it that have been received.
     Bytes(Vec<u8>, Vec<Range<u32>>),
-    /// The extents of each context, by its number.
+    /// The extents of each metadata context, with the context's ID.
     Status(Vec<(u32, Extents)>),
-    /// Nothing: a write or a flush is done.
+    /// No payload, as for a write or a flush.
     Done,
 }
 
@@ -54,7 +54,7 @@ fn nonsense<T>(what: impl Into<String>) -> io::Result<T> {
     Err(io::Error::new(io::ErrorKind::InvalidData, format!("the server sent an invalid NBD reply ({})", what.into())))
 }
 
-/// The next `N` bytes.
+/// Reads exactly `N` bytes.
 pub(super) fn take<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     stream.read_exact(&mut bytes).map(|()| bytes)
@@ -73,23 +73,23 @@ pub(super) fn number64(stream: &mut impl Read) -> io::Result<u64> {
 }
 
 impl Request {
-    /// For the bytes at `offset`, into a `buffer` that may have served before.
+    /// Creates a read request that reuses `buffer`.
     pub fn read(offset: u64, length: u32, mut buffer: Vec<u8>) -> Self {
         buffer.resize(length as usize, 0);
         Self { offset, length, found: Found::Bytes(buffer, Vec::new()), failed: None, has_read_error: false }
     }
 
-    /// For how the bytes at `offset` are stored.
+    /// Creates a block status request.
     pub fn status(offset: u64, length: u32) -> Self {
         Self { offset, length, found: Found::Status(Vec::new()), failed: None, has_read_error: false }
     }
 
-    /// For a command that changes the disk.
+    /// Creates a write or flush request, whose reply has no payload.
     pub fn change() -> Self {
         Self { offset: 0, length: 0, found: Found::Done, failed: None, has_read_error: false }
     }
 
-    /// Takes in one chunk of an answer.
+    /// Reads and validates one chunk of a structured reply.
     fn chunk(&mut self, kind: u16, length: u32, stream: &mut impl Read) -> io::Result<()> {
         match (kind, &mut self.found) {
             (NONE, _) if length == 0 => Ok(()),
@@ -113,7 +113,7 @@ impl Request {
                 }
                 let extents = (0..length / 8).map(|_| Ok((number32(stream)?, number32(stream)?)));
                 let extents = extents.collect::<io::Result<Extents>>()?;
-                // The last one may go on past what was asked for.
+                // Only the last extent may extend past the requested range.
                 let before = extents.iter().rev().skip(1).map(|(length, _)| u64::from(*length)).sum::<u64>();
                 if extents.iter().any(|(length, _)| *length == 0) || before >= u64::from(self.length) {
                     return nonsense("extents that are empty or past the request");
@@ -143,7 +143,8 @@ impl Request {
         self.failed = Some(if text.is_empty() { number.to_string() } else { format!("{text} ({number})") });
     }
 
-    /// What it has brought, once the last chunk has come. The inner error is the server's own: it can go on.
+    /// Returns the payload after the last chunk. The outer error is a protocol violation. The inner error was reported
+    /// by the server, and leaves the connection usable.
     pub fn finish(mut self) -> io::Result<Result<Found, String>> {
         if let Some(failed) = self.failed {
             return Ok(Err(failed));
@@ -159,7 +160,7 @@ impl Request {
     }
 }
 
-/// The part of a request of `whole` bytes that begins `at` its beginning.
+/// Returns the range of `length` bytes at relative offset `at`. Fails if it is empty or exceeds `request_bytes`.
 fn within(at: Option<u64>, length: u32, whole: u32) -> io::Result<Range<u32>> {
     let start = at.and_then(|at| u32::try_from(at).ok());
     match start.and_then(|start| Some(start..start.checked_add(length)?)) {
@@ -178,8 +179,8 @@ fn came(come: &mut Vec<Range<u32>>, part: Range<u32>) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads the next answer, or a part of one, to a request that `asked` gives by its number. Returns the number, the request
-/// and whether that was all.
+/// Reads one reply or chunk, and looks up its request by handle with `take_request`. Returns the handle, the request,
+/// and whether the reply is complete.
 pub(super) fn receive(
     stream: &mut impl Read,
     asked: impl FnOnce(u64) -> Option<Request>,
@@ -189,7 +190,7 @@ pub(super) fn receive(
         None => nonsense(format!("an answer to request {handle}, which is not open")),
     };
     match number32(stream)? {
-        // After structured replies were agreed on, no read has a simple one; anything else may, in QEMU too.
+        // With structured replies negotiated, reads never get a simple reply. Other commands may, even from QEMU.
         SIMPLE => {
             let (error, handle) = (number32(stream)?, number64(stream)?);
             let mut request = find(handle)?;

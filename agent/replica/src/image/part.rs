@@ -1,4 +1,5 @@
-//! Reads as many of a disk's outstanding blocks as fit into one part. Everything blocks.
+//! Scans as many of a disk's outstanding blocks as fit into one *part*, a batch of a large transfer. Performs blocking
+//! I/O.
 
 use landfall_proto::Refusal;
 use landfall_proto::message::data::Extent;
@@ -11,13 +12,13 @@ use super::regions::REGION_BYTES;
 use super::scan::{ExtentSink, Proven, scan_ranges};
 use super::source::Readable;
 
-/// A hole costs only the hashes of what it has cleared, so a batch of holes may be so many times longer.
+/// How many times longer a range may be if it is a hole, which costs only the index updates for the data it cleared.
 const HOLES_LONGER: u64 = 64;
 
-/// What one part may still take, over all disks of its VM.
+/// The space and read limits of one part (batch), shared by all disks of the VM.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
-    /// The room for its spool and the logs of its indexes.
+    /// The disk space allowed for the spool and the index redo logs.
     room: u64,
     used: u64,
     /// The bytes that may still be read.
@@ -25,18 +26,18 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// For a part that takes `room` and one node at most, and ends once it has read `reading` bytes.
+    /// Creates a budget of `room` bytes of disk space, exceeded by at most one node, and `reading` bytes of reads.
     pub fn new(room: u64, reading: u64) -> Self {
         Self { room, used: 0, reading }
     }
 
-    /// Whether the part is to end. It does at half of its room, so that no batch is short.
+    /// Returns true once the read limit is reached or over half the space is used. Stopping at half avoids short scans.
     pub fn is_spent(&self) -> bool {
         self.used > self.room / 2 || self.reading == 0
     }
 }
 
-/// As [`scan_ranges`], for the first of `blocks`. Returns the offset before which all of them are done.
+/// Like [`scan_ranges`], but scans `blocks` only until `budget` is spent. Returns the offset reached.
 pub fn scan_part(
     content: &dyn Readable,
     disk: u16,
@@ -79,7 +80,7 @@ pub fn scan_part(
     Ok(content.bytes())
 }
 
-/// `length`, cut to where a region ends if one does: whole regions of zeroes need no hashing.
+/// Trims a range longer than a region to end at a region boundary, because all-zero regions need no hashing.
 fn to_region(offset: u64, length: u64) -> u64 {
     let beyond = (offset + length) % REGION_BYTES;
     if length > REGION_BYTES { length - beyond } else { length }

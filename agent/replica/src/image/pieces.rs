@@ -1,8 +1,8 @@
-//! A disk in pieces, in order: the bytes of what it has, and where its holes are, unread.
+//! Reads a disk as an ordered sequence of *pieces*: chunks of data, and holes, which need no reading.
 //!
-//! Of a long range each piece is read and worked on by one of a few threads, while it is still in that processor's
-//! cache; what follows from it is taken in order. So a disk and whoever hashes it do not wait for each other, and a VM
-//! that stands still while its disks are scanned does so for less time. Everything here blocks.
+//! For long ranges, a few worker threads each read a piece and process it while it is still in the CPU cache. The
+//! results are consumed in disk order. I/O thus overlaps with hashing, which shortens the pause of a VM that must wait
+//! for the scan. All functions perform blocking I/O.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,29 +18,29 @@ use super::regions::REGION_BYTES;
 use super::source::Readable;
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
 
-/// What one read takes: large enough for a disk's own read-ahead, small enough to be hashed out of a processor's cache.
+/// Size of one read: large enough for the disk's read-ahead, and small enough to fit in the CPU cache.
 const READ_BYTES: usize = 512 << 10;
 
-/// The longest hole in one piece, where whole regions are wanted: what is found out of it is some kilobytes.
+/// Maximum length of a hole piece that spans whole regions. This limits its result to a few kilobytes.
 const HOLE_BYTES: u64 = 128 << 20;
 
-/// Threads that read and work on pieces, unless somebody waits for the pass: guests want the other processors.
+/// Number of worker threads for a background scan, which leaves the other CPUs to guests.
 const WORKERS: usize = 2;
 
-/// The same for direct reads, at most. There are two for each processor, so that one hashes while the other waits.
+/// Maximum number of workers for direct reads. Each CPU gets two, so that one hashes while the other waits.
 const DIRECT_WORKERS: usize = 8;
 
-/// Their priority: guests come first.
+/// Nice value of the direct read workers, so that guests take priority.
 const DIRECT_NICE: i32 = 10;
 
-/// Pieces beside those that are worked on: done before their turn, or just being taken. With them a pass holds 2 MiB,
-/// and a direct one up to 40.
+/// Extra buffers for pieces that finished out of order or are being consumed. In total, a scan holds 2 MiB, or up to 40
+/// MiB with direct reads.
 const SPARE: usize = 2;
 
-/// From what length on a range is worth threads of its own.
+/// Minimum total length for which worker threads are started.
 const THREADS_FROM: u64 = 8 << 20;
 
-/// A piece of a disk: its bytes, or `None` for a hole.
+/// A contiguous range of a disk. `data` is `None` for a hole.
 pub(crate) struct Piece<'a> {
     pub offset: u64,
     pub length: u64,
@@ -48,7 +48,7 @@ pub(crate) struct Piece<'a> {
 }
 
 impl<'a> Piece<'a> {
-    /// Its parts in each leaf of the disk.
+    /// Splits the piece at leaf boundaries.
     pub fn leaves(&self) -> impl Iterator<Item = Piece<'a>> + use<'a> {
         let (offset, end, data) = (self.offset, self.offset + self.length, self.data);
         (offset / LEAF_BYTES..end.div_ceil(LEAF_BYTES)).map(move |leaf| {
@@ -58,14 +58,14 @@ impl<'a> Piece<'a> {
         })
     }
 
-    /// Its parts in each region, where it is a hole of whole ones; else itself.
+    /// Splits a hole that spans several regions into one piece per region. Any other piece is yielded unchanged.
     pub fn regions(&self) -> impl Iterator<Item = Piece<'a>> + use<'a> {
         let (offset, end, data) = (self.offset, self.offset + self.length, self.data);
         let length = if self.length > REGION_BYTES { REGION_BYTES } else { self.length };
         (offset..end).step_by(length as usize).map(move |offset| Piece { offset, length, data })
     }
 
-    /// The hashes of its blocks.
+    /// Returns the hash of each block in the piece.
     pub fn block_hashes(&self) -> Vec<Hash> {
         match self.data {
             Some(data) => block_hashes::of_data(self.offset, data),
@@ -73,7 +73,7 @@ impl<'a> Piece<'a> {
         }
     }
 
-    /// Its blocks: number, bytes (`None` in a hole) and length.
+    /// Iterates over the piece's blocks as (number, data, length). The data is `None` in a hole.
     pub fn blocks(&self) -> impl Iterator<Item = (u64, Option<&'a [u8]>, u64)> + use<'a> {
         let (offset, end, data) = (self.offset, self.offset + self.length, self.data);
         (offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES)).map(move |block| {
@@ -85,14 +85,14 @@ impl<'a> Piece<'a> {
     }
 }
 
-/// What is found out of each piece, by several threads at once.
+/// Computes a result from a piece. Called on several threads concurrently.
 type Work<'a, T> = &'a (dyn Fn(&Piece<'_>) -> Result<T, Refusal> + Sync);
 
-/// What is done with each piece and what was found out of it, in order; a refusal ends it.
+/// Receives each piece and its result in disk order. An error stops the scan.
 type Each<'a, T> = &'a mut dyn FnMut(&Piece<'_>, T) -> Result<(), Refusal>;
 
-/// Hands out `ranges`, which are in order, in pieces that begin and end at blocks; with `regions`, holes of whole regions
-/// in one piece.
+/// Splits the sorted `ranges` into block-aligned pieces, runs `work` on each, and passes the results to `each`. If
+/// `regions` is set, consecutive hole regions form a single piece.
 pub(super) fn pieces<T: Send>(
     content: &dyn Readable,
     ranges: &[Range<u64>],
@@ -103,7 +103,7 @@ pub(super) fn pieces<T: Send>(
     pieces_on(WORKERS, content, ranges, regions, work, each)
 }
 
-/// As [`pieces`], on up to `workers` threads.
+/// Like [`pieces`], but on up to `workers` threads. Direct reads use their own limit instead.
 pub(crate) fn pieces_on<T: Send>(
     workers: usize,
     content: &dyn Readable,
@@ -133,14 +133,13 @@ pub(crate) fn pieces_on<T: Send>(
         if begun.count() == 0 {
             return one_by_one(content, Runs::new(ranges, regions), work, each);
         }
-        // The workers have the others: once they are done, nothing more comes.
+        // Only the workers hold senders now, so the channel closes when they finish.
         drop(filled);
         in_order(&come, used, each)
     })
 }
 
-/// Takes in what the workers have done, in the order of the pieces. With an error it gives no more buffers back, which
-/// ends the workers.
+/// Passes the workers' results to `each` in disk order. On error, stops recycling buffers, which stops the workers.
 fn in_order<T>(come: &Receiver<Done<T>>, used: Sender<Aligned>, each: Each<'_, T>) -> Result<(), Refusal> {
     let (mut early, mut next) = (BTreeMap::new(), 0);
     while let Ok((number, done)) = come.recv() {
@@ -149,7 +148,7 @@ fn in_order<T>(come: &Receiver<Done<T>>, used: Sender<Aligned>, each: Each<'_, T
             let (owned, found) = done?;
             each(&owned.piece(), found)?;
             next += 1;
-            // The workers may be done.
+            // The workers may already have exited.
             _ = used.send(owned.buffer);
         }
     }
@@ -157,10 +156,10 @@ fn in_order<T>(come: &Receiver<Done<T>>, used: Sender<Aligned>, each: Each<'_, T
     Ok(())
 }
 
-/// A piece's number, and what became of it.
+/// A piece's sequence number and the result of processing it.
 type Done<T> = (u64, Result<(Owned, T), Refusal>);
 
-/// A piece on its way from the thread that read it. A hole has a buffer too: it counts for the bound on what is held.
+/// A piece that owns its buffer, to be sent between threads. Holes hold a buffer too, which bounds the queue length.
 struct Owned {
     offset: u64,
     length: u64,
@@ -169,7 +168,7 @@ struct Owned {
 }
 
 impl Owned {
-    /// A volume does not say where its holes are, so a piece of zeroes becomes one: then it need not be hashed.
+    /// Reads the data. Volumes do not report holes, so an all-zero direct read becomes a hole, which needs no hashing.
     fn read(&mut self, content: &dyn Readable) -> Result<(), Refusal> {
         if !self.hole {
             let data = self.buffer.room(self.length as usize);
@@ -185,7 +184,7 @@ impl Owned {
     }
 }
 
-/// Where the workers have got to.
+/// The shared state from which workers claim pieces and buffers.
 struct Course<'a> {
     runs: Runs<'a>,
     /// The number of the next piece.
@@ -194,8 +193,8 @@ struct Course<'a> {
 }
 
 impl Course<'_> {
-    /// The next piece, unread, in a buffer of its own: so that the one whose turn is first always has one. `None` at
-    /// the end, and where the pass was given up.
+    /// Claims the next unread piece together with a buffer, so that the earliest piece never waits for one. Returns
+    /// `None` at the end, or if the scan was aborted.
     fn next(&mut self, content: &dyn Readable) -> Option<(u64, Result<Owned, Refusal>)> {
         let buffer = self.empty.recv().ok()?;
         let number = self.next;
@@ -211,10 +210,10 @@ impl Course<'_> {
     }
 }
 
-/// Reads pieces and works on them until there are no more, or one fails.
+/// Reads and processes pieces until none remain or an error occurs.
 fn take_pieces<T>(content: &dyn Readable, course: &Mutex<Course<'_>>, work: Work<'_, T>, filled: &Sender<Done<T>>) {
     if content.is_direct() {
-        // On Linux this concerns the calling thread alone.
+        // On Linux, `nice` affects only the calling thread.
         _ = rustix::process::nice(DIRECT_NICE);
     }
     loop {
@@ -226,7 +225,7 @@ fn take_pieces<T>(content: &dyn Readable, course: &Mutex<Course<'_>>, work: Work
             Ok((piece, found))
         });
         let failed = done.is_err();
-        // Nobody hears it where the other side gave up first.
+        // Sending fails if the consumer has already stopped.
         if filled.send((number, done)).is_err() || failed {
             return;
         }
@@ -250,16 +249,16 @@ fn one_by_one<T>(
     Ok(())
 }
 
-/// What is to be read in one go of some ranges, and what is a hole, in order.
+/// Splits byte ranges into read-sized data pieces and holes, in order.
 struct Runs<'a> {
-    /// Those that are not begun yet.
+    /// The ranges that have not been started yet.
     ranges: std::slice::Iter<'a, Range<u64>>,
     offset: u64,
     end: u64,
-    /// Up to where the last look at the content said that it is alike: one look serves many pieces.
+    /// The end of the current stretch of data or hole, cached so that one query serves many pieces.
     seen: u64,
     hole: bool,
-    /// Whether holes of whole regions are one piece.
+    /// Whether consecutive hole regions form a single piece.
     regions: bool,
 }
 
@@ -268,13 +267,13 @@ impl<'a> Runs<'a> {
         Self { ranges: ranges.iter(), offset: 0, end: 0, seen: 0, hole: false, regions }
     }
 
-    /// Nothing more comes.
+    /// Discards all remaining ranges.
     fn end(&mut self) {
         self.ranges = [].iter();
         self.offset = self.end;
     }
 
-    /// The next piece: offset, length, whether it is a hole.
+    /// Returns the next piece's offset and length, and whether it is a hole.
     fn next(&mut self, content: &dyn Readable) -> Result<Option<(u64, u64, bool)>, Refusal> {
         while self.offset >= self.end {
             let Some(range) = self.ranges.next() else { return Ok(None) };
@@ -284,7 +283,7 @@ impl<'a> Runs<'a> {
         let (offset, left) = (self.offset, self.end - self.offset);
         if offset >= self.seen {
             let run = content.run_at(offset, left)?;
-            // A hole counts only in whole blocks; at the disk's end the short block is whole.
+            // Round holes down to whole blocks. A short block at the end of the disk counts as whole.
             let whole = if run.length == left { left } else { run.length - run.length % BLOCK_BYTES };
             self.hole = run.hole && whole > 0;
             self.seen = offset + if self.hole { whole } else { run.length.next_multiple_of(BLOCK_BYTES) };
@@ -293,7 +292,7 @@ impl<'a> Runs<'a> {
         let most = if self.regions && content.is_direct() { REGION_BYTES } else { READ_BYTES as u64 };
         let length = match self.regions && self.hole && offset.is_multiple_of(REGION_BYTES) && alike >= REGION_BYTES {
             true => (alike - alike % REGION_BYTES).min(HOLE_BYTES),
-            // Pieces end where leaves do, so that leaves are found whole.
+            // End pieces at leaf boundaries, so that leaves are not split.
             false => alike.min(most - offset % most),
         };
         self.offset += length;

@@ -1,11 +1,11 @@
-//! What a qcow2 file's header says, checked against the length of the file.
+//! Parses qcow2 headers and validates them against the file's length.
 //!
-//! A truncated image would be replicated as if the guest had zeroed its disk. So the header, the first table and the
-//! tables that it names are checked to lie in the file before an image is read. Nothing here reads guest data.
+//! A truncated image would be replicated as if the guest had zeroed its disk. Before an image is read, its header, L1
+//! table and L2 tables are therefore checked to be within the file. This module reads no guest data.
 //!
-//! An image names what it is based on, and whoever reads it opens that with rights of its own. Such a name is followed
-//! only where no guest can have written it: in an image that was declared to be qcow2, and in a base whose format the
-//! image above it states. Source of the layout: QEMU's docs/interop/qcow2.txt.
+//! A backing file is opened with the reader's privileges, so its name is followed only if no guest can have written it:
+//! in an image declared to be qcow2, or in a backing file whose overlay states its format. The layout is from QEMU's
+//! docs/interop/qcow2.txt.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,26 +24,26 @@ use super::skip::FileStamp;
 
 /// The first bytes of every qcow2 file.
 pub const MAGIC: [u8; 4] = *b"QFI\xfb";
-/// The most files that are followed from an image to its base: a chain of 25 points and some slack.
+/// Maximum number of files in a backing chain: 25 recovery points plus a margin.
 pub const CHAIN_MAX: usize = 64;
-/// The largest first-level table, QEMU's own bound.
+/// Maximum size of an L1 table, as in QEMU.
 pub(crate) const L1_BYTES_MAX: u64 = 32 << 20;
-/// The longest backing name, QEMU's own bound.
+/// Maximum length of a backing file name, as in QEMU.
 const BACKING_NAME_MAX: usize = 1023;
-/// The most extensions of a header that are read: QEMU writes some hundred bytes.
+/// Maximum bytes of header extensions to read. QEMU writes a few hundred.
 const EXTENSIONS_MAX: u64 = 64 << 10;
-/// Bytes of the header that version 2 has; version 3 adds feature bits, and later on the kind of compression.
+/// Size of a version 2 header. Version 3 adds feature bits and, optionally, the compression type.
 const HEADER_V2: u64 = 72;
 const HEADER_V3: u64 = 104;
 const HEADER_BYTES: usize = 112;
-/// Bits of an entry that are the offset of a table or cluster.
+/// Mask for the file offset in an L1 or L2 entry.
 pub(crate) const OFFSET_BITS: u64 = 0x00ff_ffff_ffff_fe00;
 /// The extension that names the format of the backing file.
 const BACKING_FORMAT: u64 = 0xe279_2aca;
 /// The unit in which a guest addresses a disk.
 const SECTOR: u64 = 512;
 
-/// Incompatible features. The first one says that reference counts may be wrong, which a reader does not need.
+/// Incompatible feature bit: refcounts may be wrong, which does not affect reading.
 const DIRTY: u64 = 1 << 0;
 pub(super) const CORRUPT: u64 = 1 << 1;
 const EXTERNAL_DATA: u64 = 1 << 2;
@@ -51,33 +51,34 @@ const COMPRESSION_TYPE: u64 = 1 << 3;
 const EXTENDED_L2: u64 = 1 << 4;
 const READABLE: u64 = DIRTY | COMPRESSION_TYPE | EXTENDED_L2;
 
-/// One qcow2 file, without what it is based on.
+/// The header information of one qcow2 file in a backing chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layer {
-    /// The file.
+    /// The path of the file.
     pub path: PathBuf,
     /// The size that a guest sees.
     pub bytes: u64,
     /// The size of a cluster.
     pub cluster_bytes: u64,
-    /// The name of what it is based on, as it stands in the file.
+    /// The backing file name, as stored in the header.
     pub backing: Option<String>,
-    /// The format of that, where the file states it.
+    /// The backing file's format, if the header states it.
     pub backing_format: Option<String>,
-    /// Where the first-level table is, and how many entries it has.
+    /// The file offset and entry count of the L1 table.
     table: (u64, u64),
-    /// Whether clusters have 32 parts with a state of their own.
+    /// Whether the image uses extended L2 entries, with 32 subclusters per cluster.
     pub(super) extended: bool,
-    /// Whether compressed clusters are packed by zstd, not by deflate.
+    /// Whether compressed clusters use zstd instead of deflate.
     pub(super) zstd: bool,
 }
 
 impl Layer {
-    /// The path of what it is based on: relative names begin at the layer's folder. Refuses what is no file's name.
+    /// Returns the backing file's path, resolved relative to this image's directory. Fails if the name is not a file
+    /// path.
     pub fn backing_path(&self) -> Result<Option<PathBuf>, Refusal> {
         let Some(name) = &self.backing else { return Ok(None) };
         let plain = name.strip_prefix("file:").filter(|rest| rest.starts_with('/')).unwrap_or(name);
-        // As QEMU tells a protocol from a path: by a colon before the first slash.
+        // Like QEMU, treat a colon before the first slash as a protocol prefix.
         if plain.find([':', '/']).is_some_and(|at| plain.as_bytes()[at] == b':') {
             return Err(unreadable(
                 &self.path,
@@ -94,12 +95,12 @@ fn broken(path: &Path, why: &str) -> Refusal {
         .remedy("run `qemu-img check` on the image, and restore it from a backup if it is damaged")
 }
 
-/// A sound image that cannot be read here: QEMU can make another one of it.
+/// Returns the error for a valid image that Landfall cannot read. The remedy is to convert it with `qemu-img`.
 fn unreadable(path: &Path, why: &str) -> Refusal {
     broken(path, why).remedy(conversion(path, ImageFormat::Qcow2.word()))
 }
 
-/// How to make an image that can be replicated out of the one at `path`, which has the format `format` for qemu-img.
+/// Returns instructions for converting the image at `path`, of the `qemu-img` format `format`, so it can be replicated.
 pub fn conversion(path: &Path, format: &str) -> String {
     let shown = path.to_string_lossy();
     let quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
@@ -130,13 +131,13 @@ fn read(file: &File, path: &Path, offset: u64, length: usize) -> Result<Vec<u8>,
     }
 }
 
-/// A table of big-endian words.
+/// Reads a table of big-endian 64-bit words.
 pub(crate) fn words(file: &File, path: &Path, offset: u64, bytes: u64) -> Result<Vec<u64>, Refusal> {
     let table = read(file, path, offset, bytes as usize)?;
     Ok(table.as_chunks().0.iter().map(|word| u64::from_be_bytes(*word)).collect())
 }
 
-/// Whether the file at `path` begins as a qcow2 image does. Blocks.
+/// Returns true if the file at `path` starts with the qcow2 magic. Performs blocking I/O.
 pub fn is_qcow2(path: &Path) -> Result<bool, Refusal> {
     let file = File::open(path).map_err(|error| fault("open", path, &error))?;
     let mut magic = [0; 4];
@@ -147,29 +148,30 @@ pub fn is_qcow2(path: &Path) -> Result<bool, Refusal> {
     }
 }
 
-/// Whether the qcow2 image at `path` keeps its data in another file or on a device. Blocks.
+/// Returns true if the qcow2 image at `path` stores its data in an external file or device. Performs blocking I/O.
 pub(super) fn has_data_file(path: &Path) -> bool {
     let header = File::open(path).ok().and_then(|file| read(&file, path, 0, HEADER_V3 as usize).ok());
     header.is_some_and(|header| header[..4] == MAGIC && be32(&header, 4) == 3 && be64(&header, 72) & EXTERNAL_DATA != 0)
 }
 
-/// Reads and checks one file. Refuses what is no qcow2 image, is truncated, or cannot be read faithfully. Blocks.
+/// Reads and validates one file's header and L1 table. Fails if the file is not qcow2, is truncated, or uses
+/// unsupported features. Performs blocking I/O.
 pub fn inspect(path: &Path) -> Result<Layer, Refusal> {
     let file = File::open(path).map_err(|error| fault("open", path, &error))?;
     let layer = header(&file, path)?;
     first_table(&file, &layer).map(|_| layer)
 }
 
-/// The files whose first tables were found whole. A cycle follows each chain many times, and such a table has up to 256 KiB.
-/// Clones share it.
+/// Remembers the files whose L1 tables have been validated. A cycle walks each chain many times, and such a table is up
+/// to 256 KiB. Clones share the cache.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inspected(Arc<Mutex<BTreeMap<PathBuf, FileStamp>>>);
 
 impl Inspected {
-    /// With so many files, those are forgotten that are gone.
+    /// Entries for deleted files are pruned whenever the cache size is a multiple of this number.
     const CROWDED: usize = 2 * CHAIN_MAX;
 
-    /// As [`inspect`], but reads only the header of a file that has not changed since.
+    /// Like [`inspect`], but reads only the header if the file is unchanged since it was last validated.
     pub(crate) fn layer(&self, path: &Path) -> Result<Layer, Refusal> {
         let stamp = FileStamp::of(path).ok().flatten();
         if stamp.is_some() && stamp.as_ref() == self.0.lock().get(path) {
@@ -185,8 +187,7 @@ impl Inspected {
     }
 }
 
-/// What the header of `file`, which is at `path`, says: no table is read. Refuses what [`inspect`] does, as far as the
-/// header tells.
+/// Parses the header of `file`, located at `path`. Performs the checks of [`inspect`] that need no table.
 pub fn header(file: &File, path: &Path) -> Result<Layer, Refusal> {
     let length = file.metadata().map_err(|error| fault("inspect", path, &error))?.len();
     if length < HEADER_V3 {
@@ -249,7 +250,7 @@ fn backing_name(file: &File, path: &Path, header: &[u8]) -> Result<Option<String
     String::from_utf8(name).map(Some).map_err(|_| broken(path, "has a backing file name that is not UTF-8"))
 }
 
-/// The extensions lie between the header and the backing name.
+/// Reads the backing format from the extensions, which are stored between the header and the backing file name.
 fn backing_format(file: &File, path: &Path, header: &[u8]) -> Result<Option<String>, Refusal> {
     let start = if header.len() as u64 > HEADER_V2 { be32(header, 100).max(HEADER_V3) } else { HEADER_V2 };
     let length = be64(header, 8).saturating_sub(start).min(EXTENSIONS_MAX);
@@ -269,7 +270,7 @@ fn backing_format(file: &File, path: &Path, header: &[u8]) -> Result<Option<Stri
     Ok(None)
 }
 
-/// The offsets of an image's second-level tables, 0 where there is none. Refuses what lies outside of the file.
+/// Returns the offset of each L2 table, or 0 if it is unallocated. Fails if a table extends past the end of the file.
 pub(crate) fn first_table(file: &File, layer: &Layer) -> Result<Vec<u64>, Refusal> {
     let (path, (offset, entries)) = (&layer.path, layer.table);
     let per_table = layer.cluster_bytes * (layer.cluster_bytes / layer.entry_bytes());
@@ -288,17 +289,17 @@ pub(crate) fn first_table(file: &File, layer: &Layer) -> Result<Vec<u64>, Refusa
 }
 
 impl Layer {
-    /// The size of an entry of a second-level table.
+    /// Returns the size of an L2 entry.
     pub(super) fn entry_bytes(&self) -> u64 {
         if self.extended { 16 } else { 8 }
     }
 }
 
-/// The image at `path`, which was declared to be qcow2, and every qcow2 file below it, top first; what a raw base at the
-/// bottom is called comes second. Only headers are read.
+/// Returns the qcow2 layers of the image at `path`, top first, and the path of its raw base, if any. The image must
+/// have been declared to be qcow2. Reads only headers. Performs blocking I/O.
 ///
-/// A base whose format the image above it does not state is taken for what it looks like, as QEMU does. A guest can have
-/// made it look so: what such a base names in turn is not followed. Blocks.
+/// If an overlay does not state its backing file's format, the format is probed, as in QEMU. A guest could have forged
+/// that header, so this function fails if a probed file names a backing file of its own.
 pub fn chain(path: &Path) -> Result<(Vec<Layer>, Option<PathBuf>), Refusal> {
     let open = |path: &Path| File::open(path).map_err(|error| fault("open", path, &error));
     let mut layers = vec![header(&open(path)?, path)?];
@@ -333,7 +334,7 @@ pub fn chain(path: &Path) -> Result<(Vec<Layer>, Option<PathBuf>), Refusal> {
     }
 }
 
-/// A base that names a file, though nobody but its content says that it is an image.
+/// Returns the error for a backing file whose format was only probed and that names a further backing file.
 fn unstated(above: &Path, base: &Path) -> Refusal {
     let (above, base) = (above.to_string_lossy(), base.to_string_lossy());
     broken(

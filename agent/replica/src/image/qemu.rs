@@ -1,6 +1,7 @@
-//! Images that only QEMU's own programs read: those of other hypervisors, and qcow2 on or in front of a block device.
+//! Accesses images through `qemu-nbd` and `qemu-img`. They are used to write a VM's own images, and to read other
+//! hypervisors' formats and qcow2 images whose data is on a block device.
 //!
-//! The programs are always given the format, so that nothing a guest has written decides it. Everything here blocks.
+//! The format is always passed explicitly, so that guest data cannot influence it. All functions perform blocking I/O.
 
 use std::fs::OpenOptions;
 use std::io::{self, Read};
@@ -23,26 +24,27 @@ use crate::evidence::Evidence;
 
 /// The program that serves an image.
 pub const QEMU_NBD: &str = "qemu-nbd";
-/// How often, and how many times, a server that starts is tried.
+/// Polling interval while waiting for `qemu-nbd` to start or exit.
 const POLL: Duration = Duration::from_millis(5);
 const POLLS: u32 = 6000;
 
-/// Whether `path` leads to a block device.
+/// Returns true if `path` refers to a block device.
 pub fn is_device(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| found.file_type().is_block_device())
 }
 
-/// Whether an image is read through `qemu-nbd`.
+/// Returns true if the image must be read through `qemu-nbd`.
 pub fn is_needed(path: &Path, format: ImageFormat) -> bool {
     format.is_foreign() || (format == ImageFormat::Qcow2 && is_device(path))
 }
 
-/// An image as QEMU's programs take it: as JSON, in which a path stays a path. They leave it unlocked.
+/// Returns a `json:` file name that makes QEMU's tools open the image without locking it. JSON keeps the path from
+/// being parsed as a protocol.
 pub fn file_name(path: &Path, format: ImageFormat) -> String {
     format!("json:{}", options(path, format))
 }
 
-/// The same as a value.
+/// Returns the QEMU block options that open the image without locking it.
 pub fn options(path: &Path, format: ImageFormat) -> Value {
     described(path, format, true)
 }
@@ -53,7 +55,7 @@ fn described(path: &Path, format: ImageFormat, is_shared: bool) -> Value {
     json!({ "driver": format.word(), "force-share": is_shared, "file": file })
 }
 
-/// One of QEMU's programs cannot be run.
+/// Returns the error for a QEMU tool that cannot be executed.
 pub fn missing(program: &str, error: &io::Error) -> Refusal {
     Refusal::new(Class::Failed, codes::QEMU_NBD_MISSING, format!("{program} cannot be run: {error}"))
         .remedy("install it with `apt install qemu-utils` on Debian and Ubuntu, or `dnf install qemu-img` on RHEL")
@@ -70,7 +72,7 @@ fn unusable(path: &Path, format: ImageFormat, why: &str) -> Refusal {
     .remedy("run `qemu-img info` on the image, and check that the format matches the VM's definition")
 }
 
-/// The size of the disk in an image. Refused if it consists of several files: only one is locked and frozen.
+/// Returns an image's virtual size. Fails if the image spans several files, because only one is locked and frozen.
 pub fn measure(path: &Path, format: ImageFormat) -> Result<u64, Refusal> {
     let mut command = Command::new("qemu-img");
     command.args(["info", "--output=json", &file_name(path, format)]).stdin(Stdio::null());
@@ -91,7 +93,7 @@ pub fn measure(path: &Path, format: ImageFormat) -> Result<u64, Refusal> {
     Err(unusable(path, format, &why).remedy(qcow2::conversion(path, format.word())))
 }
 
-/// Runs `qemu-img` with `words` before the image, and `last` after it.
+/// Runs `qemu-img` with the arguments `words`, `path` and `last`, in that order.
 pub fn change(words: &[&str], path: &Path, last: &str) -> Result<(), Refusal> {
     let mut command = Command::new("qemu-img");
     command.args(words).arg("--").arg(path).arg(last).stdin(Stdio::null());
@@ -103,7 +105,7 @@ pub fn change(words: &[&str], path: &Path, last: &str) -> Result<(), Refusal> {
     Err(Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, said))
 }
 
-/// Makes an empty image that only its owner can read. Refused if there is a file of that name.
+/// Creates an empty image that only its owner can read. Fails if the file already exists.
 pub(crate) fn create(image: &Image) -> Result<(), Refusal> {
     let Image { path, format, bytes, .. } = image;
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
@@ -114,22 +116,22 @@ pub(crate) fn create(image: &Image) -> Result<(), Refusal> {
     durable::sync_folder(durable::folder_of(path))
 }
 
-/// Whether an image can be made larger: it lies in plain files, in one of QEMU's own formats.
+/// Returns true if the image can be enlarged: it must be raw or qcow2, and stored in regular files.
 pub(crate) fn can_grow(image: &Image) -> bool {
     !image.format.is_foreign() && links::written(&image.path).is_ok_and(|files| files.iter().all(|file| file.is_file()))
 }
 
-/// Makes an image larger, under QEMU's lock. Repeating it is harmless.
+/// Enlarges an image to `bytes` under QEMU's lock. Idempotent.
 pub(crate) fn grow(evidence: &Evidence, image: &Image, bytes: u64) -> Result<(), Refusal> {
     evidence.require(&image.path)?;
     change(&["resize", "-q", "-f", image.format.word()], &image.path, &bytes.to_string())
 }
 
-/// A `qemu-nbd` with one client. It ends with that connection, so also if this process is killed.
+/// A `qemu-nbd` process with one client. It exits when the connection closes, even if this process is killed.
 pub(super) struct Server(Child);
 
 impl Server {
-    /// Serves `image`, and connects to it.
+    /// Starts a read-only server for `image` and connects to it.
     pub(super) fn open(image: &Image) -> Result<(Nbd, Self), Refusal> {
         let mut command = Command::new(QEMU_NBD);
         command.arg("--read-only").arg(file_name(&image.path, image.format)).stdin(Stdio::null());
@@ -147,7 +149,7 @@ impl Server {
         let mut server = Self(command.spawn().map_err(|error| missing(QEMU_NBD, &error))?);
         let mut said = String::new();
         for _ in 0..POLLS {
-            // Its socket is there before it listens. It listens before it opens the image, and ends if that fails.
+            // `qemu-nbd` creates its socket, then listens, then opens the image, and exits if opening fails.
             match UnixStream::connect(&export.socket).map(|stream| Nbd::over(stream, &export, deadline)) {
                 Ok(Ok(view)) => return Ok((view, server)),
                 _ if !said.is_empty() || !matches!(server.0.try_wait(), Ok(None)) => break,
@@ -169,12 +171,13 @@ impl Drop for Server {
     }
 }
 
-/// How long a flush may take: it waits for all that was written before.
+/// Request timeout for writable images. It is long because a flush waits for all earlier writes.
 const WRITE_DEADLINE: Duration = Duration::from_secs(600);
 
-/// Runs its arguments, and ends them once its input ends. A server that nobody has connected to yet would otherwise
-/// outlive a killed agent, and keep the image locked. `qemu-nbd` can miss a signal while it starts, so that is repeated
-/// as long as it is the watcher's parent, and after half a minute it is killed.
+/// Shell script that runs its arguments as a command, and terminates the command when stdin closes.
+///
+/// A server without a client would otherwise outlive a killed agent and keep the image locked. `qemu-nbd` can miss a
+/// signal during startup, so the watcher repeats SIGTERM until its parent exits, and uses SIGKILL after 30 seconds.
 const WHILE_INPUT_IS_OPEN: &str = r#"exec 3<&0
 (
   read -r _ <&3
@@ -186,14 +189,14 @@ const WHILE_INPUT_IS_OPEN: &str = r#"exec 3<&0
 ) >/dev/null 2>&1 &
 exec "$@""#;
 
-/// How many polls a server gets to end in order: it saves the bitmaps of other programs then.
+/// Number of polls to wait for a clean shutdown, during which the server saves other programs' dirty bitmaps.
 const CLOSING_POLLS: u32 = 24_000;
 
 /// An image that is open for writing, under QEMU's exclusive lock.
 pub(crate) struct Writable {
     target: DiskTarget,
     path: PathBuf,
-    // Dropped before the server, which ends with this connection.
+    // Must be dropped before the server, which exits when this connection closes.
     disk: Nbd,
     _server: Option<Closing>,
 }
@@ -226,7 +229,7 @@ impl Writable {
         Ok(Self { target: image.target.clone(), path: image.path.clone(), disk, _server: Some(Closing(server)) })
     }
 
-    /// Writes `data` at `offset`, or `length` zeroes.
+    /// Writes `data` at `offset`, or `length` zeroes if `data` is `None`. Fails unless `evidence` covers the image.
     pub(crate) fn write_at(
         &self,
         evidence: &Evidence,

@@ -1,7 +1,7 @@
-//! The two tables of a sender's index: the hash of each region of 4 MiB, and in an index of leaves that of each section
-//! of 1 GiB. So the root of a disk follows from 40 KiB for each TiB.
+//! The summary tables of a sender's index: the hash of each 4 MiB *region* and, in a leaf index, of each 1 GiB
+//! *section*. With them, computing a disk's root hash reads only 40 KiB per TiB.
 //!
-//! Nothing is stored below a region or section that is one hole. Whoever patches the index of a region takes its hash away.
+//! No finer hashes are stored for a region or section that is entirely a hole. Patching a region clears its hash.
 
 use std::fs::File;
 use std::io;
@@ -15,62 +15,62 @@ use super::source::Readable;
 use super::tree::{BLOCK_BYTES, Hash, LEAF_BYTES};
 use super::zeroes;
 
-/// The bytes of a region: as many leaves as a word has bits.
+/// Size of a region: 64 leaves, one for each bit of a `u64`.
 pub(crate) const REGION_BYTES: u64 = LEAF_BYTES * 64;
-/// The blocks of a region.
+/// Number of blocks in a region.
 pub(super) const REGION_BLOCKS: u64 = REGION_BYTES / BLOCK_BYTES;
-/// The bytes of a section.
+/// Size of a section.
 pub(crate) const SECTION_BYTES: u64 = 1 << 30;
 
-/// The regions of a section.
+/// Number of regions in a section.
 pub(crate) const SECTION_REGIONS: u64 = SECTION_BYTES / REGION_BYTES;
 
-/// What a region takes in the table: its hash and its marks.
+/// Size of a table entry: the hash and the hole bitmap.
 const ENTRY_BYTES: u64 = 40;
-/// What the table is rounded up to.
+/// The table's size is rounded up to a multiple of this.
 const PAGE: u64 = 4096;
 
-/// What is remembered of a region, or of a section.
+/// The table entry of a region or a section.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Region {
-    /// Its hash; nothing where that is not known. Before version 3 of the index only that of one hole is.
+    /// The hash, or all zeroes if unknown. Before index version 3, only holes have a hash.
     hash: Hash,
-    /// All bits are set if it is one hole. Earlier versions set one for each leaf that was a hole.
+    /// All bits are set if the whole range is a hole. Earlier versions set one bit for each leaf that was a hole.
     holes: u64,
 }
 
 impl Region {
-    /// A region that is one hole.
+    /// Creates the entry of a region that is entirely a hole.
     pub(super) fn hole(hash: Hash) -> Self {
         Self { hash, holes: u64::MAX }
     }
 
-    /// A region whose blocks have their hashes in the index.
+    /// Creates the entry of a region whose node hashes are stored in the index.
     pub(super) fn of(hash: Hash) -> Self {
         Self { hash, holes: 0 }
     }
 
-    /// Its hash, where that is known.
+    /// Returns the region's hash, if known.
     pub(super) fn hash(&self) -> Option<Hash> {
         Some(self.hash).filter(|hash| *hash != Hash::default())
     }
 
-    /// Its hash, where it is one hole: then its blocks have none.
+    /// Returns the hash if the region is entirely a hole, in which case no node hashes are stored.
     pub(super) fn hole_hash(&self) -> Option<Hash> {
         self.hash().filter(|_| self.holes == u64::MAX)
     }
 
-    /// Its hash, if it is region `number` and all zeroes: a hole, or data that was cleared.
+    /// Returns the hash if the region is all zeroes, whether a hole or zeroed data. `number` is the region's position.
     pub(super) fn zero_hash(&self, number: u64) -> Option<Hash> {
         self.hole_hash().or_else(|| self.hash().filter(|hash| *hash == zeroes::region(number)))
     }
 
-    /// The section of these `regions`, which has this `hash`.
+    /// Creates the entry of the section that consists of `regions` and has the given `hash`.
     pub(super) fn above(regions: &[Self], hash: Hash) -> Self {
         if regions.iter().all(|region| region.hole_hash().is_some()) { Self::hole(hash) } else { Self::of(hash) }
     }
 
-    /// Entries `first` and after of the table in `file`, `count` of them.
+    /// Reads `count` table entries from `file`, starting at entry `first`.
     pub(super) fn read(file: &File, first: u64, count: u64) -> io::Result<Vec<Self>> {
         let mut bytes = vec![0; (count * ENTRY_BYTES) as usize];
         file.read_exact_at(&mut bytes, place(first))?;
@@ -84,48 +84,49 @@ impl Region {
         Ok(bytes.chunks_exact(ENTRY_BYTES as usize).map(entry).collect())
     }
 
-    /// Its entry in the table.
+    /// Encodes the entry for storage.
     pub(super) fn bytes(&self) -> Vec<u8> {
         [&self.hash[..], &self.holes.to_le_bytes()].concat()
     }
 
-    /// Writes it as entry `number` of the table in `file`.
+    /// Writes this entry to position `number` of the table in `file`.
     pub(super) fn write(&self, file: &File, number: u64) -> io::Result<()> {
         file.write_all_at(&self.bytes(), place(number))
     }
 }
 
-/// Where entry `number` of the table is in the file.
+/// Returns the file offset of table entry `number`.
 pub(super) const fn place(number: u64) -> u64 {
     TABLE_AT + number * ENTRY_BYTES
 }
 
-/// How many regions of a disk have an entry: the whole ones, and none where there would be one, whose hash is the root.
+/// Returns the number of region entries: one per full region, or none if one region, the root, covers the disk.
 pub(crate) const fn count(disk_bytes: u64) -> u64 {
     if disk_bytes > REGION_BYTES { disk_bytes / REGION_BYTES } else { 0 }
 }
 
-/// The same for its sections. Their entries follow those of the regions.
+/// Returns the number of section entries, which follow the region entries: one per full section, or none if one section
+/// covers the disk.
 pub(crate) const fn sections(disk_bytes: u64) -> u64 {
     if disk_bytes > SECTION_BYTES { disk_bytes / SECTION_BYTES } else { 0 }
 }
 
-/// What so many `entries` take.
+/// Returns the page-aligned size of a table with the given number of `entries`.
 pub(super) const fn entries_bytes(entries: u64) -> u64 {
     (entries * ENTRY_BYTES).next_multiple_of(PAGE)
 }
 
-/// What the table of a disk's regions takes.
+/// Returns the size of a disk's region table.
 pub(super) const fn table_bytes(disk_bytes: u64) -> u64 {
     entries_bytes(count(disk_bytes))
 }
 
-/// What an index of the blocks of a disk of `disk_bytes` takes, if its data lies in regions of `data_bytes` together.
+/// Returns the size of a block index for a disk of `disk_bytes` whose non-empty regions total `data_bytes`.
 pub const fn index_bytes(disk_bytes: u64, data_bytes: u64) -> u64 {
     TABLE_AT + table_bytes(disk_bytes) + data_bytes.div_ceil(BLOCK_BYTES) * HASH_BYTES
 }
 
-/// The bytes of those regions of `content` that are not one hole. Reads no data. Blocks.
+/// Returns the total size of the regions of `content` that are not entirely holes. Performs blocking I/O to find them.
 pub fn data_bytes(content: &dyn Readable) -> Result<u64, Refusal> {
     let (mut at, mut data) = (0, 0);
     while at < content.bytes() {
@@ -139,17 +140,17 @@ pub fn data_bytes(content: &dyn Readable) -> Result<u64, Refusal> {
 }
 
 impl HashIndex {
-    /// The nodes of a region.
+    /// Returns the number of nodes in a region.
     pub(super) fn region_nodes(&self) -> u64 {
         (REGION_BYTES / self.node_bytes()).max(1)
     }
 
-    /// What is remembered of region `number`: nothing where there is no table, or that has no entry for it.
+    /// Returns the entry of region `number`, or an empty entry if the index has none.
     pub(super) fn region(&self, number: u64) -> Result<Region, Refusal> {
         Ok(self.regions(number, 1)?.pop().unwrap_or_default())
     }
 
-    /// What is remembered of regions `first` and after, `wanted` of them or as many as have an entry.
+    /// Reads up to `limit` region entries, starting at region `first`.
     pub(super) fn regions(&self, mut first: u64, wanted: u64) -> Result<Vec<Region>, Refusal> {
         let end = (first + wanted).min(if self.has_table() { count(self.disk_bytes()) } else { 0 });
         let mut found = Vec::new();
@@ -164,13 +165,13 @@ impl HashIndex {
         Ok(found)
     }
 
-    /// The same for sections.
+    /// Reads up to `limit` section entries, starting at section `first`.
     pub(super) fn sections(&self, first: u64, wanted: u64) -> Result<Vec<Region>, Refusal> {
         let there = if self.form() == IndexForm::Leaves { sections(self.disk_bytes()) } else { 0 };
         self.table(count(self.disk_bytes()) + first, wanted.min(there.saturating_sub(first)))
     }
 
-    /// Something of nodes `first` and after, at most `wanted` of them: what is `stored`, or in a hole that of `zeroes`.
+    /// Collects a value for up to `limit` nodes from `first`, using `zeroes` in hole regions and `stored` elsewhere.
     pub(super) fn by_regions<T>(
         &self,
         mut first: u64,
@@ -191,7 +192,7 @@ impl HashIndex {
         Ok(found)
     }
 
-    /// The last region before the region `end` that may hold data.
+    /// Returns the last region before region `end` that may hold data.
     pub(super) fn last_data_region(&self, mut end: u64) -> Result<Option<u64>, Refusal> {
         while end > 0 {
             let section = (end - 1) / SECTION_REGIONS;

@@ -1,7 +1,7 @@
-//! Moves a folder to another file system, or back, while its path stays the same: that becomes a link. Everything blocks.
+//! Moves a directory to another file system, leaving a symlink at its path, or moves it back. Performs blocking I/O.
 //!
-//! The copy is made as `PATH.new`. Then `PATH` becomes `PATH.old`, and the copy takes its name. After a crash, whichever
-//! of the two is left over is removed.
+//! The copy is created as `PATH.new`. Then `PATH` is renamed to `PATH.old`, and `PATH.new` to `PATH`. After a crash, a
+//! missing `PATH` is restored from `PATH.old`, and any leftovers are deleted.
 
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, FileExt, symlink};
@@ -14,10 +14,10 @@ use super::holes;
 use super::links::identity;
 use super::room::Allowance;
 
-/// What is copied at a time.
+/// Number of bytes to copy at a time.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Where a folder is wanted.
+/// A directory and the location where its content should be stored.
 #[derive(Debug)]
 pub struct Relocation {
     path: PathBuf,
@@ -30,13 +30,15 @@ fn is_there(path: &Path) -> bool {
 }
 
 impl Relocation {
-    /// The content of `path` is wanted in `parent` under `name`; without a parent, at `path` itself. A link to a folder
-    /// of another name is a person's: it is not undone unasked, and that folder is never removed.
+    /// Plans to store the content of `path` in `parent/name`, or at `path` itself if `parent` is `None`.
+    ///
+    /// A symlink to a directory with another name was made by an administrator. It is replaced only if `parent` is
+    /// given, and its target is never deleted.
     pub fn new(path: PathBuf, parent: Option<&Path>, name: String) -> Self {
         Self { path, target: parent.map(|parent| parent.join(&name)), name }
     }
 
-    /// Whether nothing is to be done.
+    /// Returns true if the directory is at the desired location and no leftovers remain.
     pub fn is_done(&self) -> bool {
         self.is_in_place() && !["new", "old"].iter().any(|end| is_there(&self.path.with_extension(end)))
     }
@@ -52,14 +54,14 @@ impl Relocation {
         fs::read_link(link).ok().filter(|folder| folder.ends_with(&self.name))
     }
 
-    /// Moves the folder, which nobody may use meanwhile. If copying fails, it stays where it was.
+    /// Moves the directory, which must not be in use. If copying fails, the original remains in place.
     pub fn run(&self) -> Result<(), Refusal> {
         self.clear()?;
         if self.is_in_place() {
             return Ok(());
         }
         if let Some(target) = self.target.as_ref().filter(|_| self.linked_by(&self.path) == self.target) {
-            // Its file system is not mounted. A new folder would fill the one below.
+            // The target's file system is not mounted. Recreating the directory would fill the underlying file system.
             return Err(fault("open", target, &std::io::ErrorKind::NotFound.into()));
         }
         let moved = self.copy_and_switch();
@@ -84,7 +86,7 @@ impl Relocation {
         durable::rename(&new, &self.path)
     }
 
-    /// Leaves only `path`, with the whole content.
+    /// Deletes the `.new` and `.old` leftovers, after restoring `path` if a crash left it missing.
     fn clear(&self) -> Result<(), Refusal> {
         let old = self.path.with_extension("old");
         if is_there(&old) && !is_there(&self.path) {
@@ -101,7 +103,7 @@ impl Relocation {
     }
 }
 
-/// Renames a `folder` that no link leads to any more, as after its host has left a site.
+/// Renames an orphaned `folder` out of the way, such as one left behind when the host left a site.
 fn set_aside(folder: &Path) -> Result<(), Refusal> {
     let mut names = (1..u32::MAX).map(|number| folder.with_extension(format!("left-{number}")));
     match names.find(|name| !is_there(name)) {
@@ -110,9 +112,9 @@ fn set_aside(folder: &Path) -> Result<(), Refusal> {
     }
 }
 
-/// A folder that is missing is copied as an empty one.
+/// Copies a directory recursively. A missing source produces an empty directory.
 fn copy_folder(from: &Path, to: &Path, room: &mut Allowance) -> Result<(), Refusal> {
-    // Spools hold the data of guests.
+    // Restrict access, because spools contain guest data.
     DirBuilder::new().mode(0o700).create(to).map_err(|error| fault("create", to, &error))?;
     let failed = |error| fault("list", from, &error);
     if from.try_exists().map_err(failed)? {
@@ -125,7 +127,7 @@ fn copy_folder(from: &Path, to: &Path, room: &mut Allowance) -> Result<(), Refus
     durable::sync_folder(to)
 }
 
-/// Holes stay holes: the index of a thin disk is mostly one.
+/// Copies a file and preserves its holes, since the index of a thin disk is mostly holes.
 fn copy_file(from: &Path, to: &Path, room: &mut Allowance) -> Result<(), Refusal> {
     let unread = |error| fault("read", from, &error);
     let unwritten = |error| fault("write", to, &error);

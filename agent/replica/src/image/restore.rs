@@ -1,6 +1,7 @@
-//! Writes the differences to an older point into a VM's own images, from a log that has all of them. Everything blocks.
+//! Restores a VM's own images to a recovery point by applying a log of the differences. Performs blocking I/O.
 //!
-//! Only the nodes that change are read. The sender's indexes stand for the others, as they do in every cycle.
+//! Only the nodes that change are read. For all others, the sender's hash index is trusted, as in every replication
+//! cycle.
 
 use std::fs::Metadata;
 use std::ops::Range;
@@ -27,44 +28,45 @@ use crate::evidence::{self, Data, ONLY_COPY, Uses};
 
 const REGION_BLOCKS: u64 = REGION_BYTES / BLOCK_BYTES;
 
-/// What QEMU allocates at a time in a qcow2 image, unless that was made with another size.
+/// QEMU's default allocation unit for qcow2 images.
 const CLUSTER_BYTES: u64 = 64 << 10;
 
 /// One disk of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredDisk {
-    /// Its place among the disks of the log.
+    /// The disk's index in the log.
     pub number: u16,
-    /// Its image.
+    /// The image to write.
     pub image: Image,
-    /// The root of what that holds.
+    /// The root hash of the image's current content.
     pub from: Root,
-    /// The root of what it is to hold.
+    /// The root hash of the content to restore.
     pub to: Root,
-    /// The size of that. What the disk has grown by since stays as it is.
+    /// The size of the content to restore. If the disk has grown since, the excess is left untouched.
     pub bytes: u64,
 }
 
 type Update<'a> = &'a mut dyn FnMut(u64, Entry) -> Result<(), Refusal>;
 
-/// The root of the first `bytes` of a disk that has an `index`, with other hashes for some blocks.
+/// Computes the root hash that the first `bytes` of an indexed disk would have if some blocks were replaced.
 struct Patched<'a, 'u> {
     index: &'a HashIndex,
     disk: &'a Writable,
     bytes: u64,
-    /// Counts in blocks.
+    /// Merges the hashes so far. Its position is counted in blocks.
     merger: Merger,
-    /// The node that is being patched, and the hashes of its blocks.
+    /// The node being patched, whose block hashes are in `blocks`.
     node: Option<u64>,
     blocks: Vec<Hash>,
-    /// Whether each node that was read is as the index says.
+    /// Whether every node read so far matches the index.
     is_kept: bool,
-    /// Takes the new entry of each of those nodes.
+    /// Receives the new entry of each patched node.
     update: Option<Update<'u>>,
 }
 
 impl Patched<'_, '_> {
-    /// The hash of `block`, whose node is read from the disk. Blocks come in order.
+    /// Returns the hash of `block` for modification, reading its node from disk if needed. Blocks must be in ascending
+    /// order.
     fn block(&mut self, block: u64) -> Result<&mut Hash, Refusal> {
         let node = block / self.index.node_blocks();
         let first = node * self.index.node_blocks();
@@ -86,13 +88,13 @@ impl Patched<'_, '_> {
         open.map_or(Ok(()), |(node, update)| update(node, Entry::of(self.bytes, &self.blocks)))
     }
 
-    /// The blocks before `end` that have no hash yet are as in the index.
+    /// Merges the index's hashes for the unchanged blocks from the current position up to block `end`.
     fn keep_until(&mut self, end: u64) -> Result<(), Refusal> {
         while let next = self.merger.pushed()
             && next < end
         {
             let regions = ((end - next) / REGION_BLOCKS).min(4096);
-            // The hash of a whole disk is finished differently.
+            // A region that spans the whole disk is the root, which BLAKE3 finalizes differently.
             if regions > 0 && next.is_multiple_of(REGION_BLOCKS) && self.bytes > REGION_BYTES {
                 let hashes = self.index.node_hashes(REGION_BYTES, next / REGION_BLOCKS, regions as u32)?;
                 hashes.into_iter().for_each(|hash| self.merger.push_subtree(hash, REGION_BLOCKS));
@@ -109,7 +111,7 @@ impl Patched<'_, '_> {
     }
 
     fn finish(mut self) -> Result<Option<Hash>, Refusal> {
-        // The disk may have grown from within its last node.
+        // If the disk has grown, the restored content may end in the middle of a node.
         let count = tree::node_count(self.bytes, BLOCK_BYTES);
         self.block(count - 1)?;
         self.blocks.truncate((count - self.merger.pushed()) as usize);
@@ -123,7 +125,7 @@ fn read(disk: &Writable, range: Range<u64>) -> Result<Vec<u8>, Refusal> {
     disk.read_at(range.start, &mut data).map(|()| data)
 }
 
-/// Where a restore logs how to undo what the guest has written while `log` was fetched.
+/// Returns the path of the late log, which reverts the guest writes made while `log` was being fetched.
 pub fn late_log(log: &Path) -> PathBuf {
     log.with_extension("late")
 }
@@ -148,7 +150,7 @@ impl RestoredDisk {
         Refusal::new(Class::Refused, code, format!("the image {} {why}", quoted(&self.image.path.to_string_lossy())))
     }
 
-    /// Hands its extents in the `log` to `each`, and those blocks of its [`late_log`] that the `log` lacks.
+    /// Calls `each` in order with this disk's extents in `log`, plus the blocks that only the [`late_log`] contains.
     fn each_extent(&self, log: &Path, mut each: impl FnMut(&Extent) -> Result<(), Refusal>) -> Result<(), Refusal> {
         let late = Some(late_log(log)).filter(|late| late.exists()).map(|late| self.extents(&late)).transpose()?;
         let in_blocks = |extent: Result<Extent, Refusal>| {
@@ -170,7 +172,7 @@ impl RestoredDisk {
         late.try_for_each(|block| each(&block?))
     }
 
-    /// Its extents in one `log`. Another site has sent them, so they are held to the disk and its order.
+    /// Iterates over this disk's extents in `log`. Validates their bounds and order, because another site sent them.
     fn extents<'a>(&'a self, log: &Path) -> Result<impl Iterator<Item = Result<Extent, Refusal>> + use<'a>, Refusal> {
         let mut log = ChangeSetReader::open_sealed(log)?;
         let mut order = extent::Order::default();
@@ -193,13 +195,14 @@ impl RestoredDisk {
         ))
     }
 
-    /// Refuses unless the point of `index` has every block that the `log` overwrites (R15), and the result has its root.
+    /// Fails unless every block that `log` overwrites is preserved in the recovery point that `index` describes (R15),
+    /// and the result has the expected root hash.
     pub fn check(&self, log: &Path, index: &HashIndex, volumes: &Volumes) -> Result<(), Refusal> {
         let root = self.patch(log, index, volumes, None)?;
         self.require(root.map(Root))
     }
 
-    /// Refuses unless the image gets the wanted content with this `root`.
+    /// Fails unless `root` is the root hash of the content to restore.
     pub(crate) fn require(&self, root: Option<Root>) -> Result<(), Refusal> {
         match root == Some(self.to) {
             true => Ok(()),
@@ -210,7 +213,8 @@ impl RestoredDisk {
         }
     }
 
-    /// Checks what the `log` overwrites as [`RestoredDisk::check`] does. Keeps the index of the result, and returns its root.
+    /// Verifies the blocks that `log` overwrites, like [`RestoredDisk::check`]. Stores the index of the result and
+    /// returns its root hash.
     pub fn index_after(&self, log: &Path, indexes: &IndexFolder, volumes: &Volumes) -> Result<Root, Refusal> {
         let target = &self.image.target;
         let index = indexes.find(target, &self.from)?.ok_or_else(|| Refusal::not_found("index", target.as_str()))?;
@@ -219,7 +223,8 @@ impl RestoredDisk {
         indexes.keep_update(target, update)
     }
 
-    /// The root that the image would have with the `log`; none if an `update` takes the changes instead.
+    /// Returns the root hash that applying `log` would produce, without writing the image. If `update` is given, passes
+    /// it the changed entries and returns `None`.
     fn patch(
         &self,
         log: &Path,
@@ -253,7 +258,7 @@ impl RestoredDisk {
         if result.update.is_some() { result.close_node().map(|()| None) } else { result.finish() }
     }
 
-    /// The most bytes by which writing the `log` makes the image's file larger. A volume has all its room already.
+    /// Returns an upper bound on the disk space that applying `log` allocates. Returns 0 for a volume.
     pub fn growth(&self, log: &Path, volumes: &Volumes) -> Result<u64, Refusal> {
         let file = stored_in(&self.image.path);
         let Some(allocated) = std::fs::metadata(file).ok().filter(Metadata::is_file).map(|file| 512 * file.blocks())
@@ -288,8 +293,10 @@ impl RestoredDisk {
         Ok(in_holes.saturating_add(super::file_system::shared_bytes(file)).min(in_holes.max(written_bytes)))
     }
 
-    /// Writes the `log` into an image that has passed [`RestoredDisk::check`] and has been barred since, and reads it back.
-    /// Repeating it after a crash gives the same. `progress` gets how far into the disk it is.
+    /// Applies `log` to the image and verifies it by reading back. Safe to repeat after a crash.
+    ///
+    /// The image must have passed [`RestoredDisk::check`], and its VM must have been blocked from starting since.
+    /// `progress` receives the current disk offset.
     pub fn write(&self, log: &Path, uses: &Uses, volumes: &Volumes, progress: &dyn Fn(u64)) -> Result<(), Refusal> {
         let kept = Data::Copied { is_unchanged: true, is_held: true };
         let files = links::written(&self.image.path)?.into_iter().map(|file| (file, kept));
@@ -301,7 +308,7 @@ impl RestoredDisk {
             disk.write_at(&evidence, extent.offset, extent::length(extent), data)
         })?;
         disk.flush()?;
-        // Neither QEMU's tables nor the kernel's pages may answer in place of the disk.
+        // Reopen the image, so that reads come from the disk rather than QEMU's caches or the page cache.
         drop(disk);
         uncache(&self.image.path)?;
         let disk = Writable::open(&self.image, volumes)?;

@@ -1,7 +1,7 @@
-//! One account of room for each file system. Writers reserve from it before they write, so no two count on the same bytes.
+//! Disk space accounting per file system. Writers reserve space first, so that no two rely on the same free bytes.
 //!
-//! What is free is asked of the kernel each time. The account adds only what the kernel cannot know: what this process is
-//! about to write, and what is kept for the agent's state. Everything that takes a path blocks.
+//! Free space is queried from the kernel each time. An account adds only what the kernel cannot know: this process's
+//! upcoming writes, and the reserve for the agent's state. Functions that take a path perform blocking I/O.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -17,59 +17,59 @@ use rustix::fs::StatVfs;
 
 use super::durable::{fault, no_room};
 
-/// What is kept for the agent's state. That of a cluster with thousands of VMs has some 20 MB; the store has it twice, and
-/// writes it anew beside itself now and then.
+/// Disk space reserved for the agent's state. With thousands of VMs the state is about 20 MB; the store keeps two
+/// copies and periodically writes a new one alongside.
 pub const STATE_BYTES: u64 = 128 << 20;
 
 static ACCOUNTS: Mutex<BTreeMap<FileSystem, Weak<Account>>> = Mutex::new(BTreeMap::new());
 
-/// Tells the file systems of one host apart.
+/// Identifies a file system on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FileSystem {
-    /// Its device number.
+    /// The device number.
     pub device: u64,
-    /// The kernel gives the device number of an unmounted file system to the next one.
+    /// The file system ID, needed because the kernel reuses device numbers after an unmount.
     id: u64,
 }
 
 #[derive(Debug, Default)]
 struct Account {
-    /// Held from measuring to reserving. Releasing does without it, so it never waits for a disk that hangs.
+    /// Held between measuring and reserving. Releasing space skips this lock, so it never waits for a hung disk.
     reserving: Mutex<()>,
     reserved: AtomicU64,
-    /// How many agents have their state here.
+    /// The number of agents that store their state on this file system.
     states: AtomicU64,
 }
 
-/// The figures of one file system, in bytes.
+/// Space statistics of one file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Balance {
-    /// Which one it is.
+    /// The file system's identity.
     pub file_system: FileSystem,
-    /// Its size.
+    /// The total size.
     pub total: u64,
-    /// What is free now.
+    /// The free space that the kernel reports.
     pub free: u64,
-    /// What writers have reserved of that.
+    /// The part of the free space that writers have reserved.
     pub reserved: u64,
-    /// What is kept for the agent's state; 0 if that lies elsewhere.
+    /// The reserve for the agent's state, or 0 if the state is on another file system.
     pub kept: u64,
 }
 
 impl Balance {
-    /// What can still be reserved.
+    /// Returns the number of bytes that can still be reserved.
     pub fn available(&self) -> u64 {
         self.leaving(0)
     }
 
-    /// The same, for a writer that leaves `bytes` free. The state's room counts as a part of those.
+    /// Returns the space that can be reserved while leaving `bytes` free. The state reserve counts toward `bytes`.
     pub fn leaving(&self, bytes: u64) -> u64 {
         self.free.saturating_sub(self.reserved).saturating_sub(self.kept.max(bytes))
     }
 }
 
-/// A folder that is not made yet will be on the file system of its parent.
+/// Returns the identity and statistics of the file system of `folder`, or of its nearest existing ancestor.
 fn inspect(folder: &Path) -> Result<(FileSystem, StatVfs), Refusal> {
     let found = std::fs::metadata(folder).and_then(|file| Ok((file.dev(), rustix::fs::statvfs(folder)?)));
     match (found, folder.parent()) {
@@ -90,7 +90,8 @@ impl Account {
     }
 
     fn balance(&self, folder: &Path) -> Result<Balance, Refusal> {
-        // In this order, bytes that are written and released meanwhile count twice rather than not at all.
+        // Load the reservations first, so that bytes written and released concurrently count twice rather than not at
+        // all.
         let reserved = self.reserved.load(SeqCst);
         let (file_system, figures) = inspect(folder)?;
         Ok(Balance {
@@ -103,24 +104,24 @@ impl Account {
     }
 }
 
-/// The figures of the file system of `folder`.
+/// Returns the space statistics of the file system that contains `folder`.
 pub fn balance(folder: &Path) -> Result<Balance, Refusal> {
     Account::of(folder)?.balance(folder)
 }
 
-/// The size of the largest file that `folder` can have, such as 16 TiB on ext4. lseek(2) refuses to go beyond it.
+/// Returns the maximum file size in `folder`, such as 16 TiB on ext4, by probing how far lseek(2) can seek.
 pub fn largest_file(folder: &Path) -> Result<u64, Refusal> {
     let file = tempfile::tempfile_in(folder).map_err(|error| fault("create a file in", folder, &error))?;
     let fits = |bytes: &u64| rustix::fs::seek(&file, rustix::fs::SeekFrom::Start(*bytes)).is_ok();
     Ok((0..63).rev().fold(0, |known, bit| Some(known | (1 << bit)).filter(fits).unwrap_or(known)))
 }
 
-/// What is free in `folder`, less all reservations and what is kept for the agent's state.
+/// Returns the free space in `folder`, minus all reservations and the reserve for the agent's state.
 pub fn available(folder: &Path) -> Result<u64, Refusal> {
     Ok(balance(folder)?.available())
 }
 
-/// Reserves `bytes` in `folder`, or refuses with `disk_full`. The refusal says that `what` needs them.
+/// Reserves `bytes` in `folder`, or fails with `disk_full`. `what` names the purpose in the error message.
 pub fn reserve(folder: &Path, what: &str, bytes: u64) -> Result<Reservation, Refusal> {
     let account = Account::of(folder)?;
     let mut reservation = Reservation { account, folder: folder.to_owned(), what: what.to_owned(), bytes: 0 };
@@ -128,7 +129,7 @@ pub fn reserve(folder: &Path, what: &str, bytes: u64) -> Result<Reservation, Ref
     Ok(reservation)
 }
 
-/// Room that no other writer gets, until this is dropped.
+/// Disk space reserved for one writer. It is released on drop.
 #[derive(Debug)]
 #[must_use = "dropping it releases the room"]
 pub struct Reservation {
@@ -139,20 +140,20 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// What is still reserved.
+    /// Returns the number of bytes still reserved.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Releases `bytes` that are written by now, and so would count twice. A long writer calls this as it goes.
+    /// Releases `bytes` that have been written and would otherwise count twice. Call this periodically in long writes.
     pub fn written(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         self.account.reserved.fetch_sub(bytes, SeqCst);
     }
 
-    /// Reserves `bytes` instead of what it has, if they are there now and `leaving` bytes stay free beside them.
-    /// A refusal changes nothing. Blocks.
+    /// Changes the reservation to `bytes`. Fails without any change unless `leaving` bytes would remain free. Performs
+    /// blocking I/O.
     pub fn resize(&mut self, bytes: u64, leaving: u64) -> Result<(), Refusal> {
         let account = Arc::clone(&self.account);
         let _reserving = account.reserving.lock();
@@ -176,7 +177,7 @@ impl Drop for Reservation {
     }
 }
 
-/// The room of a writer that does not know how much it will write. It reserves a little ahead.
+/// Reserves disk space in small steps, for a writer that does not know its total size in advance.
 #[derive(Debug)]
 pub struct Allowance {
     reservation: Reservation,
@@ -184,15 +185,15 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// What is reserved at a time.
+    /// Minimum number of bytes to reserve at a time.
     const STEP: u64 = 1 << 20;
 
-    /// For `what`, which is written into `folder`.
+    /// Creates an empty allowance for writes to `folder`. `what` names the purpose in error messages.
     pub fn new(folder: &Path, what: &str) -> Result<Self, Refusal> {
         Ok(Self { reservation: reserve(folder, what, 0)?, left: 0 })
     }
 
-    /// Takes room for the next `bytes`. All earlier ones are written by now. Blocks.
+    /// Reserves space for the next `bytes`. All earlier bytes must have been written. Performs blocking I/O.
     pub fn take(&mut self, bytes: u64) -> Result<(), Refusal> {
         if bytes > self.left {
             self.reservation.resize(bytes.max(Self::STEP), 0)?;
@@ -203,13 +204,13 @@ impl Allowance {
     }
 }
 
-/// Keeps [`STATE_BYTES`] of a file system from all writers, until this is dropped.
+/// A guard that withholds [`STATE_BYTES`] of a file system from all writers until it is dropped.
 #[derive(Debug)]
 #[must_use = "dropping it releases the room"]
 pub struct StateRoom(Arc<Account>);
 
 impl StateRoom {
-    /// For the agent whose state is in `folder`. The room need not be free.
+    /// Establishes the reserve for an agent whose state is in `folder`. Succeeds even if the space is not free.
     pub fn keep(folder: &Path) -> Result<Self, Refusal> {
         let account = Account::of(folder)?;
         account.states.fetch_add(1, SeqCst);

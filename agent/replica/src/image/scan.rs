@@ -1,12 +1,12 @@
-//! One pass over a disk: read, hash, write the new index, and say what changed.
+//! Scans a disk in one pass: reads and hashes it, writes the new index, and emits the changed extents.
 //!
-//! The scan of a disk that stands still gives its root and exactly the changes since the baseline; that of a running
-//! one is fuzzy: its index describes what was read, which is no instant.
+//! Scanning a frozen disk yields its root hash and the exact changes since the baseline. Scanning a disk that is being
+//! written yields a *fuzzy* index, which describes the data as read but no single point in time.
 //!
-//! Where it is known what was written since the baseline, only that is read ([`scan_ranges`]).
+//! If the ranges written since the baseline are known, [`scan_ranges`] reads only those.
 //!
-//! Holes are not read, and whole regions of them are not hashed ([`zeroes`](super::zeroes)): a thin disk costs what is on it.
-//! Everything here blocks.
+//! Holes are not read, and whole hole regions are not hashed ([`zeroes`](super::zeroes)), so the cost for a thin disk
+//! is proportional to its data. All functions perform blocking I/O.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -29,17 +29,17 @@ use super::regions::REGION_BYTES;
 use super::source::{InNodes, Readable};
 use super::tree::{self, BLOCK_BYTES, is_zero};
 
-/// Where changed extents go, in order of disk and offset.
+/// Receives changed extents, ordered by disk and offset.
 pub trait ExtentSink {
-    /// Takes one; a refusal ends the pass.
+    /// Receives the next extent. An error stops the scan.
     fn extent(&mut self, extent: Extent) -> Result<(), Refusal>;
 
-    /// What the hash of each extent is to be made of.
+    /// Returns how each extent's hash should be computed.
     fn proof(&self) -> Proof {
         Proof::Bytes
     }
 
-    /// Hears how far the pass has got; a refusal ends it.
+    /// Receives the offset that the scan has reached. An error stops the scan.
     fn progress(&mut self, _offset: u64) -> Result<(), Refusal> {
         Ok(())
     }
@@ -51,11 +51,11 @@ impl<F: FnMut(Extent) -> Result<(), Refusal>> ExtentSink for F {
     }
 }
 
-/// A function as a sink that wants this `proof`.
+/// Adapts a closure into a sink with a specific extent hashing method.
 pub struct Proven<F> {
     /// See [`ExtentSink::proof`].
     pub proof: Proof,
-    /// Takes each extent.
+    /// The closure that receives each extent.
     pub take: F,
 }
 
@@ -69,21 +69,21 @@ impl<F: FnMut(Extent) -> Result<(), Refusal>> ExtentSink for Proven<F> {
     }
 }
 
-/// What a scan found.
+/// The result of a full scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanReport {
-    /// The disk's root.
+    /// The disk's root hash.
     pub root: Root,
     /// Bytes that were read; the rest were holes.
     pub read_bytes: u64,
     /// Bytes in blocks that changed, zeroes included.
     pub changed_bytes: u64,
-    /// How long it took.
+    /// The duration of the scan.
     pub took: Duration,
 }
 
-/// Scans `content` as disk number `disk`: writes its index and emits what differs from `baseline`. Blocks for as long
-/// as reading the disk takes.
+/// Scans `content` as disk number `disk`, writes its index, and emits the extents that differ from `baseline`. Blocks
+/// until the whole disk has been read.
 pub fn scan(
     content: &dyn Readable,
     disk: u16,
@@ -119,7 +119,7 @@ pub fn scan(
     Ok(ScanReport { root, read_bytes, changed_bytes, took: clock.now().since(began) })
 }
 
-/// What a look at parts of a disk has found.
+/// The result of scanning selected ranges of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delta {
     /// Bytes that were read.
@@ -128,9 +128,10 @@ pub struct Delta {
     pub changed_bytes: u64,
 }
 
-/// Reads the `ranges` of `content` (aligned to blocks, in order) that may have changed since the index that `update` is
-/// of, which has the same size. Emits what differs and notes it there; outside of the ranges the old hashes hold.
-/// For an index of leaves the ranges are widened to those. Blocks.
+/// Scans the `ranges` of `content` that may have changed, emits the differences, and records them in `update`.
+///
+/// The ranges must be sorted and block-aligned, and are widened to whole leaves for a leaf index. Hashes outside them
+/// are kept. The index of `update` must describe a disk of the same size. Performs blocking I/O.
 pub fn scan_ranges(
     content: &dyn Readable,
     disk: u16,
@@ -141,7 +142,7 @@ pub fn scan_ranges(
     let index = update.index();
     let (mut out, mut delta) = (Coalescer::new(disk, sink), Delta::default());
     let work = |piece: &Piece<'_>| {
-        // All of a first copy lies in holes of the index, whose blocks would have to be hashed just to differ.
+        // In initial replication the index is all holes. Comparing with zeroes avoids computing the holes' hashes.
         let was_hole = piece.length <= REGION_BYTES && index.region(piece.offset / REGION_BYTES)?.hole_hash().is_some();
         let baseline = if was_hole { Baseline::Zeroes } else { Baseline::Index(index) };
         match was_hole && piece.data.is_none_or(is_zero) {
@@ -153,7 +154,7 @@ pub fn scan_ranges(
     pieces(&nodes, &joined(ranges.to_vec(), index.node_bytes(), content.bytes()), true, &work, &mut |piece, found| {
         delta.read_bytes += piece.data.map_or(0, |data| data.len() as u64);
         for (region, found) in piece.regions().zip(found) {
-            // What is a hole still has not changed.
+            // A region that is still a hole has not changed.
             let Found::Hashed(hashed) = found else { continue };
             delta.changed_bytes += out.take(&region, &hashed)?;
             let step = index.node_blocks() as usize;
@@ -170,7 +171,8 @@ pub fn scan_ranges(
     Ok(delta)
 }
 
-/// Where `content` differs from `index`. `progress` gets the length of each piece that is done. Blocks.
+/// Returns the ranges in which `content` differs from `index`. `progress` receives the length of each finished piece.
+/// Performs blocking I/O.
 pub fn search(
     content: &dyn Readable,
     index: &HashIndex,
@@ -181,7 +183,7 @@ pub fn search(
     Ok(differing.finish())
 }
 
-/// As [`search`] within `range`. Hands each block that differs to `differs`.
+/// Like [`search`], but limited to `range`. Calls `differs` for each differing block.
 pub fn search_range(
     content: &dyn Readable,
     index: &HashIndex,
@@ -190,7 +192,7 @@ pub fn search_range(
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), Refusal> {
     let (bytes, baseline) = (content.bytes(), Baseline::Index(index));
-    // Most regions are as they were, and one hash shows that.
+    // Most regions are unchanged, which a single hash per region can confirm.
     let is_same = |piece: &Piece<'_>| {
         let Some(data) = piece.data.filter(|_| piece.length == REGION_BYTES) else { return Ok(false) };
         let known = index.region(piece.offset / REGION_BYTES)?.hash().filter(|_| index.disk_bytes() == bytes);
@@ -213,8 +215,8 @@ pub fn search_range(
     })
 }
 
-/// Reads the bytes of `ranges` (aligned to blocks, in order) and emits them as extents. An `index` given is patched
-/// with what was read, so that it goes on describing what the receiver has. Returns the bytes emitted. Blocks.
+/// Emits the sorted, block-aligned `ranges` as extents and returns their total size. Patches `index`, if given, so that
+/// it still describes the receiver's content. Performs blocking I/O.
 pub fn send_ranges(
     content: &dyn Readable,
     disk: u16,

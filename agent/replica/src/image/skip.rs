@@ -1,8 +1,7 @@
-//! Whether a disk can be taken as unchanged without reading it.
+//! Decides from file metadata whether a disk is unchanged, so that a scan can be skipped.
 //!
-//! A file's times say nothing while somebody has it mapped or writes it within the clock's granularity; so the rule
-//! holds only for a regular file whose VM was stopped at the last scan and ever since. Nothing here decides what to do
-//! when it does not hold: scan.
+//! Timestamps miss writes through a memory mapping or within the clock's granularity. They are therefore trusted only
+//! for a regular file whose VM has been stopped since before the last scan. In all other cases the caller must scan.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -13,26 +12,26 @@ use serde::{Deserialize, Serialize};
 
 use super::durable;
 
-/// How much older than a scan the last write must be: beyond every file system's granularity of times (FAT: 2 s).
+/// Minimum time between the last write and a scan. It covers any file system's timestamp granularity (FAT: 2 s).
 pub const QUIET_NANOS: i128 = 2_000_000_000;
 
-/// What the file system says of a regular file.
+/// The metadata of a regular file that is used to detect changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileStamp {
-    /// Its length in bytes.
+    /// The file's length in bytes.
     pub size: u64,
-    /// The device it is on.
+    /// The number of the device that contains the file.
     pub device: u64,
-    /// Its number there.
+    /// The inode number.
     pub inode: u64,
-    /// When its content was changed, in nanoseconds since 1970.
+    /// The modification time, in nanoseconds since the Unix epoch.
     pub mtime_nanos: i128,
-    /// When its content, names or mode were changed.
+    /// The time of the last change to the content, links or mode, in nanoseconds since the Unix epoch.
     pub ctime_nanos: i128,
 }
 
 impl FileStamp {
-    /// The stamp of the file at `path`; `None` where it is not a regular file. Blocks.
+    /// Returns the stamp of the file at `path`, or `None` if it is not a regular file. Performs blocking I/O.
     pub fn of(path: &Path) -> Result<Option<Self>, Refusal> {
         let meta = fs::metadata(path).map_err(|error| durable::fault("inspect", path, &error))?;
         let nanos = |seconds: i64, nanos: i64| i128::from(seconds) * 1_000_000_000 + i128::from(nanos);
@@ -46,21 +45,23 @@ impl FileStamp {
     }
 }
 
-/// What is remembered of the last scan of one disk.
+/// The conditions under which a disk was last scanned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastScan {
-    /// The file as it was before the scan began.
+    /// The file's metadata before the scan started.
     pub stamp: FileStamp,
-    /// `VmReport.run` before the scan began.
+    /// The value of `VmReport.run` before the scan started.
     pub run: u64,
-    /// Whether the VM was stopped then.
+    /// Whether the VM was stopped when the scan started.
     pub stopped: bool,
-    /// The wall clock when the scan began, in nanoseconds since 1970: compared with the file's times only.
+    /// The scan's start time, in nanoseconds since the Unix epoch. Compared only with the file's timestamps.
     pub began_nanos: i128,
 }
 
-/// Whether the disk is as the last scan found it. `now` is its stamp, `None` where it is not one regular file (a block
-/// device, or an image over a backing file); `run` and `stopped` are the VM's.
+/// Returns true if the disk is certainly unchanged since the `last` scan.
+///
+/// `now` is the disk's current stamp, or `None` for a block device or an image with a backing file. `run` and `stopped`
+/// are the VM's current state.
 pub fn may_skip(last: &LastScan, now: Option<&FileStamp>, run: u64, stopped: bool) -> bool {
     last.stopped
         && stopped

@@ -1,9 +1,9 @@
-//! A disk image as a readable run of guest bytes.
+//! Reads a disk image as the bytes that the guest sees.
 //!
-//! [`Source`] opens an [`Image`] read-only: a raw file or block device as it is, a qcow2 file with everything that it
-//! is based on. Or it reads what an NBD server shows, which may know what has changed. It reads what is there now; that
-//! this is one instant is the freeze's business. An image that is missing, truncated or something else is refused with
-//! its path. Everything here blocks.
+//! [`Source`] opens an [`Image`] read-only: a raw file, a block device, or a qcow2 file with its backing chain. It can
+//! also read an NBD export, which may provide a dirty bitmap. Reads return the current content, so the caller must
+//! freeze the disk to get a consistent view. Errors for a missing, truncated or invalid image include its path. All
+//! functions perform blocking I/O.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -24,17 +24,17 @@ use super::skip::FileStamp;
 use super::{holes, tree};
 use crate::codes;
 
-/// How the bytes from an offset on are stored.
+/// A contiguous range of a disk that is either all data or all hole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stretch {
-    /// Whether they are zeroes that need not be read.
+    /// Whether the range is known to be zeroes and need not be read.
     pub hole: bool,
-    /// How far that goes, at least 1.
+    /// The length in bytes, at least 1.
     pub length: u64,
 }
 
 impl Stretch {
-    /// The same in whole nodes of `node_bytes`, up to `max`. A node that is a hole only in part counts as data.
+    /// Rounds the stretch to a multiple of `node_bytes`, up to `max`. A node that is only partly a hole counts as data.
     pub(crate) fn in_nodes(self, node_bytes: u64, max: u64) -> Self {
         match self {
             _ if self.length == max => self,
@@ -46,21 +46,22 @@ impl Stretch {
     }
 }
 
-/// Something with the bytes of a disk: an image, or a point of a replica. Everything blocks.
+/// Readable disk content, such as an image or a recovery point. Reads perform blocking I/O.
 pub trait Readable: Sync {
-    /// The size of the disk.
+    /// Returns the size of the disk.
     fn bytes(&self) -> u64;
-    /// How the bytes from `offset` on are stored, up to `max` of them; `offset` is within the disk, `max` at least 1.
+    /// Returns the stretch of data or hole at `offset`, limited to `max` bytes. `offset` must be within the disk, and
+    /// `max` at least 1.
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal>;
-    /// Fills `buffer` from `offset` on, which is within the disk with all of it.
+    /// Fills `buffer` with the bytes at `offset`. The whole range must be within the disk.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal>;
-    /// Whether reads go past the page cache. Nothing reads ahead then, so they should be long, and several at a time.
+    /// Returns true if reads bypass the page cache. Without read-ahead, reads should be large and concurrent.
     fn is_direct(&self) -> bool {
         false
     }
 }
 
-/// A disk whose runs are whole nodes.
+/// Wraps a disk so that its data and hole stretches are aligned to `node_bytes`.
 pub(super) struct InNodes<'a> {
     pub content: &'a dyn Readable,
     pub node_bytes: u64,
@@ -89,7 +90,7 @@ pub struct Source {
     path: PathBuf,
     bytes: u64,
     form: Form,
-    /// The disk that its read errors name.
+    /// The disk name to include in read errors.
     pub(super) disk: Option<String>,
 }
 
@@ -101,7 +102,7 @@ enum Form {
 }
 
 impl Source {
-    /// Opens `image`. Its size must be what the VM service reported.
+    /// Opens `image`. Fails if its size differs from the size that the VM service reported.
     pub fn open(image: &Image) -> Result<Self, Refusal> {
         tree::check_size(&image.target, image.bytes)?;
         let form = match image.format {
@@ -118,7 +119,7 @@ impl Source {
         Ok(Self { disk: None, path: image.path.clone(), bytes: image.bytes, form })
     }
 
-    /// As [`Source::open`], for a VM that is kept off: its qcow2 image may stand in front of a volume.
+    /// Like [`Source::open`], but also accepts qcow2 with an external data file or volume. The VM must remain stopped.
     pub fn open_at_rest(image: &Image) -> Result<Self, Refusal> {
         match image.format {
             ImageFormat::Qcow2 if super::qcow2::has_data_file(&image.path) => Self::served(image),
@@ -146,7 +147,7 @@ impl Source {
         })
     }
 
-    /// Opens what an NBD server shows as a disk of `bytes`.
+    /// Opens an NBD export. Fails unless its size is `bytes`.
     pub fn view(export: &Export, bytes: u64) -> Result<Self, Refusal> {
         let view = Nbd::open(export, nbd::DEADLINE)?;
         if view.bytes() != bytes {
@@ -155,8 +156,8 @@ impl Source {
         Ok(Self { disk: None, path: export.socket.clone(), bytes, form: Form::View(Box::new(view)) })
     }
 
-    /// What was written since the mark that the instant was asked for with, in whole blocks and in order: perhaps more,
-    /// never less. `None` where that is not known.
+    /// Returns sorted, block-aligned ranges that cover at least all writes in the view's dirty bitmap, or `None` if
+    /// there is no bitmap.
     pub fn changed(&self) -> Result<Option<Vec<Range<u64>>>, Refusal> {
         match &self.form {
             Form::View(view) => view.changed().map_err(|why| self.locate(0, why)),
@@ -164,7 +165,7 @@ impl Source {
         }
     }
 
-    /// As [`Source::changed`], but never rounded up, however scattered the writes are.
+    /// Like [`Source::changed`], but never widens the ranges, however scattered the writes are.
     pub fn changed_blocks(&self) -> Result<Option<Blocks>, Refusal> {
         let Form::View(view) = &self.form else { return Ok(None) };
         let mut blocks = Blocks::default();
@@ -172,7 +173,7 @@ impl Source {
         Ok(is_tracked.then_some(blocks))
     }
 
-    /// The file's stamp for [`super::may_skip`]; `None` where the disk is more than one regular file, or none.
+    /// Returns the file's stamp for [`super::may_skip`], or `None` unless the disk is exactly one regular file.
     pub fn stamp(&self) -> Result<Option<FileStamp>, Refusal> {
         match &self.form {
             Form::View(_) => Ok(None),
@@ -203,12 +204,12 @@ fn open_raw(path: &Path, bytes: u64) -> Result<Form, Refusal> {
     if meta.is_dir() {
         return Err(fault("open", path, &io::Error::other("the path is a directory, not a disk image")));
     }
-    // A block device has no length of its own; its end is where seeking gets to.
+    // A block device's metadata has no length, so seek to the end to find its size.
     let found = file.seek(SeekFrom::End(0)).map_err(|error| fault("inspect", path, &error))?;
     if found != bytes {
         return Err(resized(path, found, bytes));
     }
-    // Advice only: a file system that cannot take it reads as well.
+    // This is only a hint, so errors are ignored.
     let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Sequential);
     Ok(Form::Raw { file, sparse: meta.is_file() })
 }

@@ -1,10 +1,10 @@
-//! Disks for tests: in memory, reproducible, and read whole.
+//! Test helpers: an in-memory disk, and a function that reads an entire disk.
 
 use landfall_proto::Refusal;
 
 use super::source::{Readable, Stretch};
 
-/// All bytes of a readable disk, holes as zeroes: by its runs, as a scan would read them.
+/// Reads an entire disk stretch by stretch, as a scan would. Holes become zeroes.
 pub(crate) fn whole(content: &dyn Readable) -> Vec<u8> {
     let mut out = vec![0; content.bytes() as usize];
     let mut at = 0;

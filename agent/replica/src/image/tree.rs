@@ -1,9 +1,9 @@
-//! The hash tree over a disk: BLAKE3's own, cut at aligned blocks.
+//! The hash tree of a disk, which is BLAKE3's internal tree down to aligned blocks.
 //!
-//! The hash of an aligned node is the chaining value that BLAKE3 has for that subtree, so the root of a disk is plain
-//! BLAKE3 of its raw bytes: what `b3sum disk.raw` prints. A node that covers the whole disk has the root itself as its
-//! hash. The shape is BLAKE3's: a left subtree is the largest power of two below the length; only the right edge is
-//! short. Nothing here does IO.
+//! A node's hash is the BLAKE3 chaining value of its subtree, so a disk's root is the plain BLAKE3 hash of its raw
+//! bytes, as printed by `b3sum disk.raw`. A node that covers the whole disk has the root as its hash. A left subtree
+//! spans the largest power of two below the length, so only nodes on the right edge are short. This module performs no
+//! I/O.
 
 use blake3::hazmat::{HasherExt, Mode, merge_subtrees_non_root, merge_subtrees_root};
 use landfall_proto::Refusal;
@@ -16,35 +16,35 @@ use crate::codes;
 /// The hash of a node of the tree.
 pub type Hash = [u8; 32];
 
-/// The unit of change: a page of every guest file system, four chunks of BLAKE3.
+/// The unit of change detection: one page of a guest file system, or four BLAKE3 chunks.
 pub const BLOCK_BYTES: u64 = 4096;
 /// The unit of verification: a qcow2 cluster.
 pub const LEAF_BYTES: u64 = 65_536;
-/// The smallest disk: one leaf. Below it a block could be the whole tree, whose hash is finished differently.
+/// Minimum disk size: one leaf. In a smaller disk a block could be the root, which BLAKE3 finalizes differently.
 pub const MIN_DISK_BYTES: u64 = LEAF_BYTES;
-/// The largest disk, as in Hyper-V.
+/// Maximum disk size, as in Hyper-V.
 pub const MAX_DISK_BYTES: u64 = 64 << 40;
-/// The most disks of one VM: as many as four full SCSI controllers, Hyper-V's own bound.
+/// Maximum number of disks per VM: four full SCSI controllers, as in Hyper-V.
 pub const MAX_DISKS: usize = 256;
 
-/// What separates the root of a point from every other use of BLAKE3.
+/// BLAKE3 domain separation string for the content root of a recovery point.
 const CONTENT_CONTEXT: &str = "landfall 2026-11 content root of all disks of a recovery point";
 
-/// How many nodes of `node_bytes` a disk of `disk_bytes` has; the last one may be short.
+/// Returns the number of nodes of size `node_bytes` in a disk of `disk_bytes`. The last node may be short.
 pub const fn node_count(disk_bytes: u64, node_bytes: u64) -> u64 {
     disk_bytes.div_ceil(node_bytes)
 }
 
-/// The length of node `index`: `node_bytes`, or less at the disk's end.
+/// Returns the length of node `index`: `node_bytes`, or less at the end of the disk.
 pub const fn node_length(disk_bytes: u64, node_bytes: u64, index: u64) -> u64 {
     let start = index * node_bytes;
     let rest = disk_bytes.saturating_sub(start);
     if rest < node_bytes { rest } else { node_bytes }
 }
 
-/// The hash of the aligned node of `data` at `offset` in a disk of `disk_bytes`.
+/// Returns the hash of the aligned node at `offset` in a disk of `disk_bytes`.
 ///
-/// `data` is the whole node: a power of two of at least 1 KiB, or what is left at the disk's end, never empty.
+/// `data` must be the entire node: a power of two of at least 1 KiB, or the non-empty remainder at the end of the disk.
 pub fn data_hash(disk_bytes: u64, offset: u64, data: &[u8]) -> Hash {
     if offset == 0 && data.len() as u64 == disk_bytes {
         return *blake3::hash(data).as_bytes();
@@ -54,22 +54,22 @@ pub fn data_hash(disk_bytes: u64, offset: u64, data: &[u8]) -> Hash {
 
 pub(super) static ZEROES: [u8; LEAF_BYTES as usize] = [0; LEAF_BYTES as usize];
 
-/// Whether `data` is all zeroes. The C library compares with the widest instructions, at any opt-level.
+/// Returns true if `data` is all zeroes. Slice comparison calls `memcmp`, which is vectorized at any opt-level.
 pub(crate) fn is_zero(data: &[u8]) -> bool {
     data.chunks(ZEROES.len()).all(|part| part == &ZEROES[..part.len()])
 }
 
-/// The hash of an aligned node of zeroes, at most one leaf long.
+/// Returns the hash of an aligned all-zero node, at most one leaf long.
 pub fn zero_hash(disk_bytes: u64, offset: u64, length: u64) -> Hash {
     data_hash(disk_bytes, offset, &ZEROES[..length.min(LEAF_BYTES) as usize])
 }
 
-/// The hash of the node above `hashes`, which is not the whole disk.
+/// Merges `hashes` into the hash of their parent node, which must not be the root.
 pub(crate) fn merged(hashes: &[Hash]) -> Hash {
     above(hashes, false)
 }
 
-/// The hash of the node above `hashes`, which may be short, and may be the `whole` disk.
+/// Merges `hashes` into the hash of their parent node, which may be short. Set `is_root` if it spans the whole disk.
 pub(crate) fn above(hashes: &[Hash], whole: bool) -> Hash {
     if hashes.len() < 2 {
         return hashes.first().copied().unwrap_or_default();
@@ -81,25 +81,25 @@ pub(crate) fn above(hashes: &[Hash], whole: bool) -> Hash {
     }
 }
 
-/// Merges the hashes of neighbouring nodes of one size, in order, into the hash of the node above them.
+/// Incrementally merges the hashes of consecutive, equally sized nodes into the hash of their parent.
 ///
-/// It holds one hash for each bit of the count: at most 64, whatever the disk.
+/// It stores one hash per bit of the node count, so at most 64 for any disk.
 #[derive(Clone, Debug, Default)]
 pub struct Merger {
-    /// Hashes of subtrees, each with its nodes.
+    /// The hash and node count of each unmerged subtree.
     stack: Vec<(Hash, u64)>,
     pushed: u64,
 }
 
 impl Merger {
-    /// Takes the next node's hash.
+    /// Appends the next node's hash.
     pub fn push(&mut self, hash: Hash) {
         self.push_subtree(hash, 1);
     }
 
-    /// Takes the hash of the next `nodes` nodes together: a power of two, of which a multiple was pushed before.
+    /// Appends the hash of a subtree of `nodes` nodes. `nodes` must be a power of two that divides the count so far.
     pub fn push_subtree(&mut self, hash: Hash, nodes: u64) {
-        // A pair is merged only once something follows it: the very last merge may have to be the root's.
+        // Merge a pair only once more input follows, because the last merge may have to produce the root.
         while self.stack.len() > self.pushed.count_ones() as usize {
             self.merge_top();
         }
@@ -107,7 +107,7 @@ impl Merger {
         self.pushed += nodes;
     }
 
-    /// How many hashes were pushed.
+    /// Returns the number of nodes pushed so far.
     pub fn pushed(&self) -> u64 {
         self.pushed
     }
@@ -118,7 +118,7 @@ impl Merger {
         }
     }
 
-    /// The hash of the last `nodes` that were pushed together, where they are a subtree of their own.
+    /// Returns the combined hash of the last `nodes` nodes, if they form a subtree.
     pub(super) fn last(&self, nodes: u64) -> Option<Hash> {
         let mut below = self.stack.iter().rev();
         let (mut hash, mut have) = *below.next()?;
@@ -130,7 +130,7 @@ impl Merger {
         (have == nodes).then_some(hash)
     }
 
-    /// The hash of everything pushed, `whole` where that is the whole disk; `None` where nothing was pushed.
+    /// Returns the combined hash, or `None` if nothing was pushed. Set `whole` if the nodes span the whole disk.
     pub fn finish(mut self, whole: bool) -> Option<Hash> {
         while self.stack.len() > 2 {
             self.merge_top();
@@ -144,7 +144,7 @@ impl Merger {
     }
 }
 
-/// The content root of a point: BLAKE3 over the ordered disks, each with its name, its size and its root.
+/// Computes a recovery point's content root: BLAKE3 over the name, size and root hash of each disk, in order.
 pub fn content_root<'a>(disks: impl IntoIterator<Item = (&'a DiskTarget, u64, &'a Root)>) -> Root {
     let mut hasher = blake3::Hasher::new_derive_key(CONTENT_CONTEXT);
     for (target, bytes, root) in disks {
@@ -155,12 +155,12 @@ pub fn content_root<'a>(disks: impl IntoIterator<Item = (&'a DiskTarget, u64, &'
     Root(*hasher.finalize().as_bytes())
 }
 
-/// The content root over disks as a change set lists them.
+/// Computes the content root from a change set's list of disks.
 pub fn content_root_of(disks: &[(DiskSpec, Root)]) -> Root {
     content_root(disks.iter().map(|(spec, root)| (&spec.target, spec.bytes, root)))
 }
 
-/// Refuses a disk whose size cannot be replicated.
+/// Fails if a disk is too small or too large to replicate.
 pub fn check_size(target: &DiskTarget, bytes: u64) -> Result<(), Refusal> {
     if (MIN_DISK_BYTES..=MAX_DISK_BYTES).contains(&bytes) {
         return Ok(());
@@ -171,7 +171,7 @@ pub fn check_size(target: &DiskTarget, bytes: u64) -> Result<(), Refusal> {
     )))
 }
 
-/// The size of a disk that is past a limit. It is rounded up, so that it never looks like the limit itself.
+/// Formats a disk size that violates a limit. Rounds up, so that the size never appears equal to the limit.
 pub fn size_text(bytes: u64) -> String {
     let rounded = |unit: u64| (bytes as f64 / unit as f64 * 100.0).ceil() / 100.0;
     match bytes.checked_ilog2().unwrap_or(0) {
@@ -181,7 +181,7 @@ pub fn size_text(bytes: u64) -> String {
     }
 }
 
-/// Refuses a list of disks that no VM can have: none, too many, one name twice, or a size out of bounds.
+/// Fails if `disks` is empty or too long, or contains a duplicate name or an unsupported size.
 pub fn check_disks(disks: &[DiskSpec]) -> Result<(), Refusal> {
     if disks.is_empty() || disks.len() > MAX_DISKS {
         return Err(Refusal::invalid("disks", &disks.len().to_string(), "a VM must have 1 to 256 disks"));

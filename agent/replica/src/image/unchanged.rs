@@ -1,6 +1,7 @@
-//! Whether an image is still what it was when it was hashed: files by their stamps, volumes by being held meanwhile.
+//! Detects whether an image has changed since it was hashed.
 //!
-//! Everything here blocks.
+//! Files are checked by their metadata. Volumes are held open exclusively and checked by their write counters. All
+//! functions perform blocking I/O.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,7 +22,7 @@ use super::qemu::is_device;
 use super::{FileStamp, links};
 use crate::evidence::IN_USE;
 
-/// The volumes that are held exclusively, so that nobody on this host mounts them. Dropping the last clone lets them go.
+/// Volumes held open exclusively, so that nothing on this host can mount them. Dropping the last clone releases them.
 #[derive(Clone, Debug, Default)]
 pub struct Volumes(Arc<Mutex<Held>>);
 
@@ -31,11 +32,11 @@ struct Held {
     served: BTreeMap<PathBuf, Served>,
 }
 
-/// An indirect disk that its VM service keeps open.
+/// A network or encrypted disk that the VM service keeps open and exports over NBD.
 #[derive(Debug)]
 struct Served {
     export: Export,
-    /// It answers only as long as that has had no gap.
+    /// A connection that stays usable only while the export has been open without interruption.
     witness: Nbd,
     is_known: bool,
 }
@@ -43,12 +44,13 @@ struct Served {
 #[derive(Debug)]
 struct Volume {
     file: File,
-    /// Its count of writes when it was last known.
+    /// The volume's write counters at the time its content was last recorded.
     known: Option<String>,
 }
 
 impl Volume {
-    /// The sectors that were written and discarded (`Documentation/block/stat.rst`). `dd` does not heed an exclusive holder.
+    /// Returns the counts of written and discarded sectors (`Documentation/block/stat.rst`). They reveal writers such
+    /// as `dd`, which an exclusive open does not stop.
     fn writes(&self) -> Option<String> {
         self.file.sync_all().ok()?;
         let device = self.file.metadata().ok()?.rdev();
@@ -59,7 +61,7 @@ impl Volume {
 }
 
 impl Volumes {
-    /// The indirect disk at `path` is read and written through `export`. Gives its size.
+    /// Registers `export` for all I/O on the network or encrypted disk at `path`. Returns the disk's size.
     pub fn serve(&mut self, path: &Path, export: Export) -> Result<u64, Refusal> {
         let mut held = self.0.lock();
         if let Some(served) = held.served.get(path).filter(|served| served.export == export) {
@@ -75,7 +77,7 @@ impl Volumes {
         self.0.lock().served.get(path).map(|served| served.export.clone())
     }
 
-    /// Holds the volumes of the image at `path`. Refused if one is mounted, or part of another device.
+    /// Opens the volumes of the image at `path` exclusively. Fails if a volume is mounted or is part of another device.
     pub fn hold(&mut self, path: &Path) -> Result<(), Refusal> {
         let mut held = self.0.lock();
         for path in links::written(path)?.into_iter().filter(|path| is_device(path)) {
@@ -94,12 +96,12 @@ impl Volumes {
         Ok(())
     }
 
-    /// Lets them all go, also for the clones.
+    /// Releases all volumes, for every clone of this value.
     pub fn release(&self) {
         *self.0.lock() = Held::default();
     }
 
-    /// Records the image at `path` as it is now. Returns the stamps of its files, which outlast this process.
+    /// Records the current state of the image at `path`. Returns its files' stamps, which remain valid across restarts.
     pub fn record(&mut self, path: &Path) -> Result<Vec<FileStamp>, Refusal> {
         let mut stamps = Vec::new();
         let mut held = self.0.lock();
@@ -113,7 +115,7 @@ impl Volumes {
         Ok(stamps)
     }
 
-    /// Whether the image at `path` is certainly as it was when `stamps` were recorded.
+    /// Returns true if the image at `path` is certainly unchanged since `stamps` were recorded.
     pub fn is_unchanged(&self, path: &Path, stamps: &[FileStamp]) -> Result<bool, Refusal> {
         let held = self.0.lock();
         let is_unbroken = |served: &Served| served.is_known && served.witness.flush().is_ok();
@@ -138,12 +140,13 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
     Ok(links::written(path)?.into_iter().chain(links::bases(path)?).filter(|file| !is_indirect(file)).collect())
 }
 
-/// Takes the image at `path` out of the page cache, so that the next reading shows what is on the disk.
+/// Evicts the image at `path` from the page cache, so that the next read comes from the disk.
 pub fn uncache(path: &Path) -> Result<(), Refusal> {
     links::written(path)?.iter().filter(|file| !is_indirect(file)).try_for_each(|file| uncache_file(file))
 }
 
-/// The same for its volumes alone. While any program keeps one open, the cache has what was there before another host wrote.
+/// Evicts only the image's volumes from the page cache. While any program keeps a volume open, its cached pages can
+/// hide another host's writes.
 pub fn uncache_volumes(path: &Path) -> Result<(), Refusal> {
     links::written(path)?.iter().filter(|file| is_device(file)).try_for_each(|file| uncache_file(file))
 }

@@ -1,4 +1,4 @@
-//! Unpacks a compressed cluster of a qcow2 image.
+//! Decompresses a compressed cluster of a qcow2 image.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,7 +11,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use super::qcow2::MAGIC;
 use super::wait::wait;
 
-/// The bytes of the cluster of `1 << bits` bytes that `packed` begins with; what follows it is another's.
+/// Decompresses the cluster of `1 << bits` bytes at the start of `packed`. Trailing bytes are ignored.
 pub(super) fn unpack(packed: &[u8], bits: u32, zstd: bool) -> io::Result<Vec<u8>> {
     if !zstd {
         return inflate(packed, bits);
@@ -21,7 +21,7 @@ pub(super) fn unpack(packed: &[u8], bits: u32, zstd: bool) -> io::Result<Vec<u8>
     Ok(cluster)
 }
 
-/// The image library has the decoder, and lends it for whole images only: so the cluster gets one of its own, in memory.
+/// Inflates a cluster by wrapping it in an in-memory qcow2 image, since `imago` exposes its decoder only for images.
 fn inflate(packed: &[u8], bits: u32) -> io::Result<Vec<u8>> {
     let cluster = 1_u64 << bits;
     let file = File::from(memfd_create("cluster", MemfdFlags::CLOEXEC)?);

@@ -1,7 +1,7 @@
-//! Runs a future of the image library to its end on this thread.
+//! Runs a future of the `imago` image library to completion on the current thread.
 //!
-//! Its file driver does its IO inside `poll`, so a future is pending only while a lock of the same image is held by
-//! somebody else; parking until woken is all that is needed, and no runtime has to exist.
+//! The library's file driver performs I/O inside `poll`, so a future is pending only while another thread holds a lock
+//! on the same image. Parking until woken is enough, and no async runtime is needed.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ impl Wake for Unpark {
     }
 }
 
-/// Polls `future` until it is ready. Blocks.
+/// Blocks the current thread until `future` completes.
 pub(crate) fn wait<F: Future>(future: F) -> F::Output {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut context = Context::from_waker(&waker);

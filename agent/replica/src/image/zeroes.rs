@@ -1,7 +1,8 @@
-//! The table of zeroes: the hash of each region of 4 MiB that holds nothing.
+//! A cache of the hashes of all-zero 4 MiB regions.
 //!
-//! BLAKE3 mixes a chunk's position into its hash, so a hole has to be hashed like data. But the result is the same for
-//! every disk, so a host computes it once, into its [`ZeroFile`]. Only what that file lacks is held in memory.
+//! BLAKE3 mixes a chunk's position into its hash, so a hole must be hashed like data. The result is the same for every
+//! disk, so each host computes it once and stores it in a [`ZeroFile`]. Only hashes missing from that file are kept in
+//! memory. The file consists of *parts*:
 //!
 //! ```text
 //!   for each GiB of disk: 256 hashes; BLAKE3 of the GiB's number and these hashes
@@ -25,23 +26,23 @@ use super::regions::{REGION_BYTES, SECTION_BYTES};
 use super::room;
 use super::tree::{self, Hash, LEAF_BYTES, MAX_DISK_BYTES, Merger};
 
-/// The bytes of disk that one part of the file covers. Less than that is hashed sooner than a user notices.
+/// Disk bytes covered by one part of the cache file. Hashing less than this causes no noticeable delay.
 pub const PART_BYTES: u64 = SECTION_BYTES;
 const PART_REGIONS: u64 = PART_BYTES / REGION_BYTES;
 const PART_FILE_BYTES: u64 = (PART_REGIONS + 1) * HASH_BYTES;
-/// The lowest priority: guests and cycles come first.
+/// The lowest scheduling priority, so that guests and replication come first.
 const NICE: i32 = 19;
 
-/// The most parts that are held for lack of a file: 32 MiB.
+/// Maximum number of parts kept in memory because the cache file lacks them (32 MiB).
 const UNSAVED_MOST: usize = 4096;
 
-/// The file that this process has opened last.
+/// The cache file that this process opened most recently.
 static FILE: RwLock<Option<Arc<File>>> = RwLock::new(None);
-/// The parts that it lacks, with [`UNKNOWN`] for each region that nobody has needed yet.
+/// The parts missing from the cache file, with [`UNKNOWN`] for each region not yet computed.
 static UNSAVED: RwLock<BTreeMap<u64, Vec<Hash>>> = RwLock::new(BTreeMap::new());
 
 thread_local! {
-    /// The part that this thread has read last: a pass asks for one region after the other.
+    /// The part that this thread read last, cached because scans request regions sequentially.
     static LAST_READ: RefCell<Option<Part>> = const { RefCell::new(None) };
 }
 
@@ -51,7 +52,7 @@ struct Part {
 }
 
 impl Part {
-    /// `None` if `file` lacks it, or has it damaged.
+    /// Reads part `number` from `file`. Returns `None` if the part is missing or damaged.
     fn read(file: &File, number: u64) -> Option<Self> {
         let mut hashes = vec![UNKNOWN; PART_REGIONS as usize + 1];
         file.read_exact_at(hashes.as_flattened_mut(), number * PART_FILE_BYTES).ok()?;
@@ -59,9 +60,9 @@ impl Part {
     }
 }
 
-/// The hash of region `number` if it is all zeroes, in a disk of more than one region.
+/// Returns the hash of an all-zero region at position `number`. The disk must be larger than one region.
 pub fn region(number: u64) -> Hash {
-    // Never written, so it takes no memory.
+    // The buffer is never written, so it uses no physical memory.
     static ZEROES: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; REGION_BYTES as usize]);
     let part = number / PART_REGIONS;
     let place = (number % PART_REGIONS) as usize;
@@ -78,7 +79,7 @@ pub fn region(number: u64) -> Hash {
     hash
 }
 
-/// The hash of section `number` if it is all zeroes, in a disk of more than one section.
+/// Returns the hash of an all-zero section at position `number`. The disk must be larger than one section.
 pub(crate) fn section(number: u64) -> Hash {
     saved(number, tree::merged).unwrap_or_else(|| tree::merged(&regions_of(number)))
 }
@@ -87,7 +88,7 @@ fn regions_of(part: u64) -> Vec<Hash> {
     (part * PART_REGIONS..(part + 1) * PART_REGIONS).map(region).collect()
 }
 
-/// What `pick` makes of the hashes of part `number`, if the file has them.
+/// Applies `pick` to the hashes of part `number`. Returns `None` if the cache file lacks the part.
 fn saved(number: u64, pick: impl FnOnce(&[Hash]) -> Hash) -> Option<Hash> {
     LAST_READ.with_borrow_mut(|last| {
         if last.as_ref().is_none_or(|last| last.number != number) {
@@ -97,7 +98,7 @@ fn saved(number: u64, pick: impl FnOnce(&[Hash]) -> Hash) -> Option<Hash> {
     })
 }
 
-/// The hash of node `number` of `node_bytes` if it is all zeroes, in a disk of `disk_bytes`.
+/// Returns the hash of an all-zero node of size `node_bytes` at position `number`, in a disk of `disk_bytes`.
 pub fn node(disk_bytes: u64, node_bytes: u64, number: u64) -> Hash {
     let (start, length) = (number * node_bytes, tree::node_length(disk_bytes, node_bytes, number));
     if length <= LEAF_BYTES {
@@ -116,17 +117,17 @@ pub fn node(disk_bytes: u64, node_bytes: u64, number: u64) -> Hash {
     merger.finish(length == disk_bytes).unwrap_or_default()
 }
 
-/// A node's file of the table. It is only a cache: it is never synced, and a damaged part is computed again.
+/// A host's cache file of zero hashes. It is never synced, and damaged parts are recomputed.
 #[derive(Debug)]
 pub struct ZeroFile {
     file: Arc<File>,
     path: PathBuf,
-    /// Which parts it has.
+    /// For each part, whether the file contains a valid copy.
     whole: Vec<bool>,
 }
 
 impl ZeroFile {
-    /// Opens or creates the file at `path`, from which this process reads from now on. Blocks.
+    /// Opens or creates the file at `path`, and makes it the process-wide cache. Performs blocking I/O.
     pub fn open(path: &Path) -> Result<Self, Refusal> {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
         let file = Arc::new(file.map_err(|error| fault("open", path, &error))?);
@@ -137,31 +138,32 @@ impl ZeroFile {
         Ok(Self { file, path: path.to_owned(), whole })
     }
 
-    /// The parts that it lacks for a disk of `disk_bytes`.
+    /// Returns the parts that the file lacks for a disk of `disk_bytes`.
     fn missing(&self, disk_bytes: u64) -> Vec<u64> {
         let parts = (0..disk_bytes.div_ceil(PART_BYTES)).zip(&self.whole);
         parts.filter(|(_, is_whole)| !**is_whole).map(|(number, _)| number).collect()
     }
 
-    /// The largest disk for which it has everything.
+    /// Returns the largest disk size for which the file has all hashes.
     pub fn covered_bytes(&self) -> u64 {
         self.whole.iter().take_while(|is_whole| **is_whole).count() as u64 * PART_BYTES
     }
 
-    /// Whether it has everything for a disk of `disk_bytes`.
+    /// Returns true if the file has all hashes for a disk of `disk_bytes`.
     pub fn covers(&self, disk_bytes: u64) -> bool {
         self.missing(disk_bytes).is_empty()
     }
 
-    /// Computes what it lacks for a disk of `disk_bytes` on all idle cores, while it `is_wanted`. It begins at the end,
-    /// because a scan that cannot wait begins at the start. Blocks.
+    /// Computes the missing hashes for a disk of `disk_bytes` on all idle cores, as long as `is_wanted` returns true.
+    ///
+    /// Works backward from the end, because a concurrent scan computes hashes from the start. Performs blocking I/O.
     pub fn grow(&mut self, disk_bytes: u64, is_wanted: &(dyn Fn() -> bool + Sync)) -> Result<(), Refusal> {
         let missing = Mutex::new(self.missing(disk_bytes));
         let bytes = missing.lock().len() as u64 * PART_FILE_BYTES;
         let _room = room::reserve(folder_of(&self.path), "the hash table for empty disk regions", bytes)?;
         let (written, failed) = (Mutex::new(Vec::new()), Mutex::new(None));
         let work = || {
-            // On Linux this concerns the calling thread alone.
+            // On Linux, `nice` affects only the calling thread.
             _ = rustix::process::nice(NICE);
             while is_wanted() && failed.lock().is_none() {
                 let Some(number) = missing.lock().pop() else { return };

@@ -1,4 +1,4 @@
-//! Reads a change set's file, as far as it is whole. Everything here blocks.
+//! Reads a change set file up to its last intact record. All functions perform blocking I/O.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
@@ -14,22 +14,22 @@ use crate::codes;
 use crate::image::durable::{self, fault};
 use crate::image::extent::{Order, is_proven};
 
-/// Reads a change set's file.
+/// Reads a change set file.
 pub struct ChangeSetReader {
     file: BufReader<File>,
     path: PathBuf,
     change_set: Option<ChangeSet>,
     next: u64,
-    /// Whether anything but a trailer at the end is damage.
+    /// Whether the file must end with a trailer. If so, a truncated or corrupt record is an error.
     whole: bool,
     /// Whether each payload is checked against its hash.
     hashes: bool,
-    /// For the next payload.
+    /// A reusable buffer for the next payload.
     buffer: Vec<u8>,
 }
 
 impl ChangeSetReader {
-    /// Opens the file at `path`; refuses one whose header is torn.
+    /// Opens the file at `path`. Fails if the header is incomplete or invalid.
     pub fn open(path: &Path) -> Result<Self, Refusal> {
         let mut file = File::open(path).map_err(|error| fault("open", path, &error))?;
         let mut head = Vec::new();
@@ -45,18 +45,17 @@ impl ChangeSetReader {
         Ok(Self { file, path: path.to_owned(), change_set, next: 0, whole: false, hashes: true, buffer: Vec::new() })
     }
 
-    /// Opens a file that was sealed: where it ends without its trailer, or a record is not what was written, reading it
-    /// is an error instead of an early end.
+    /// Opens a sealed file. A missing trailer or a corrupt record then causes a read error instead of an early end.
     pub fn open_sealed(path: &Path) -> Result<Self, Refusal> {
         Self::open(path).map(|reader| Self { whole: true, ..reader })
     }
 
-    /// The same without hashing payloads, for a caller that has them checked in another way.
+    /// Disables payload verification, for callers that verify the data in another way.
     pub fn unhashed(self) -> Self {
         Self { hashes: false, ..self }
     }
 
-    /// A record that is torn or damaged: the end, or an error in a file that was sealed.
+    /// Handles a truncated or corrupt record: an error in a sealed file, otherwise the end of the file.
     fn broken<T>(&self) -> Result<Option<T>, Refusal> {
         if self.whole { Err(self.damage()) } else { Ok(None) }
     }
@@ -68,12 +67,12 @@ impl ChangeSetReader {
             .remedy("restore the replica from another copy")
     }
 
-    /// What it makes, where the writer knew.
+    /// Returns the change set's metadata, if the header contains it.
     pub fn change_set(&self) -> Option<&ChangeSet> {
         self.change_set.as_ref()
     }
 
-    /// Passes over the extents before number `first`, unread and unchecked.
+    /// Skips to extent number `first` without reading or verifying payloads.
     pub fn skip_to(&mut self, first: u64) -> Result<(), Refusal> {
         while self.next < first {
             let Some(head) = self.head()?.filter(|head| head.kind != TRAILER) else { return Ok(()) };
@@ -82,7 +81,8 @@ impl ChangeSetReader {
         Ok(())
     }
 
-    /// Passes over the extents before those of disk `disk`, and returns the first of it; `None` where it has none.
+    /// Skips the extents of earlier disks and returns the next extent, if any. If `disk` has no extents, the result may
+    /// belong to a later disk.
     pub fn first_of(&mut self, disk: u16) -> Result<Option<Extent>, Refusal> {
         loop {
             let Some(head) = self.head()?.filter(|head| head.kind != TRAILER) else { return Ok(None) };
@@ -93,7 +93,7 @@ impl ChangeSetReader {
         }
     }
 
-    /// The next extent, checked against its hash; `None` past the last whole one.
+    /// Returns the next extent, verified against its hash, or `None` after the last intact extent.
     pub fn next_extent(&mut self) -> Result<Option<Extent>, Refusal> {
         match self.head()? {
             Some(head) if head.kind != TRAILER => self.body(&head),
@@ -101,20 +101,20 @@ impl ChangeSetReader {
         }
     }
 
-    /// The next extent as it was appended, unchecked.
+    /// Returns the next extent as stored, without decompressing or verifying it.
     pub fn next_carried(&mut self) -> Result<Option<Carried>, Refusal> {
         let Some(head) = self.head()?.filter(|head| head.kind != TRAILER) else { return Ok(None) };
         Ok(self.carried(&head)?.inspect(|_| self.next += 1))
     }
 
-    /// Takes back an `extent` that is done with, to read the next one into its buffer.
+    /// Recycles the buffer of `extent` for the next read.
     pub fn reuse(&mut self, extent: Extent) {
         if let Content::Data(data, _) = extent.content {
             self.buffer = data;
         }
     }
 
-    /// Takes a large file out of the page cache: a slow line takes hours for it.
+    /// Evicts the file from the page cache if it is large, since sending it over a slow link takes hours.
     pub fn uncache(&self) {
         durable::uncache_if_large(self.file.get_ref());
     }
@@ -168,7 +168,7 @@ impl ChangeSetReader {
     }
 }
 
-/// Reads a change set's file through and says how far it can be used. Blocks.
+/// Reads a whole change set file and reports how much of it is intact. Performs blocking I/O.
 pub fn inspect(path: &Path) -> Result<Inspection, Refusal> {
     inspect_up_to(path, u64::MAX, &|| ())
 }

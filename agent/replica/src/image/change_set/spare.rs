@@ -1,4 +1,4 @@
-//! The room that a change set leaves on its file system for others.
+//! Reserves disk space for a growing change set file, while leaving a margin free for other writers.
 
 use std::path::Path;
 
@@ -7,44 +7,43 @@ use landfall_proto::Refusal;
 use crate::image::durable;
 use crate::image::room::{self, Reservation};
 
-/// Bytes that are written between two looks at the room that is left: a look is cheap, and this is far less than anybody
-/// keeps.
+/// Bytes written between free space checks. A check is cheap, and this is far smaller than any margin.
 const LOOK_EVERY: u64 = 4 << 20;
-/// What the writer holds in memory, and writes after a look.
+/// Bytes that the writer may still have buffered at the time of a check.
 const BUFFERED: u64 = super::BUFFER_BYTES as u64;
 
 const WHAT: &str = "a change set";
 
-/// The room of one change set. By default its caller has reserved that.
+/// Tracks the disk space of one change set file. The default checks nothing, as the caller has reserved the space.
 #[derive(Debug, Default)]
 pub(super) struct Spare {
-    /// What is left to others.
+    /// Bytes to leave free for other writers.
     bytes: u64,
-    /// Where the next look is due.
+    /// The file size at which the next free space check is due.
     look_at: Option<u64>,
-    /// The room for what is written until then.
+    /// The space reserved for writes until the next check.
     reservation: Option<Reservation>,
-    /// What was free for the change set when it was given up.
+    /// If space ran out, the number of bytes that were available to the file.
     lacked: Option<u64>,
 }
 
 impl Spare {
-    /// Leaves `bytes` free beside a file that has `end` bytes.
+    /// Creates a guard that leaves `bytes` free, for a file whose current size is `end`.
     pub(super) fn new(bytes: u64, end: u64) -> Self {
         Self { bytes, look_at: Some(end), ..Self::default() }
     }
 
-    /// Nothing more is written.
+    /// Releases the reservation once writing has finished.
     pub(super) fn release(&mut self) {
         self.reservation = None;
     }
 
-    /// Whether the file was given up.
+    /// Returns true if the file was abandoned for lack of space.
     pub(super) fn is_lacking(&self) -> bool {
         self.lacked.is_some()
     }
 
-    /// Whether the file at `path`, which has `end` bytes, must be given up now.
+    /// Renews the reservation if a check is due at file size `end`. Returns true if space has just run out.
     pub(super) fn ends(&mut self, path: &Path, end: u64) -> Result<bool, Refusal> {
         if self.is_lacking() || self.look_at.is_none_or(|due| end < due) {
             return Ok(false);
@@ -62,12 +61,12 @@ impl Spare {
         Ok(self.is_lacking())
     }
 
-    /// What must be free, besides what is left to others, for a file of `end` bytes.
+    /// Returns the free space that a file of `end` bytes needs, excluding the margin.
     pub(super) fn needed(end: u64) -> u64 {
         end + LOOK_EVERY + BUFFERED
     }
 
-    /// Refuses a file that was given up and would have had `end` bytes.
+    /// Fails if space ran out. `end` is the size that the file would have reached.
     pub(super) fn check(&self, path: &Path, end: u64) -> Result<(), Refusal> {
         let Some(free) = self.lacked else { return Ok(()) };
         Err(durable::no_room(durable::folder_of(path), WHAT, free, Self::needed(end), self.bytes))
