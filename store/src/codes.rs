@@ -1,4 +1,4 @@
-//! The codes of this crate's refusals and findings, and those of the crates below it.
+//! This crate's error and diagnostic codes. Also re-exports those of `landfall_proto`.
 
 pub use landfall_proto::codes::*;
 

@@ -1,16 +1,16 @@
-//! sled 0.34.7, made to keep what it says it keeps. The only module that names sled.
+//! A crash-safe key-value store built on sled 0.34.7. Only this module uses sled.
 //!
-//! sled's `flush` ends in `sync_file_range`, which asks the kernel to start writing and promises nothing: power cuts
-//! lost acknowledged writes in almost every trial. So one thread applies the batches that wait, flushes, and then syncs
-//! the log file through a handle of its own; only then are the callers answered. At creation the folders are synced
-//! too. Once a write or sync has failed it is unknown what is on disk: every later call fails.
+//! sled's `flush` calls `sync_file_range`, which does not guarantee durability: power failures lost acknowledged writes
+//! in almost every test. A writer thread therefore applies the queued batches, flushes, and syncs sled's log file
+//! itself before it answers. Directories are synced on creation. After a failed write or sync the disk's content is
+//! unknown, so all later commits fail.
 //!
-//! Damage in its log sled takes for a torn end, and goes on with what is left. So every commit goes into a journal beside
-//! it as well, and leaves a proof of the whole content in both (`proof`): an opened store has all that was acknowledged
-//! (`opening`).
+//! sled treats corruption in its log as a torn write and silently drops the rest. Every commit is therefore also
+//! written to a journal, and both record a digest of the whole content (`stamp`). Opening the store verifies that no
+//! acknowledged commit is missing (`startup`).
 //!
-//! A folder belongs to one node, whose name is stored in it, and one process at a time has it open. A store that will
-//! not open, and that the journal cannot bring back, is left as it is: the error says how to set it aside.
+//! The directory records the name of its node and is locked by one process. If the store cannot be opened or restored
+//! from the journal, its files are left in place.
 
 mod journal;
 mod opening;
@@ -39,17 +39,17 @@ use crate::kv::{Batch, Change, Health, Kv, KvError, Pair};
 use crate::limits;
 pub use crate::unopened::OpenError;
 
-/// The layout of the keys. A store of another one is refused.
+/// The version of the key layout. A store with a different version is rejected.
 pub(crate) const FORMAT: u32 = 2;
 const FORMAT_KEY: &[u8] = b"!format";
 const NODE_KEY: &[u8] = b"!node";
-/// Held for as long as the store is open.
+/// The file that is locked while the store is open.
 const LOCK_FILE: &str = "landfall.lock";
-/// How long a flush may take until a second one wakes it: sled forgets to wake it when the write of a full buffer has
-/// failed, and it would wait for ever. The failure is reported this much late at most.
+/// How long a flush may run before the watchdog issues another. If writing a full buffer fails, sled never wakes the
+/// waiting flush. This interval bounds the delay in reporting the failure.
 const NUDGE_AFTER: Duration = Duration::from_millis(500);
 
-/// Syncs the files of commits; a test puts in one that fails.
+/// The function that syncs a file after a commit. Tests substitute one that fails.
 type Sync = Arc<dyn Fn(&File) -> io::Result<()> + Send + std::marker::Sync>;
 
 struct Work {
@@ -65,23 +65,23 @@ pub struct DurableSled {
     health: watch::Receiver<Health>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
     nudger: Mutex<Option<Nudger>>,
-    /// Dropped last: the folder is free only when everything else is closed.
+    /// Declared last, so that the directory is unlocked only after all files are closed.
     _lock: File,
 }
 
 impl DurableSled {
-    /// Opens the store of `node` in `folder`, or makes one where the folder is empty or missing. Blocks on the disk.
+    /// Opens the store of `node` in `folder`, or creates it if `folder` is empty or missing. Performs blocking I/O.
     pub fn open(folder: &Path, node: &NodeName) -> Result<Self, OpenError> {
         Self::open_after(folder, node, || ())
     }
 
-    /// As [`DurableSled::open`], but does `make_room` first, once the folder belongs to this process alone: on a full disk
-    /// no store opens.
+    /// Like [`DurableSled::open`], but calls `make_room` once the directory is locked. The callback can free disk
+    /// space, which opening requires.
     pub fn open_after(folder: &Path, node: &NodeName, make_room: impl FnOnce()) -> Result<Self, OpenError> {
         Self::open_with(folder, node, make_room, Arc::new(File::sync_data))
     }
 
-    /// As [`DurableSled::open`], but trusts sled's flush alone: it exists so that a test can show what the sync prevents.
+    /// Like [`DurableSled::open`], but relies on sled's flush alone. Tests use this to show why the sync is needed.
     #[doc(hidden)]
     pub fn open_without_sync(folder: &Path, node: &NodeName) -> Result<Self, OpenError> {
         Self::open_with(folder, node, || (), Arc::new(|_| Ok(())))
@@ -106,7 +106,7 @@ impl DurableSled {
         Ok(Self { db: Some(db), work: Some(work), health, thread, nudger, _lock: lock })
     }
 
-    /// Whether there is a store in `folder`, whole or damaged. Changes nothing.
+    /// Returns true if `folder` contains a store, even a damaged one.
     pub fn is_in(folder: &Path) -> bool {
         [sled_files::LOG, journal::FILE].iter().any(|file| folder.join(file).exists())
     }
@@ -117,7 +117,7 @@ impl DurableSled {
 }
 
 impl Drop for DurableSled {
-    /// Finishes what was accepted and closes the files, so that the folder can be opened again immediately.
+    /// Completes queued commits and closes all files, so that the store can be reopened immediately.
     fn drop(&mut self) {
         self.work = None;
         self.db = None;
@@ -127,7 +127,7 @@ impl Drop for DurableSled {
         {
             tracing::error!("the state database's writer thread panicked");
         }
-        // Last: it wakes the other one where that hangs.
+        // Stop the watchdog last, because the writer may need it to get out of a hung flush.
         let nudger = self.nudger.lock().take();
         if let Some(nudger) = nudger {
             nudger.stop();
@@ -135,7 +135,7 @@ impl Drop for DurableSled {
     }
 }
 
-/// Wakes flushes that hang: a second one sees the failure and wakes the first.
+/// Unblocks a hung flush by issuing a second flush, which sees the write error and wakes the first.
 #[derive(Debug)]
 struct Nudger {
     stop: threads::Sender<()>,
@@ -143,7 +143,7 @@ struct Nudger {
 }
 
 impl Nudger {
-    /// `flushes` is odd while one is under way.
+    /// Spawns the watchdog thread. `flushes` is odd while a flush is in progress.
     fn start(db: sled::Db, flushes: Arc<AtomicU64>) -> io::Result<Self> {
         let (stop, stopped) = threads::channel::<()>();
         let thread = thread::Builder::new().name("store-nudger".into()).spawn(move || {
@@ -151,7 +151,7 @@ impl Nudger {
             while stopped.recv_timeout(NUDGE_AFTER) == Err(RecvTimeoutError::Timeout) {
                 let now = flushes.load(Ordering::SeqCst);
                 if now == seen && now % 2 == 1 {
-                    // What it returns, the one that hangs returns too.
+                    // The hung flush reports the same error.
                     drop(db.flush());
                 }
                 seen = now;
@@ -176,7 +176,7 @@ fn lock(folder: &Path) -> Result<File, OpenError> {
     Ok(file)
 }
 
-/// Whether the folder has no store yet; one with other files in it is refused.
+/// Returns true if `folder` has no store yet. Fails if it contains unrelated files instead.
 fn is_fresh(folder: &Path) -> Result<bool, OpenError> {
     if DurableSled::is_in(folder) {
         return Ok(false);
@@ -185,7 +185,7 @@ fn is_fresh(folder: &Path) -> Result<bool, OpenError> {
     if matches!(others, Ok(false)) { Ok(true) } else { Err(OpenError::NotAStore { folder: folder.to_owned() }) }
 }
 
-/// What a thread of its own writes into the journal, while sled writes its log: two parallel syncs take as long as one.
+/// A thread that writes the journal while sled writes its log, so that the two syncs overlap.
 struct Scribe {
     records: threads::Sender<(File, Vec<u8>)>,
     written: threads::Receiver<io::Result<()>>,
@@ -219,11 +219,11 @@ fn make_durable(sync: &Sync, file: &File) -> io::Result<()> {
     if planted::is(Bug::StoreSyncSkipped) { Ok(()) } else { sync(file) }
 }
 
-/// The one thread that commits.
+/// The state of the thread that performs all commits.
 struct Writer {
     db: sled::Db,
     log: File,
-    /// Of the last commit.
+    /// The stamp of the last commit.
     proof: Proof,
     journal: Journal,
     folder: PathBuf,
@@ -262,7 +262,7 @@ impl Writer {
                     failure = self.commit(&changes, &scribe).err().map(|why| self.poison(&why));
                 }
                 for answer in answers.drain(..) {
-                    // A caller that gave up gets no answer; the write is durable all the same.
+                    // The caller may have stopped waiting, which does not affect the commit.
                     let _ = answer.send(failure.clone().map_or(Ok(()), Err));
                 }
                 if failure.is_none() && self.journal.is_long() {
@@ -272,7 +272,7 @@ impl Writer {
         });
     }
 
-    /// Makes all that the callers wait for durable in sled and in the journal, in one step.
+    /// Writes `changes` atomically to sled and to the journal, and syncs both.
     fn commit(&mut self, changes: &Changes, scribe: &Scribe) -> Result<(), String> {
         let unwritten = |error: &dyn std::fmt::Display| format!("write failed: {error}");
         let mut proof = Proof { number: self.proof.number + 1, ..self.proof };

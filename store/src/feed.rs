@@ -1,9 +1,8 @@
-//! The settings change feed: every change once, in order, without a gap, or a notice that the watcher must read all
-//! again.
+//! The settings change feed. A watcher receives every change once and in order, or a notice to resync.
 //!
-//! A watcher reads the committed state's history at its own pace, so a slow one delays no other and takes no memory.
-//! When the history no longer reaches back to its revision, it receives a notice to resync, and from which revision.
-//! The history is part of the state: a node that restarts, or that caught up by a snapshot, serves the same feed.
+//! Each watcher reads the history in the committed state at its own pace, so a slow watcher delays no other and needs
+//! no queue. If the history no longer reaches back to its revision, it is told to resync. Because the history is part
+//! of the state, the feed survives restarts and snapshot installs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,49 +14,49 @@ use tokio::sync::watch;
 
 use crate::state::State;
 
-/// One setting changed.
+/// A change to one setting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingChanged {
-    /// Which.
+    /// The name of the setting.
     pub key: String,
-    /// The value in effect before, `None` where there was none.
+    /// The previous effective value, if any.
     pub old: Option<String>,
-    /// The value in effect since.
+    /// The new effective value, if any.
     pub new: Option<String>,
-    /// The revision; settings that changed together have the same.
+    /// The revision, which is shared by settings that changed together.
     pub revision: Revision,
 }
 
-/// What a watcher receives next.
+/// An event in the feed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// A change.
+    /// A setting changed.
     Changed(SettingChanged),
-    /// Changes were missed: read all settings, then watch from here. The watcher continues from there automatically.
+    /// Changes were missed, so the caller must reread all settings. The watcher continues after `from`.
     Resync {
         /// The present revision of the settings.
         from: Revision,
     },
 }
 
-/// The end of the feed: the agent stops.
+/// The error returned once the feed has ended because the agent is stopping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the agent is stopping")]
 pub struct Ended;
 
-/// Where watchers of settings begin.
+/// Creates watchers for settings changes.
 #[derive(Clone, Debug)]
 pub struct SettingsFeed {
     state: watch::Receiver<Arc<State>>,
 }
 
 impl SettingsFeed {
-    /// The feed of the state that `state` shows.
+    /// Creates a feed that follows `state`.
     pub fn new(state: watch::Receiver<Arc<State>>) -> Self {
         Self { state }
     }
 
-    /// A watcher of every change after revision `from`.
+    /// Returns a watcher for every change after revision `from`.
     pub fn watch(&self, from: Revision) -> Watcher {
         let mut state = self.state.clone();
         state.mark_changed();
@@ -69,14 +68,14 @@ impl SettingsFeed {
 #[derive(Debug)]
 pub struct Watcher {
     state: watch::Receiver<Arc<State>>,
-    /// Everything up to here was sent, or waits in `ready`.
+    /// The last revision that was delivered or queued in `ready`.
     sent: Revision,
-    /// The rest of one revision: at most as many as there are settings.
+    /// The undelivered changes of one revision, at most one per setting.
     ready: VecDeque<SettingChanged>,
 }
 
 impl Watcher {
-    /// The next notice, as soon as there is one. Dropping the future loses nothing.
+    /// Waits for the next notice. This method is cancel safe.
     pub async fn next(&mut self) -> Result<Notice, Ended> {
         loop {
             if let Some(changed) = self.ready.pop_front() {
@@ -92,12 +91,12 @@ impl Watcher {
         }
     }
 
-    /// The changes of the last revision that are still to be sent: for a reader that takes revisions whole.
+    /// Drains the remaining changes of the current revision, for callers that process whole revisions.
     pub fn rest(&mut self) -> impl Iterator<Item = SettingChanged> + '_ {
         self.ready.drain(..)
     }
 
-    /// Takes over the next revision of `state`, or finds that it cannot.
+    /// Queues the next revision in `state`. Returns a resync notice if the history has a gap.
     fn advance(&mut self, state: &State) -> Option<Notice> {
         let settings = &state.settings;
         let other_incarnation = self.sent.0.incarnation() != state.incarnation && self.sent != Revision::default();

@@ -1,7 +1,7 @@
-//! Small files that are whole or not there: keys, certificates, marks.
+//! Atomic, durable storage for small files such as keys, certificates and markers.
 //!
-//! A name is relative to the folder that the store of files was made for, and cannot leave it. Everything is
-//! synchronous: these files are a few kilobytes and are written a few times while a node exists.
+//! Names are relative to a root directory and cannot escape it. All I/O is blocking, because the files are a few
+//! kilobytes and rarely written.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,35 +17,35 @@ use parking_lot::Mutex;
 use crate::limits;
 use crate::twin::{self, COPY, Identity};
 
-/// What only the agent may read: keys.
+/// The mode for files that only the agent may read, such as keys.
 pub const SECRET: u32 = 0o600;
-/// What everyone may read: certificates.
+/// The mode for world-readable files, such as certificates.
 pub const PUBLIC: u32 = 0o644;
 
-/// What ends the name of a file that is being written.
+/// The name suffix of a file that is still being written.
 const UNFINISHED: &str = ".unfinished";
 
 /// A folder of small files.
 pub trait Files: Send + Sync + fmt::Debug {
-    /// The content of `name`, or `None` where there is no such file.
+    /// Returns the content of `name`, or `None` if the file does not exist.
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>>;
 
-    /// Replaces `name` as a whole, with these permissions; when this returns it survives a power cut.
+    /// Atomically and durably replaces `name`, with the permissions `mode`.
     fn write(&self, name: &str, content: &[u8], mode: u32) -> io::Result<()>;
 
-    /// Removes `name` durably; `false` where there was none.
+    /// Durably removes `name`. Returns false if it did not exist.
     fn remove(&self, name: &str) -> io::Result<bool>;
 
-    /// The names of the files directly in `folder` (`""` is the top), in order.
+    /// Returns the sorted names of the files directly in `folder`. `""` is the root.
     fn list(&self, folder: &str) -> io::Result<Vec<String>>;
 }
 
-/// Whether a name is that of a temporary file or of a copy.
+/// Returns true if `name` is reserved for a temporary file or a backup copy.
 fn is_own(name: &str) -> bool {
     name.ends_with(UNFINISHED) || name.ends_with(COPY)
 }
 
-/// The name of a file's copy.
+/// Returns the path of a file's backup copy.
 fn copy_of(path: &Path) -> PathBuf {
     with_end(path, COPY)
 }
@@ -89,7 +89,7 @@ pub struct DiskFiles {
 }
 
 impl DiskFiles {
-    /// Files below `root`, which is made (0700) where it is missing.
+    /// Opens the directory `root`, creating it with mode 0700 if necessary.
     pub fn open(root: &Path) -> io::Result<Self> {
         make_folder(root)?;
         Ok(Self { root: root.to_owned() })
@@ -100,7 +100,7 @@ impl DiskFiles {
     }
 }
 
-/// Makes `folder` and what is missing above it, private to the agent, and syncs each folder that got an entry.
+/// Creates `folder` and its missing parents with mode 0700, and syncs each modified directory.
 fn make_folder(folder: &Path) -> io::Result<()> {
     if folder.is_dir() {
         return Ok(());
@@ -119,7 +119,7 @@ fn make_folder(folder: &Path) -> io::Result<()> {
 fn replace(path: &Path, content: &[u8], mode: u32, before: impl Fn(&fs::Metadata) -> io::Result<()>) -> io::Result<()> {
     let unfinished = with_end(path, UNFINISHED);
     atomic_file::replace([path, &unfinished], content, mode, AfterPowerCut::New, |step| match step {
-        // Whatever the umask is.
+        // Set the mode explicitly to override the umask.
         Step::Write => fs::set_permissions(&unfinished, fs::Permissions::from_mode(mode)),
         Step::Rename => before(&fs::metadata(&unfinished)?),
         _ => Ok(()),
@@ -132,7 +132,7 @@ impl Files for DiskFiles {
         let Some((content, found)) = read_bounded(&path, limits::FILE_BYTES)? else { return Ok(None) };
         let Some(identity) = Identity::of(&found) else { return Ok(Some(content)) };
         let mode = found.permissions().mode() & 0o7777;
-        // A copy that cannot be read is none: the file itself decides.
+        // Treat an unreadable backup as missing, and trust the file.
         let copy = read_bounded(&copy_of(&path), 2 * limits::FILE_BYTES).ok().flatten();
         match copy.and_then(|(copy, _)| twin::decode(copy, identity)) {
             Some(copy) if copy == content => Ok(Some(content)),
@@ -160,7 +160,7 @@ impl Files for DiskFiles {
         }
         let path = self.root.join(checked(name)?);
         make_folder(path.parent().unwrap_or(&self.root))?;
-        // The copy first: until the file has its name, nobody takes the copy for that of the old one.
+        // Write the backup before the rename. It identifies the new inode, so it cannot match the old file.
         replace(&path, content, mode, |made| match Identity::of(made) {
             Some(identity) => replace(&copy_of(&path), &twin::encode(identity, content), mode, |_| Ok(())),
             None => Ok(()),
@@ -208,7 +208,7 @@ pub struct MemoryFiles {
 }
 
 impl MemoryFiles {
-    /// No files.
+    /// Creates an empty set of files.
     pub fn new() -> Self {
         Self::default()
     }

@@ -1,9 +1,8 @@
-//! What the store below consensus must promise: small, ordered, and durable when it says so.
+//! The interface of the ordered, durable key-value store that consensus uses.
 //!
-//! Reads see every commit that was accepted, durable or not; a commit returns only once it is durable. Nothing of the
-//! engine behind it shows.
+//! A commit returns only once it is durable, but reads may see it earlier.
 //!
-//! Keys that begin with `!` belong to the store itself, `log/`, `raft/` and `snapshot/` to consensus; others are free.
+//! Keys starting with `!` are reserved for the store, and `log/`, `raft/` and `snapshot/` for consensus.
 
 use std::fmt;
 
@@ -22,40 +21,40 @@ pub enum Change {
     Delete(Vec<u8>),
 }
 
-/// Changes that take effect all together or not at all.
+/// A list of changes that are applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     changes: Vec<Change>,
 }
 
 impl Batch {
-    /// An empty batch.
+    /// Creates an empty batch.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds: set `key` to `value`.
+    /// Adds a change that sets `key` to `value`.
     pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
         self.changes.push(Change::Put(key.into(), value.into()));
     }
 
-    /// Adds: remove `key`.
+    /// Adds a change that removes `key`.
     pub fn delete(&mut self, key: impl Into<Vec<u8>>) {
         self.changes.push(Change::Delete(key.into()));
     }
 
-    /// Whether it changes nothing.
+    /// Returns true if the batch has no changes.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
-    /// The changes, in order; a later one of the same key wins.
+    /// Returns the changes in order. The last change to a key wins.
     pub fn into_changes(self) -> Vec<Change> {
         self.changes
     }
 }
 
-/// Why the store did not do it.
+/// An error from the key-value store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KvError {
     /// A write or sync failed, now or earlier: what is on disk is no longer known, so nothing more is accepted.
@@ -69,32 +68,32 @@ pub enum KvError {
     Closed,
 }
 
-/// Whether the store still takes writes.
+/// Whether the store accepts writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Health {
-    /// It does.
+    /// The store accepts writes.
     #[default]
     Good,
-    /// It does not, and why; this never changes back.
+    /// The store has failed permanently, for the given reason.
     Poisoned(String),
 }
 
 /// An ordered map of bytes to bytes with atomic, durable commits.
 #[async_trait]
 pub trait Kv: Send + Sync + fmt::Debug {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError>;
 
-    /// The first `bound` pairs with `from <= key < to`, in order.
+    /// Returns the first `bound` pairs with `from <= key < to`, in order.
     fn scan(&self, from: &[u8], to: &[u8], bound: usize) -> Result<Vec<Pair>, KvError>;
 
-    /// The last pair with `from <= key < to`.
+    /// Returns the last pair with `from <= key < to`.
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Pair>, KvError>;
 
-    /// Applies `batch`; when this returns `Ok` it survives a power cut. Batches take effect in the order of the calls'
-    /// first poll. After an error the store accepts nothing more.
+    /// Applies `batch` and waits until it is durable. Batches are ordered by the first poll of their futures. After an
+    /// error, all further commits fail.
     async fn commit(&self, batch: Batch) -> Result<(), KvError>;
 
-    /// Changes when the store fails.
+    /// Subscribes to the store's health.
     fn health(&self) -> watch::Receiver<Health>;
 }

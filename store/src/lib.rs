@@ -1,8 +1,8 @@
-//! The committed state of a Landfall cluster: sled made durable, the consensus log, settings, the change feed.
+//! Storage and consensus for the committed state of a Landfall cluster (a site).
 //!
-//! [`kv`] says what a store must promise; [`durable_sled`] keeps that promise on disk, [`memory_kv`] in a simulator.
-//! [`consensus`] keeps its log there and applies it to [`state::State`], which every agent of the cluster has alike.
-//! [`feed`] turns what was applied into a stream of settings changes. Nothing here knows a socket or a VM.
+//! [`kv`] defines a key-value store, which [`durable_sled`] implements on disk and [`memory_kv`] for simulations.
+//! [`consensus`] keeps a Raft log in that store and applies it to [`state::State`], which is identical on every host.
+//! [`feed`] streams settings changes. This crate opens no sockets and controls no VMs.
 
 mod check;
 #[doc(hidden)]

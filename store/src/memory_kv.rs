@@ -1,6 +1,6 @@
-//! A key-value store in memory that models what a sync means: until a commit has returned, a power cut loses it.
+//! An in-memory key-value store that simulates syncs, disk errors and power failures.
 //!
-//! No threads and no clock but tokio's, so that a simulator that pauses time replays it exactly.
+//! It uses no threads and only tokio's clock, so simulations on paused time are deterministic.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,15 +24,15 @@ pub struct MemoryKv {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// What reads see.
+    /// The content visible to reads.
     live: Map,
-    /// What a power cut leaves.
+    /// The content that survives a power failure.
     durable: Map,
-    /// Accepted but not durable, in order, each with its ticket.
+    /// Unsynced batches in order, each with its ticket (sequence number).
     waiting: VecDeque<(u64, Batch)>,
     /// The ticket of the next commit.
     next: u64,
-    /// Power cuts so far: a commit from before the last one has failed.
+    /// The number of power failures so far. A commit fails if this changes while it waits.
     cuts: u64,
     /// How long a sync takes.
     latency: Duration,
@@ -48,7 +48,7 @@ impl Default for MemoryKv {
 }
 
 impl MemoryKv {
-    /// An empty store whose syncs take no time.
+    /// Creates an empty store whose syncs take no time.
     pub fn new() -> Self {
         Self {
             inner: Arc::new(Mutex::new(Inner::default())),
@@ -57,14 +57,13 @@ impl MemoryKv {
         }
     }
 
-    /// Cuts the power: everything that is not durable is gone, commits under way fail, a failed disk works again.
+    /// Simulates a power failure: unsynced writes are lost, pending commits fail, and injected errors are cleared.
     pub fn cut(&self) {
         self.cut_keeping(0);
     }
 
-    /// As [`MemoryKv::cut`], but the first `kept` batches of those that wait had reached the disk, though their callers
-    /// got no answer. It is never a later one without those before it: batches are written to one log, which is read up
-    /// to its first gap.
+    /// Like [`MemoryKv::cut`], but the first `kept` unsynced batches survive, although their commits fail. The
+    /// survivors are always a prefix, as in a log that is read up to its first gap.
     pub fn cut_keeping(&self, kept: usize) {
         let mut inner = self.inner.lock();
         for _ in 0..kept {
@@ -86,7 +85,7 @@ impl MemoryKv {
         self.inner.lock().latency = latency;
     }
 
-    /// Makes the sync after the next `successes` fail, and with it the store.
+    /// Lets `successes` more syncs succeed, then fails the next one and poisons the store.
     pub fn fail_sync_after(&self, successes: u64) {
         self.inner.lock().fail_after = Some(successes);
     }
@@ -96,17 +95,17 @@ impl MemoryKv {
         self.hung.send_replace(hung);
     }
 
-    /// How many batches are accepted but not durable.
+    /// Returns the number of unsynced batches.
     pub fn waiting(&self) -> usize {
         self.inner.lock().waiting.len()
     }
 
-    /// What would be left after a power cut.
+    /// Returns the content that would survive a power failure.
     pub fn durable(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         self.inner.lock().durable.clone()
     }
 
-    /// Puts an earlier [`MemoryKv::durable`] in the place of everything, as an operator who copies a folder back does.
+    /// Replaces the content with an earlier [`MemoryKv::durable`], to simulate restoring a backup.
     pub fn put_back(&self, copy: BTreeMap<Vec<u8>, Vec<u8>>) {
         self.inner.lock().durable = copy;
         self.cut();
@@ -121,7 +120,7 @@ impl Inner {
         }
     }
 
-    /// The sync of ticket `mine` returned: everything accepted up to it is durable, unless this is the one to fail.
+    /// Makes all batches up to ticket `own_ticket` durable, unless an injected failure is due.
     fn synced(&mut self, mine: u64) -> Result<(), KvError> {
         self.check()?;
         match &mut self.fail_after {

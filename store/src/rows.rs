@@ -1,14 +1,14 @@
-//! Several values in one run of bytes: each with its length in front, so that no single value has to be larger than
-//! what the codec takes. Snapshots and consensus calls are written so.
+//! Encodes a sequence of values as length-prefixed *rows*, so that the total can exceed the codec's size limit.
+//! Snapshots and consensus RPCs use this framing.
 
 use landfall_proto::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Bytes of a row's length.
+/// The size of a row's length prefix.
 const LENGTH: usize = 4;
 
-/// Why bytes are not the rows that they should be.
+/// An error in encoding or decoding rows.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RowError {
     /// The bytes end within a row, or where one is expected.
@@ -20,12 +20,12 @@ pub(crate) enum RowError {
     /// One row is too long for its length field.
     #[error("a row of {0} bytes is too long")]
     Long(usize),
-    /// One row is not what it should be.
+    /// A row's value could not be encoded or decoded.
     #[error(transparent)]
     Codec(#[from] codec::CodecError),
 }
 
-/// Rows being written.
+/// Writes length-prefixed rows to a buffer.
 #[derive(Default)]
 pub(crate) struct RowWriter {
     bytes: Vec<u8>,
@@ -37,7 +37,7 @@ impl RowWriter {
         self.push_raw(&codec::encode(value)?)
     }
 
-    /// Appends bytes as they are.
+    /// Appends a row of raw bytes.
     pub(crate) fn push_raw(&mut self, row: &[u8]) -> Result<(), RowError> {
         let length = u32::try_from(row.len()).map_err(|_| RowError::Long(row.len()))?;
         self.bytes.extend_from_slice(&length.to_le_bytes());
@@ -45,13 +45,13 @@ impl RowWriter {
         Ok(())
     }
 
-    /// The bytes so far.
+    /// Returns the encoded rows.
     pub(crate) fn finish(self) -> Vec<u8> {
         self.bytes
     }
 }
 
-/// Rows being read.
+/// Reads length-prefixed rows from a buffer.
 pub(crate) struct RowReader<'a> {
     rest: &'a [u8],
 }
@@ -67,7 +67,7 @@ impl<'a> RowReader<'a> {
         self.rest.is_empty()
     }
 
-    /// The next row as it is.
+    /// Returns the raw bytes of the next row.
     pub(crate) fn next_raw(&mut self) -> Result<&'a [u8], RowError> {
         let (length, rest) = self.rest.split_first_chunk::<LENGTH>().ok_or(RowError::Short)?;
         let (row, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or(RowError::Short)?;
@@ -75,12 +75,12 @@ impl<'a> RowReader<'a> {
         Ok(row)
     }
 
-    /// The next row as a value.
+    /// Decodes the next row.
     pub(crate) fn next<T: DeserializeOwned>(&mut self) -> Result<T, RowError> {
         Ok(codec::decode(self.next_raw()?)?)
     }
 
-    /// Nothing, provided that every row was read.
+    /// Fails if any bytes remain unread.
     pub(crate) fn end(self) -> Result<(), RowError> {
         if self.rest.is_empty() { Ok(()) } else { Err(RowError::Trailing) }
     }

@@ -1,7 +1,8 @@
-//! The copy that lies beside a small file, from which it is brought back where it was damaged.
+//! The format of the backup copy next to each small file, from which a damaged file is restored.
 //!
-//! Files are only ever replaced by new ones, here and by every version. So a copy says of which very file it is: where
-//! that file has another content now, it is damaged; another file of that name is somebody's wish, and stays.
+//! Every version of Landfall replaces these files instead of modifying them, and a backup identifies its file's inode.
+//! Different content in the same inode is therefore corruption. A different inode is a deliberate replacement and is
+//! kept.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -9,19 +10,19 @@ use std::time::SystemTime;
 
 use crate::check::{CHECK_BYTES, check};
 
-/// What ends the name of a copy.
+/// The name suffix of a backup copy.
 pub const COPY: &str = ".copy";
 
 const MAGIC: [u8; 8] = *b"LFCOPY\0\x01";
 const IDENTITY_BYTES: usize = 24;
 const HEAD_BYTES: usize = MAGIC.len() + CHECK_BYTES + IDENTITY_BYTES;
 
-/// Which file it is: its number, which another one gets once it is gone, and when it was made.
+/// Identifies a file by inode number and creation time, because inode numbers are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Identity([u8; IDENTITY_BYTES]);
 
 impl Identity {
-    /// `None` where the file system does not say when a file was made: nothing is known of it then.
+    /// Returns `None` if the file system does not report creation times.
     pub(crate) fn of(file: &Metadata) -> Option<Self> {
         let made = file.created().ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         let mut bytes = [0; IDENTITY_BYTES];
@@ -31,7 +32,7 @@ impl Identity {
     }
 }
 
-/// The bytes of the copy of a file with `content`.
+/// Encodes a backup of the file `identity` with `content`.
 pub(crate) fn encode(identity: Identity, content: &[u8]) -> Vec<u8> {
     let mut bytes = [&MAGIC[..], &[0; CHECK_BYTES], &identity.0, content].concat();
     let sum = check(&bytes);
@@ -39,7 +40,7 @@ pub(crate) fn encode(identity: Identity, content: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The content in `bytes`, provided that they are a whole copy of the file `identity`.
+/// Returns the backed-up content, or `None` if `bytes` is damaged or belongs to another file.
 pub(crate) fn decode(mut bytes: Vec<u8>, identity: Identity) -> Option<Vec<u8>> {
     let sum = bytes.get_mut(MAGIC.len()..)?.get_mut(..CHECK_BYTES)?;
     let found = sum.to_vec();

@@ -1,4 +1,4 @@
-//! Why a store does not open, and what to do about it.
+//! The errors from opening a store, with advice for the operator.
 
 use std::path::PathBuf;
 
@@ -8,59 +8,59 @@ use landfall_proto::{Class, Refusal};
 use crate::codes;
 use crate::durable_sled::FORMAT;
 
-/// Why a store could not be opened. Nothing in the folder was changed by us.
+/// The reason a store could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has it open.
+    /// Another process has the store open.
     #[error("{} is open in another process", .folder.display())]
     InUse {
-        /// The folder.
+        /// The store's directory.
         folder: PathBuf,
     },
-    /// The system does not let this process have it.
+    /// An I/O error, such as a full disk or missing permission.
     #[error("{} cannot be used: {why}", .folder.display())]
     Unusable {
-        /// The folder.
+        /// The store's directory.
         folder: PathBuf,
-        /// What the system says.
+        /// The operating system's error message.
         why: String,
     },
-    /// It belongs to a node of another name.
+    /// The store belongs to a different node.
     #[error("{} holds the data of host {owner}, not of {node}", .folder.display())]
     OtherNode {
-        /// The folder.
+        /// The store's directory.
         folder: PathBuf,
-        /// Whose it is.
+        /// The node name recorded in the store.
         owner: String,
-        /// The node that was to open it.
+        /// The node that tried to open the store.
         node: NodeName,
     },
-    /// Its layout is one that this version does not know.
+    /// The store has a format that this version does not support.
     #[error("{} has store format {found}; this version supports only format {FORMAT}", .folder.display())]
     OtherFormat {
-        /// The folder.
+        /// The store's directory.
         folder: PathBuf,
-        /// What it has.
+        /// The format that was found.
         found: String,
     },
     /// There are files in the folder, but no store.
     #[error("{} is not empty and does not contain a Landfall state database", .folder.display())]
     NotAStore {
-        /// The folder.
+        /// The directory.
         folder: PathBuf,
     },
-    /// It is damaged, and its journal does not bring it back.
+    /// The store is damaged and cannot be restored from its journal.
     #[error("cannot open the state database in {}: {why}", .folder.display())]
     Damaged {
-        /// The folder.
+        /// The store's directory.
         folder: PathBuf,
-        /// What went wrong.
+        /// A description of the damage.
         why: String,
     },
 }
 
 impl OpenError {
-    /// The error as it is shown, with what to do.
+    /// Converts this error to its user-facing form, with a remedy.
     pub fn refusal(&self) -> Refusal {
         let refusal =
             |code, remedy: String| Refusal::new(Class::Failed, code, self.to_string()).field("data_dir").remedy(remedy);

@@ -1,4 +1,4 @@
-//! What consensus refuses or cannot do.
+//! The errors of the consensus layer.
 
 use landfall_proto::id::MemberId;
 use landfall_proto::level::Level;
@@ -9,8 +9,8 @@ use openraft::error::{ChangeMembershipError, ClientWriteError, Fatal, RaftError}
 use crate::codes;
 use crate::limits;
 
-/// Why something was not proposed, confirmed or changed. Except for [`ProposeError::Stopped`] nothing was written; a
-/// call that was cut short may still take effect.
+/// The reason a proposal, leadership check or membership change failed. Except with [`ProposeError::Stopped`], nothing
+/// was written. A cancelled call may still take effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This node is not the leader.
@@ -22,27 +22,27 @@ pub enum ProposeError {
     /// No majority answered.
     #[error("the site has no quorum, because this host cannot reach a majority of the voting hosts")]
     NoQuorum,
-    /// The proposal is larger than an entry may be.
+    /// The proposal exceeds the size limit for a log entry.
     #[error("the request has {size} bytes; at most {} are allowed", limits::PROPOSAL_BYTES)]
     TooLarge {
-        /// Its size.
+        /// The encoded size of the proposal, in bytes.
         size: usize,
     },
-    /// A member could not read the entry.
+    /// A member runs a version that is too old to decode the entry.
     #[error(
         "this needs level {needs}, but the site is at level {speaks} because a member still runs an older \
          version of Landfall"
     )]
     OldMembers {
-        /// What the entry needs.
+        /// The format level that the entry requires.
         needs: Level,
-        /// What the cluster speaks.
+        /// The cluster's current format level.
         speaks: Level,
     },
-    /// Too many proposals wait already, or a change of voters is under way.
+    /// Too many proposals are queued, or a membership change is in progress.
     #[error("the site is busy: {0}")]
     Busy(&'static str),
-    /// A change of voters that makes no sense.
+    /// The membership change is invalid, or the proposal cannot be encoded.
     #[error("{0}")]
     Membership(String),
     /// Consensus has stopped on this node.
@@ -50,11 +50,11 @@ pub enum ProposeError {
     Stopped(String),
 }
 
-/// The code of what an older version keeps from being done.
+/// The error code for an operation that fails because a host runs an older version.
 pub const OLDER_VERSION: &str = codes::OLDER_VERSION;
 
 impl ProposeError {
-    /// The error as it is shown.
+    /// Converts this error to its user-facing form.
     pub fn refusal(&self) -> Refusal {
         let (class, code) = match self {
             Self::NotLeader { .. } => (Class::Unreachable, codes::NOT_LEADER),
@@ -69,13 +69,13 @@ impl ProposeError {
     }
 }
 
-/// Why a call of another member got no answer.
+/// The reason an RPC from another member was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServeError {
-    /// Votes are held: a lease may still be alive.
+    /// Voting is suspended because a leader's lease may still be valid.
     #[error("voting is suspended until the leader's lease has expired")]
     VotesHeld,
-    /// The bytes are no such call.
+    /// The payload is not a valid request for this RPC.
     #[error("the call cannot be read: {0}")]
     Malformed(String),
     /// Consensus has stopped on this node.
@@ -83,13 +83,13 @@ pub enum ServeError {
     Stopped(String),
 }
 
-/// Why consensus did not start.
+/// The reason consensus failed to start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// The clocks contradict one another.
+    /// The heartbeat interval and election timeouts are inconsistent.
     #[error("the consensus timeouts are invalid: {0}")]
     Timing(String),
-    /// What is stored cannot be read.
+    /// The stored log or snapshot is unusable.
     #[error("{0}")]
     Store(String),
 }

@@ -1,4 +1,4 @@
-//! Whether a proposal can go into the log: neither too large nor unreadable for a member.
+//! Checks that a proposal fits into a log entry and that every member can decode it.
 
 use landfall_proto::codec;
 use landfall_proto::level::Level;
@@ -7,14 +7,14 @@ use landfall_proto::model::{Command, Proposal};
 use super::error::ProposeError;
 use crate::{limits, settings};
 
-/// Refuses `proposal` where it does not fit into the log of a cluster that speaks `speaks`.
+/// Fails if `proposal` is too large, or requires a format level above `cluster_level`.
 pub(super) fn check(proposal: &Proposal, speaks: Level) -> Result<(), ProposeError> {
     let bytes = codec::encode(proposal).map_err(|error| ProposeError::Membership(error.to_string()))?;
     if bytes.len() > limits::PROPOSAL_BYTES {
         return Err(ProposeError::TooLarge { size: bytes.len() });
     }
     let needs = codec::level_of(&bytes).max(settings::level_of(&proposal.command));
-    // What raises the level is the first entry of the new one: every member has said that it reads it.
+    // `Raise` may already use the new level, because every member has reported that it supports that level.
     let raises = matches!(proposal.command, Command::Raise(_, level) if level >= needs);
     if needs > speaks && !raises { Err(ProposeError::OldMembers { needs, speaks }) } else { Ok(()) }
 }

@@ -1,4 +1,4 @@
-//! Real consensus nodes in one process, on paused time, over a wire that can be cut.
+//! A test harness: real consensus nodes in one process, on paused time, over a network that can be partitioned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -15,12 +15,12 @@ use super::*;
 use crate::memory_kv::MemoryKv;
 pub(super) use crate::state::fixture::founding;
 
-/// The clocks of a cluster, with twice as many heartbeats. Nobody but these tests has openraft's own elections, for which it
-/// looks at the clock every one and a half of them: on paused time all do so in the same moment, and who always stands
-/// together with another is never elected.
+/// Standard timing with half the heartbeat interval. Only these tests use openraft's election timer, which it checks
+/// every 1.5 heartbeats. On paused time all nodes check simultaneously, and nodes that always campaign together are
+/// never elected.
 pub(super) const TIMING: Timing = Timing { heartbeat_ms: Timing::STANDARD.heartbeat_ms / 2, ..Timing::STANDARD };
 
-/// tokio's paused time.
+/// A clock that follows tokio's paused time.
 #[derive(Debug)]
 pub(super) struct LabClock(Instant);
 
@@ -45,11 +45,11 @@ impl Random for LabRandom {
 #[derive(Debug, Default)]
 pub(super) struct Net {
     nodes: Mutex<BTreeMap<MemberId, Consensus>>,
-    /// Directions that carry nothing.
+    /// The `(from, to)` pairs whose messages are dropped.
     cut: Mutex<BTreeSet<(MemberId, MemberId)>>,
     /// The largest payload so far.
     pub(super) largest: AtomicU64,
-    /// How many calls there were.
+    /// The number of RPCs so far.
     pub(super) calls: AtomicU64,
 }
 
@@ -85,7 +85,7 @@ impl Wire for LabWire {
     }
 }
 
-/// A cluster.
+/// An in-process test cluster.
 pub(super) struct Lab {
     pub(super) net: Arc<Net>,
     pub(super) clock: Arc<LabClock>,
@@ -107,7 +107,7 @@ impl Lab {
         }
     }
 
-    /// A founded cluster of three, all of them voters, with the first as owner.
+    /// Creates a cluster of three voters, led by the first.
     pub(super) async fn three(seed: u64, holds: bool) -> (Self, [MemberId; 3]) {
         let mut lab = Self::new(seed, holds);
         lab.start(ONE).await;
@@ -123,7 +123,7 @@ impl Lab {
         (lab, all)
     }
 
-    /// What node `id` stands on.
+    /// Returns the dependencies for starting node `id`.
     pub(super) fn setup(&mut self, id: MemberId) -> ConsensusSetup {
         let kv = self.kvs.entry(id).or_default().clone();
         let random = LabRandom(Mutex::new(ChaCha8Rng::seed_from_u64(self.random.next_u64())));
@@ -137,7 +137,7 @@ impl Lab {
         }
     }
 
-    /// Starts `id`, or starts it again on what it has stored.
+    /// Starts node `id`, or restarts it from its stored data.
     pub(super) async fn start(&mut self, id: MemberId) {
         let setup = self.setup(id);
         let started = match self.holds {
@@ -152,10 +152,10 @@ impl Lab {
         node.shutdown().await;
     }
 
-    /// Cuts the power of `id`: what is not durable is gone.
+    /// Simulates a power failure on node `id`, which loses its unsynced writes.
     pub(super) async fn power_off(&mut self, id: MemberId) {
         self.kv(id).cut();
-        // Nor does it write anything while it is taken down.
+        // Keep the node from persisting anything during shutdown.
         self.kv(id).fail_sync_after(0);
         self.stop(id).await;
         self.kv(id).cut();
@@ -169,7 +169,7 @@ impl Lab {
         &self.kvs[&id]
     }
 
-    /// Cuts `id` off from everybody, or joins it again.
+    /// Disconnects node `id` from all other nodes, or reconnects it if `cut` is false.
     pub(super) fn isolate(&self, id: MemberId, cut: bool) {
         for other in self.kvs.keys().filter(|other| **other != id) {
             for direction in [(id, *other), (*other, id)] {
@@ -196,7 +196,7 @@ impl Lab {
         panic!("no {what} within a minute:\n{}", all.join("\n"));
     }
 
-    /// Waits until some node of `among` leads and confirms it, and returns it.
+    /// Waits until a quorum confirms a node in `among` as the leader, and returns that node.
     pub(super) async fn leader(&self, among: &[MemberId]) -> MemberId {
         for _ in 0..600 {
             for id in among {
@@ -212,7 +212,7 @@ impl Lab {
         panic!("no leader within a minute");
     }
 
-    /// Waits until all of `among` have applied the same.
+    /// Waits until every node in `among` has applied the leader's whole log.
     pub(super) async fn settled(&self, among: &[MemberId]) {
         let leader = self.leader(among).await;
         self.until("agreement", |lab| {
@@ -242,19 +242,19 @@ impl Lab {
         }
     }
 
-    /// Proposes at `id` under the term that it knows.
+    /// Proposes `command` on node `id`, in that node's current term.
     pub(super) async fn propose(&self, id: MemberId, command: Command) -> Outcome {
         let term = self.node(id).state().term();
         self.propose_as(id, term, command).await.unwrap().unwrap()
     }
 
-    /// Sets a setting through `id`.
+    /// Sets `maximum_active_transfers` through node `id`.
     pub(super) async fn set(&self, id: MemberId, value: u64) {
         let changes = BTreeMap::from([("maximum_active_transfers".to_owned(), Some(value.to_string()))]);
         self.propose(id, Command::Set { changes, expect: None, by: "test".to_owned() }).await;
     }
 
-    /// Admits a node by a token, starts it and lets it follow.
+    /// Joins a new node with a token, starts it and adds it as a learner.
     pub(super) async fn admit(&mut self, name: &str, witness: bool) -> MemberId {
         let number = self.kvs.len() as u8 + 1;
         let expires_at = UnixMillis(self.clock.wall().0 + 3_600_000);

@@ -1,14 +1,16 @@
-//! The log and the vote on the key-value store. Nothing is answered before it is durable.
+//! Stores the Raft log and vote in the key-value store. Both are durable before they are acknowledged.
 //!
-//! How far the log is committed is only a hint for a faster start, so it is stored with the entries that are written
-//! anyway instead of costing a sync of its own; after a restart the leader sends it.
+//! The commit index only speeds up a restart, after which the leader sends it anyway. It is therefore stored with each
+//! appended entry, which avoids a separate sync.
 //!
-//! A leader reports its appends done immediately and syncs them while they are on their way to the followers; [`Tail`]
-//! keeps them from being applied, or reported as committed, before they are durable here. So a leader may lose, with
-//! the power, entries that followers have, and so may one whose data folder was put back from a copy. It must not go on
-//! in its old term then, in which it would give their places to others: a vote for itself is read back as a
-//! candidate's, and the next term begins with an election. Only a node that is alone in its cluster goes on
-//! immediately. Changes of the members are synced first, so that a node's own log says whether it is alone.
+//! A leader reports an append to openraft as complete immediately, and syncs while it replicates. [`Tail`] keeps such
+//! entries from being applied or reported as committed until they are durable locally.
+//!
+//! A leader can thus lose entries that its followers have, through a power failure or because its data directory was
+//! restored from a backup. If it resumed its old term, it would reuse their indexes. Its vote for itself is therefore
+//! read back as uncommitted, which forces an election. Only the sole member of a cluster resumes immediately.
+//! Membership changes are synced before they are replicated, so the local log shows whether the node is the sole
+//! member.
 
 #![allow(clippy::result_large_err, reason = "openraft fixes the error type, and an error ends the host")]
 
@@ -33,12 +35,12 @@ use crate::kv::{Batch, Kv};
 use crate::limits;
 
 const ENTRY: &[u8] = b"log/";
-/// The key after every entry's.
+/// The exclusive upper bound of all entry keys.
 const ENTRY_END: &[u8] = b"log0";
 const VOTE: &[u8] = b"raft/vote";
 const PURGED: &[u8] = b"raft/purged";
 
-/// Entries read from the store in one go.
+/// The number of entries fetched by one scan of the store.
 const READ_TOGETHER: usize = 64;
 
 fn entry_key(index: u64) -> Vec<u8> {
@@ -53,19 +55,19 @@ fn write_fault(error: impl std::error::Error + 'static) -> StorageError {
     StorageIOError::write_logs(AnyError::new(&error)).into()
 }
 
-/// The value of `key`, decoded.
+/// Reads and decodes the value of `key`.
 pub(super) fn read<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Option<T>, StorageError> {
     let Some(bytes) = kv.get(key).map_err(read_fault)? else { return Ok(None) };
     codec::decode(&bytes).map(Some).map_err(read_fault)
 }
 
-/// Adds `key` = `value` to `batch`.
+/// Encodes `value` and adds it to `batch` under `key`.
 pub(super) fn put<T: Serialize>(batch: &mut Batch, key: &[u8], value: &T) -> Result<(), StorageError> {
     batch.put(key, codec::encode(value).map_err(write_fault)?);
     Ok(())
 }
 
-/// An entry as it is stored: with how far the log was known to be committed when it was appended.
+/// A log entry, with the last committed log ID known when it was appended.
 type Stored = (LogEntry, Option<LogId>);
 
 /// The log of one node.
@@ -74,11 +76,11 @@ pub(super) struct LogStore {
     kv: Arc<dyn Kv>,
     me: MemberId,
     tail: Arc<Tail>,
-    /// Whether this node leads, by the vote that was saved last.
+    /// Whether the last saved vote makes this node the leader.
     leads: bool,
-    /// Whether this node may go on leading in the term in which it stopped.
+    /// Whether this node may resume leading in the term that it had before the restart.
     resumes: bool,
-    /// How far the log is known to be committed.
+    /// The last log ID known to be committed.
     committed: Option<LogId>,
 }
 
@@ -87,22 +89,22 @@ impl LogStore {
         Self { kv, me, tail, leads: false, resumes: false, committed: None }
     }
 
-    /// Checks, once after a start, whether this node may go on leading in the term in which it stopped; `members` are
-    /// those of the snapshot.
+    /// Decides whether this node may resume leading in its previous term. Call once at startup, with the snapshot's
+    /// `members`.
     pub(super) fn check_resume(&mut self, members: &Membership) -> Result<bool, StorageError> {
         self.resumes = self.is_alone(members)?;
-        // What is appended before a leader has said how much counts is stored with what was known before.
+        // Until a leader sends the commit index, new entries are stored with the one from before the restart.
         self.committed = self.last()?.and_then(|(_, committed)| committed);
         Ok(self.resumes)
     }
 
-    /// The term of the vote on disk; 0 where there is none.
+    /// Returns the term of the stored vote, or 0 if there is no vote.
     pub(super) fn vote_term(&self) -> Result<u64, StorageError> {
         let vote: Option<Vote> = read(&*self.kv, VOTE)?;
         Ok(vote.map_or(0, |vote| vote.leader_id().get_term()))
     }
 
-    /// Whether no other node follows this log, by the last change of the members in it.
+    /// Returns true if the latest membership in the log, or else `members`, has exactly one node.
     fn is_alone(&self, members: &Membership) -> Result<bool, StorageError> {
         let entries = self.entries(0, u64::MAX, usize::MAX)?;
         let last = entries.iter().rev().find_map(|entry| match &entry.payload {
@@ -117,7 +119,7 @@ impl LogStore {
         last.map(|(_, bytes)| codec::decode(&bytes).map_err(read_fault)).transpose()
     }
 
-    /// When the newest command of the log was proposed, by its proposer's clock.
+    /// Returns the proposer's timestamp of the newest command. Searches only the end of the log.
     pub(super) fn last_time(&self) -> Result<Option<UnixMillis>, StorageError> {
         let last = self.last_index()?.unwrap_or_default();
         let entries = self.entries(last.saturating_sub(READ_TOGETHER as u64), u64::MAX, usize::MAX)?;
@@ -136,12 +138,12 @@ impl LogStore {
         self.kv.commit(batch).await.map_err(write_fault)
     }
 
-    /// Hands `batch`, which appends the entries from `first` on, to the store and does not wait for its sync.
+    /// Submits `batch`, which appends entries starting at index `first`, without waiting for the sync.
     async fn commit_behind(&self, first: u64, batch: Batch) -> Result<(), StorageError> {
         let (kv, tail) = (self.kv.clone(), self.tail.clone());
         tail.begin(first);
         let mut committing = Box::pin(async move { kv.commit(batch).await });
-        // Its place in the order of all writes is taken by the first poll.
+        // Poll once before spawning: the first poll fixes the batch's place in the write order.
         match poll!(pin!(&mut committing)) {
             Poll::Ready(result) => {
                 tail.end(result.clone().map_err(|error| error.to_string()));
@@ -154,7 +156,7 @@ impl LogStore {
         }
     }
 
-    /// Whether this node leads by `vote`.
+    /// Returns true if `vote` makes this node the leader.
     fn is_leaders(&self, vote: &Vote) -> bool {
         vote.is_committed() && vote.leader_id().voted_for() == Some(self.me.number())
     }
@@ -165,12 +167,12 @@ impl LogStore {
         durable.map_err(|why| StorageIOError::write_logs(AnyError::error(why)).into())
     }
 
-    /// Entries of `start..end`, in order, until they are more than `bytes` together; at least one if there is one.
+    /// Reads the entries in `start..end`, up to `bytes` in total. The first entry is returned even if it is larger.
     fn entries(&self, start: u64, end: u64, bytes: usize) -> Result<Vec<LogEntry>, StorageError> {
         let mut entries: Vec<LogEntry> = Vec::new();
         let mut size = 0;
         let mut next = start;
-        // What the tail holds need not be in the store yet.
+        // Entries cached in the tail may not have reached the store yet.
         let held = self.tail.first().unwrap_or(u64::MAX).min(end);
         while next < held {
             let pairs = self.kv.scan(&entry_key(next), &entry_key(held), READ_TOGETHER).map_err(read_fault)?;
@@ -223,7 +225,7 @@ impl RaftLogReader<Types> for LogStore {
         self.entries(start, end, usize::MAX)
     }
 
-    /// Fewer entries where more would not fit one frame.
+    /// Returns only as many entries as fit into one frame.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
         self.entries(start, end.min(start.saturating_add(limits::APPEND_ENTRIES)), limits::APPEND_BYTES)
     }

@@ -1,8 +1,8 @@
-//! The state machine: the committed state in memory, and its snapshots on the key-value store.
+//! The Raft state machine: the committed state in memory, and its snapshots in the key-value store.
 //!
-//! A snapshot is one atomic batch with the log id that it contains, cut into small values. After a restart the state is
-//! the last snapshot; openraft applies the log above it again. Readers see a whole state by one pointer, changed once
-//! for each batch of entries.
+//! A snapshot is split into small values and written in one atomic batch with its last log ID. A restart loads the
+//! snapshot, and openraft replays the later entries. Readers get a consistent state through an `Arc`, which is replaced
+//! once per batch of entries.
 
 #![allow(clippy::result_large_err, reason = "openraft fixes the error type, and an error ends the host")]
 
@@ -26,7 +26,7 @@ use crate::state::State;
 
 const META: &[u8] = b"snapshot/meta";
 const PART: &[u8] = b"snapshot/part/";
-/// The key after every part's.
+/// The exclusive upper bound of all snapshot chunk keys.
 const PART_END: &[u8] = b"snapshot/part0";
 
 fn fault(why: impl std::fmt::Display) -> StorageError {
@@ -43,7 +43,7 @@ struct Stored {
     bytes: u64,
 }
 
-/// The snapshot on disk. One at a time is written: an older one never replaces a newer one.
+/// Stores the snapshot. Writes are serialized, so an older snapshot never replaces a newer one.
 #[derive(Debug)]
 pub(super) struct SnapshotStore {
     kv: Arc<dyn Kv>,
@@ -61,7 +61,7 @@ impl SnapshotStore {
         Ok(Some((stored.meta, bytes)))
     }
 
-    /// Writes a snapshot, unless the one on disk contains more.
+    /// Writes a snapshot, unless the stored snapshot is newer.
     async fn save(&self, meta: &SnapshotMeta, bytes: &[u8]) -> Result<(), StorageError> {
         let _writing = self.writing.lock().await;
         if read::<Stored>(&*self.kv, META)?.is_some_and(|stored| stored.meta.last_log_id > meta.last_log_id) {
@@ -90,7 +90,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// The state machine as of the last snapshot on `kv`.
+    /// Loads the state machine from the snapshot in `kv`.
     pub(super) fn open(kv: Arc<dyn Kv>, tail: Arc<Tail>) -> Result<Self, StorageError> {
         let snapshots = Arc::new(SnapshotStore { kv, writing: Mutex::new(()) });
         let (meta, state) = match snapshots.load()? {
@@ -110,18 +110,18 @@ impl Machine {
         self.state.subscribe()
     }
 
-    /// The members as of the last entry that this contains.
+    /// Returns the membership as of the last applied entry.
     pub(super) fn members(&self) -> &Membership {
         &self.membership
     }
 
-    /// The index of the first entry that this does not contain.
+    /// Returns the index of the next entry to apply.
     pub(super) fn next_index(&self) -> u64 {
         self.applied.map_or(0, |id| id.index + 1)
     }
 
-    /// Changes state and voters outside the log, where no consensus runs on it, as if by an entry `at`. Nothing changes
-    /// where `change` refuses.
+    /// Replaces the state and membership as if entry `at` had been applied, bypassing the log. Consensus must be
+    /// stopped. Nothing changes if `change` fails.
     pub(super) fn rewrite(
         &mut self,
         at: LogId,
@@ -170,7 +170,7 @@ impl RaftStateMachine<Types> for Machine {
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         if let Some(last) = entries.last().map(|entry| entry.log_id) {
-            // A leader's own copy counts once it is synced.
+            // The leader's local copy counts towards the quorum only after it is synced.
             self.tail.durable(last.index).await.map_err(|why| StorageIOError::apply(last, AnyError::error(why)))?;
         }
         let mut state = State::clone(&self.state.borrow());
@@ -212,7 +212,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-/// Writes one snapshot while entries go on being applied.
+/// Writes one snapshot without blocking the application of entries.
 #[derive(Debug)]
 pub(super) struct Builder {
     snapshots: Arc<SnapshotStore>,

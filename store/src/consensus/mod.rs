@@ -1,11 +1,11 @@
-//! Consensus: one log, the same on every member, applied to [`State`]. The only place that names openraft.
+//! The replicated log, which every member applies to its [`State`]. Only this module uses openraft.
 //!
-//! [`Consensus`] is the handle. It elects, replicates, compacts and changes voters; it decides nothing about who should
-//! own the CAP, who should vote, or when this node may stand for election: the agent does, through the switches here.
+//! [`Consensus`] provides elections, replication, compaction and membership changes. The agent sets the policy: who
+//! owns the CAP (the site's address), who votes, and when this node may start an election.
 //!
-//! Being the leader is not authority. openraft 0.9 lets a leader grant its vote to a returning candidate within its own
-//! lease, so an owner first holds its votes ([`Consensus::hold_votes_until`]), then asks a majority
-//! ([`Consensus::linearizable`]), and only then counts on its lease.
+//! Raft leadership alone gives no authority, because openraft 0.9 lets a leader vote for a returning candidate during
+//! its own lease. A leader first suspends voting ([`Consensus::hold_votes_until`]), then confirms its leadership with a
+//! majority ([`Consensus::linearizable`]), and only then relies on its lease.
 
 mod error;
 mod fitting;
@@ -51,24 +51,24 @@ use types::{LogId, Raft, StorageError};
 pub use wire::{Rpc, Wire, WireError, level_of, reads, speaker};
 pub use yielding::Yielding;
 
-/// What consensus is started with.
+/// The dependencies and settings for starting consensus.
 #[derive(Clone, Debug)]
 pub struct ConsensusSetup {
-    /// Where log, vote and snapshots are kept.
+    /// The store for the log, the vote and snapshots.
     pub kv: Arc<dyn Kv>,
-    /// This node.
+    /// This node's member ID.
     pub me: MemberId,
-    /// The cluster's clocks.
+    /// The heartbeat, election and lease durations.
     pub timing: Timing,
-    /// The way to the other members.
+    /// The transport to the other members.
     pub wire: Arc<dyn Wire>,
-    /// The clock that leases run on: one that goes on through suspend.
+    /// The clock for leases. It must keep running while the host is suspended.
     pub clock: Arc<dyn Clock>,
-    /// Where election timeouts come from.
+    /// The source of randomness for election timeouts.
     pub random: Arc<dyn Random>,
 }
 
-/// One node's part in consensus. Clones are handles on the same.
+/// A handle to the local Raft node. Clones share the same node.
 #[derive(Clone)]
 pub struct Consensus {
     inner: Arc<Inner>,
@@ -77,33 +77,33 @@ pub struct Consensus {
 struct Inner {
     me: MemberId,
     raft: Raft,
-    /// The last entry that the log had when this node was started.
+    /// The ID of the last log entry at startup.
     last: Option<LogId>,
-    /// How far the log had come then.
+    /// The stored vote term and last log index at startup.
     kept: LogMark,
-    /// Whether nobody else followed it then.
+    /// Whether this node was the only member at startup.
     began_alone: bool,
-    /// Until when others may call, where it was started alone with a log: it is of a time before them then.
+    /// Set if the node restarted as the only member: how long to wait for members that a stale log does not list.
     alone_until: Option<Time>,
     last_time: Option<UnixMillis>,
     clock: Arc<dyn Clock>,
-    /// Gone once this node has stopped: a handle that still exists keeps no connection open.
+    /// Cleared on shutdown, so that remaining handles keep no connection open.
     wire: parking_lot::Mutex<Option<Arc<dyn Wire>>>,
     lease: Duration,
     tail: Arc<Tail>,
-    /// Nanoseconds of the clock until which votes are refused to others.
+    /// The clock time, in nanoseconds, until which vote requests are rejected.
     hold: AtomicU64,
     honours_hold: bool,
-    /// Nanoseconds of the clock at which the last message of a leader arrived; 0 if there was none.
+    /// The clock time, in nanoseconds, of the last message from a leader, or 0 if none has arrived.
     heard: AtomicU64,
-    /// Whether somebody's log was longer when this node stood last.
+    /// Whether a voter had a longer log in this node's last election.
     behind: Arc<AtomicBool>,
-    /// The term in which this node was last asked to stand, and until when an earlier leader might have had a lease then.
+    /// The term in which this node was last asked to campaign, and the latest expiry of any earlier leader's lease.
     stood: parking_lot::Mutex<Option<(u64, Time)>>,
-    /// Whether it stands when it is asked to.
+    /// Whether this node campaigns when a leader asks it to take over.
     succeeds: AtomicBool,
     waiting: Semaphore,
-    /// One change of members at a time.
+    /// Allows one membership change at a time.
     changing: Mutex<()>,
     state: watch::Receiver<Arc<State>>,
     status: watch::Receiver<Status>,
@@ -131,7 +131,7 @@ fn config(timing: Timing) -> Result<openraft::Config, OpenError> {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(limits::SNAPSHOT_EVERY),
         snapshot_max_chunk_size: limits::SNAPSHOT_CHUNK,
         max_in_snapshot_log_to_keep: limits::LOG_KEEP,
-        // Until the agent says otherwise: it has a node stand itself, when it may.
+        // The agent later turns this off and triggers elections itself.
         enable_elect: true,
         ..openraft::Config::default()
     };
@@ -139,13 +139,13 @@ fn config(timing: Timing) -> Result<openraft::Config, OpenError> {
 }
 
 impl Consensus {
-    /// Starts consensus on what `ground` has stored. Votes are held for one lease from now: whoever led before this
-    /// node stopped may still count on it.
+    /// Starts consensus from the store in `setup`. Voting is suspended for one lease period, because the leader from
+    /// before the restart may still rely on this node's vote.
     pub async fn open(ground: ConsensusSetup) -> Result<Self, OpenError> {
         Self::start(ground, true).await
     }
 
-    /// As [`Consensus::open`], but ignores every hold: it exists so that a test can show what the hold prevents.
+    /// Like [`Consensus::open`], but never suspends voting. Tests use this to show why the suspension is needed.
     #[doc(hidden)]
     pub async fn open_without_vote_hold(ground: ConsensusSetup) -> Result<Self, OpenError> {
         Self::start(ground, false).await
@@ -198,29 +198,28 @@ impl Consensus {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// This node.
+    /// Returns this node's member ID.
     pub fn me(&self) -> MemberId {
         self.inner.me
     }
 
-    /// How far this node's log had come when it was started: what its disk had kept.
+    /// Returns the vote term and last log index that were on disk at startup.
     pub fn kept(&self) -> LogMark {
         self.inner.kept
     }
 
-    /// Whether, by its own log, nobody else followed this node when it was started. Only then does it go on leading at once.
+    /// Returns true if the log listed no other member at startup. Only such a node resumes leading immediately.
     pub fn began_alone(&self) -> bool {
         self.inner.began_alone
     }
 
-    /// The time of the newest command that the log had when this node was started: it is not earlier than that.
+    /// Returns the timestamp of the newest logged command at startup, a lower bound for the current time.
     pub fn last_time(&self) -> Option<UnixMillis> {
         self.inner.last_time
     }
 
-    /// Returns once this node has applied everything that can have been applied here before it was started: up to its
-    /// log's last entry, or an entry of a later leader. Right after a start the state may be older than that, since only a
-    /// leader can say what of the log counts.
+    /// Waits until this node has applied the last entry that its log had at startup, or an entry from a later leader.
+    /// Until then the state may be older than before the restart, because only a leader knows the commit index.
     pub async fn caught_up(&self) {
         let last = self.inner.last;
         let wait = self.inner.raft.wait(None);
@@ -230,12 +229,12 @@ impl Consensus {
         }
     }
 
-    /// Whether [`Consensus::caught_up`] would return now.
+    /// Returns true if [`Consensus::caught_up`] would return immediately.
     pub fn has_caught_up(&self) -> bool {
         self.inner.raft.metrics().borrow().last_applied >= self.inner.last
     }
 
-    /// Makes `members`, all of them new and empty, the first voters. Does nothing where there is a log already.
+    /// Initializes a cluster with `members`, which must have empty logs, as voters. Does nothing if a log exists.
     pub async fn found(&self, members: BTreeSet<MemberId>) -> Result<(), ProposeError> {
         let nodes: std::collections::BTreeMap<u64, EmptyNode> =
             members.iter().map(|member| (member.number(), EmptyNode::default())).collect();
@@ -246,8 +245,8 @@ impl Consensus {
         }
     }
 
-    /// Appends a proposal to the log and returns what applying it gave, once a majority has it. Waits for as long as
-    /// there is no majority; dropping the call leaves the outcome unknown.
+    /// Commits `proposal` and returns the result of applying it. Waits indefinitely for a majority. If the future is
+    /// dropped, the proposal may or may not be committed.
     pub async fn propose(&self, proposal: Proposal) -> Result<Applied, ProposeError> {
         fitting::check(&proposal, self.state().level)?;
         let Ok(_place) = self.inner.waiting.try_acquire() else {
@@ -275,12 +274,12 @@ impl Consensus {
         }
     }
 
-    /// Refuses every VoteRequest of others until the clock shows `time`. A hold is only ever prolonged.
+    /// Rejects all vote requests until `time`. An existing suspension is never shortened.
     pub fn hold_votes_until(&self, time: Time) {
         self.inner.hold.fetch_max(nanos(time), Ordering::SeqCst);
     }
 
-    /// Answers a call that another member's [`Wire`] carried here.
+    /// Handles an RPC that another member sent through its [`Wire`].
     pub async fn serve(&self, rpc: Rpc, payload: &[u8]) -> Result<Vec<u8>, ServeError> {
         let malformed = |error: crate::rows::RowError| ServeError::Malformed(error.to_string());
         let raft = &self.inner.raft;
@@ -324,45 +323,43 @@ impl Consensus {
         answer.map_err(malformed)
     }
 
-    /// Stands for election now, where this node votes and does not lead. The status shows whether it was elected.
+    /// Starts an election if this node is a voter and not the leader. The result appears in the status.
     pub async fn stand(&self) -> Result<(), ProposeError> {
         self.inner.behind.store(false, Ordering::SeqCst);
         self.inner.raft.trigger().elect().await.map_err(|error| stopped(&error))
     }
 
-    /// Whether somebody whose vote this node asked for when it stood last has a longer log: it cannot be elected before it
-    /// has that one's entries.
+    /// Returns true if a voter had a longer log in this node's last election, so that this node must catch up first.
     pub fn is_behind(&self) -> bool {
         self.inner.behind.load(Ordering::SeqCst)
     }
 
-    /// Whether this node stands for election by openraft's own timers, too. It starts with `true`.
+    /// Enables or disables elections triggered by openraft's own timer. They are initially enabled.
     pub fn set_elections(&self, allowed: bool) {
         self.inner.raft.runtime_config().elect(allowed);
     }
 
-    /// Whether this node, where it leads, sends heartbeats: an owner whose disk hangs stops them, so that another one
-    /// is elected.
+    /// Enables or disables leader heartbeats. A leader whose disk hangs disables them so that another node is elected.
     pub fn set_heartbeats(&self, allowed: bool) {
         self.inner.raft.runtime_config().heartbeat(allowed);
     }
 
-    /// Where consensus stands.
+    /// Returns the current consensus status.
     pub fn status(&self) -> Status {
         Status::of(&self.inner.raft.metrics().borrow())
     }
 
-    /// Where consensus stands, and every change of it. Do not keep a borrow of the value across an await.
+    /// Subscribes to the consensus status. Do not hold a borrow of the value across an await.
     pub fn watch_status(&self) -> watch::Receiver<Status> {
         self.inner.status.clone()
     }
 
-    /// The committed state as this node has applied it.
+    /// Returns the committed state, as far as this node has applied it.
     pub fn state(&self) -> Arc<State> {
         self.inner.state.borrow().clone()
     }
 
-    /// The committed state, and every change of it: once for each batch of entries.
+    /// Subscribes to the committed state, which is updated once per batch of entries.
     pub fn watch_state(&self) -> watch::Receiver<Arc<State>> {
         self.inner.state.clone()
     }
@@ -372,15 +369,14 @@ impl Consensus {
         SettingsFeed::new(self.watch_state())
     }
 
-    /// Lets `member` follow the log without a vote. Returns once that is committed; how far it has come is in the
-    /// status.
+    /// Adds `member` as a non-voting learner. Returns once the change is committed, not once `member` has caught up.
     pub async fn add_learner(&self, member: MemberId) -> Result<(), ProposeError> {
         let _changing = self.begin_change()?;
         let added = self.inner.raft.add_learner(member.number(), EmptyNode::default(), false).await;
         added.map(drop).map_err(write_error)
     }
 
-    /// Makes exactly `voters`, all of them followers already, the voters; those that lose their vote go on following.
+    /// Replaces the voters with `voters`, which must already be members. Removed voters become learners.
     pub async fn change_voters(&self, voters: BTreeSet<MemberId>) -> Result<(), ProposeError> {
         let _changing = self.begin_change()?;
         let ids = voters.into_iter().map(MemberId::number).collect();
@@ -388,7 +384,7 @@ impl Consensus {
         self.inner.raft.change_membership(change, true).await.map(drop).map_err(write_error)
     }
 
-    /// Takes `member` out of consensus, as a voter or as a follower; nothing where it is neither.
+    /// Removes the voter or learner `member`. Does nothing if `member` is neither.
     pub async fn remove(&self, member: MemberId) -> Result<(), ProposeError> {
         let _changing = self.begin_change()?;
         let one = BTreeSet::from([member.number()]);
@@ -404,7 +400,7 @@ impl Consensus {
         self.inner.changing.try_lock().map_err(|_| ProposeError::Busy("a membership change is in progress"))
     }
 
-    /// Returns once it has ended without [`Consensus::shutdown`], and says why.
+    /// Waits until consensus stops without a call to [`Consensus::shutdown`], and returns the reason.
     pub async fn died(&self) -> String {
         let mut status = self.watch_status();
         while status.changed().await.is_ok() {}
@@ -414,7 +410,7 @@ impl Consensus {
         self.status().fault.unwrap_or_else(|| "an internal error".to_owned())
     }
 
-    /// Stops: answers no call any more. What was acknowledged is on disk.
+    /// Stops consensus and rejects further RPCs. All acknowledged entries are already on disk.
     pub async fn shutdown(&self) {
         drop(self.wire().take());
         if self.inner.raft.shutdown().await.is_err() {

@@ -1,12 +1,12 @@
-//! `cluster recover`: a cluster that has lost its majority for good begins its next incarnation with one node.
+//! Implements `cluster recover`: restarts a cluster that has permanently lost its majority from one surviving node.
 //!
-//! It loses nothing that this node has, including entries that it cannot know to be committed. Positions of the next
-//! incarnation are above every one of the last, so whatever an older node sends later is older. The next incarnation is
-//! one snapshot, which is written in one batch and contains an entry that no log has: it replaces whatever snapshot
-//! there is, and a crash leaves either incarnation whole.
+//! The recovered cluster is a new *incarnation*. It keeps all of this node's entries, even those not known to be
+//! committed. Its log positions sort after all earlier ones, so messages from old members are recognized as stale. It
+//! is written as one atomic snapshot, whose last log ID is beyond the log and so supersedes the stored snapshot. A
+//! crash leaves either the old or the new incarnation intact.
 //!
-//! The last commits may have handed a VM over. So the cluster then asks the other one which of them may run each VM; until that
-//! answers, VMs that run continue and nothing is started.
+//! A lost commit may have handed a VM over, so the cluster then asks its peer which site may run each VM. Until the
+//! peer answers, running VMs continue and no VM is started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ fn stored<T>(result: Result<T, StorageError>) -> Result<T, OpenError> {
     result.map_err(|error| OpenError::Store(error.to_string()))
 }
 
-/// The state with every entry that this node has, committed or not, and the log that they are in.
+/// Applies every local log entry, committed or not, and returns the state machine and the log.
 async fn whole(kv: Arc<dyn Kv>, me: MemberId) -> Result<(Machine, LogStore), StorageError> {
     let tail = Arc::<Tail>::default();
     let mut machine = Machine::open(kv.clone(), tail.clone())?;
@@ -37,16 +37,15 @@ async fn whole(kv: Arc<dyn Kv>, me: MemberId) -> Result<(Machine, LogStore), Sto
     Ok((machine, log))
 }
 
-/// The state that the next incarnation would begin with, were `me` to begin it; nothing is written, and consensus may
-/// run.
+/// Returns the state from which a recovery on node `me` would start. Read-only, so consensus may be running.
 pub async fn foresee(kv: Arc<dyn Kv>, me: MemberId) -> Result<Arc<State>, OpenError> {
     let (machine, _) = stored(whole(kv, me).await)?;
     let state = machine.watch().borrow().clone();
     Ok(state)
 }
 
-/// Rewrites the store of `survivor`, whose consensus is stopped, so that it is the only voter and the only member of the
-/// cluster's next incarnation. Returns the state with which that begins. Where it is refused nothing has changed.
+/// Rewrites the store so that `survivor` is the only member of the cluster's next incarnation, and returns the new
+/// state. Consensus must be stopped. If the recovery is refused, nothing has changed.
 pub async fn recover(kv: Arc<dyn Kv>, survivor: &Survivor) -> Result<Arc<State>, OpenError> {
     let (mut machine, mut log) = stored(whole(kv, survivor.member).await)?;
     let Some(last) = stored(machine.applied_state().await)?.0 else {

@@ -1,8 +1,8 @@
-//! The runtime that openraft runs on: tokio, with election timeouts out of this node's own randomness.
+//! The async runtime for openraft: tokio, with election timeouts drawn from a per-node random source.
 //!
-//! openraft asks for random numbers through a function without arguments, so the source travels with its tasks: it is
-//! set around the call that starts openraft, and every task that such a task starts inherits it. Two nodes in one
-//! process, as in a simulator, thus draw from their own sources in an order that replays.
+//! openraft requests randomness through a function without arguments, so the source is a task-local. It is set around
+//! the call that starts openraft, and spawned tasks inherit it. This keeps simulations with several nodes in one
+//! process deterministic.
 
 use std::future::Future;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -21,11 +21,11 @@ pub(super) async fn with_random<F: Future>(random: Arc<dyn Random>, future: F) -
     RANDOM.scope(random, future).await
 }
 
-/// tokio with randomness of our own.
+/// The tokio runtime with a per-node random source.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct NodeRuntime;
 
-/// Randomness as openraft takes it.
+/// Adapts the node's random source to the trait that openraft requires.
 pub struct NodeRandom(Option<Arc<dyn Random>>);
 
 impl rand_core::RngCore for NodeRandom {
@@ -36,7 +36,7 @@ impl rand_core::RngCore for NodeRandom {
     fn next_u64(&mut self) -> u64 {
         match &self.0 {
             Some(random) => random.u64(),
-            // Not within a task of openraft's, where nothing that must replay asks.
+            // Outside openraft's tasks, no caller needs deterministic numbers.
             None => RandomState::new().build_hasher().finish(),
         }
     }

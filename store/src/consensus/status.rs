@@ -1,4 +1,4 @@
-//! The state of consensus on this node. None of it is authority: a leader that is cut off still reports that it leads.
+//! This node's view of consensus. It is only informational: a partitioned leader still reports itself as leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,23 +9,23 @@ use tokio::sync::watch;
 
 use super::Raft;
 
-/// How far a follower is, as its leader knows.
+/// A follower's replication progress, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// The last entry that it has, `None` while it is not known.
+    /// The index of the follower's last replicated entry, if known.
     pub matched: Option<u64>,
-    /// How many entries it lacks.
+    /// The number of entries that the follower is missing.
     pub lag: u64,
 }
 
 /// The state of consensus on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// The member that this node takes for the leader.
+    /// The member that this node believes to be the leader.
     pub leader: Option<MemberId>,
-    /// Whether this node takes itself for the leader.
+    /// Whether this node believes that it is the leader.
     pub is_leader: bool,
-    /// The vote's term: how many elections there were, more or less. Fences nothing.
+    /// The Raft term, roughly the number of elections so far. Not used for fencing.
     pub vote_term: u64,
     /// The index of the last entry of the log.
     pub last_log: Option<u64>,
@@ -37,14 +37,14 @@ pub struct Status {
     pub voters: BTreeSet<MemberId>,
     /// Members that follow without a vote.
     pub learners: BTreeSet<MemberId>,
-    /// How many voters may be lost at the same time before nothing is decided any more. While they are changed both the
-    /// old and the new ones must have a majority.
+    /// The number of voters that can fail without losing quorum. During a membership change, both the old and the new
+    /// voter set need a majority.
     pub tolerates: usize,
     /// Whether a change of voters is under way.
     pub changing: bool,
-    /// The other members, where this node leads.
+    /// The progress of the other members, if this node is the leader.
     pub followers: BTreeMap<MemberId, Progress>,
-    /// Why consensus has stopped on this node, if it has: it votes no more.
+    /// The fatal error that stopped consensus on this node, if any. The node no longer votes.
     pub fault: Option<String>,
 }
 
@@ -74,8 +74,8 @@ impl Status {
         }
     }
 
-    /// What the leader `me` knows to be on each member's disk, its own included, of what is committed: what is applied here
-    /// is. Nothing where this node does not lead.
+    /// Returns the last committed entry known to be on each member's disk, including that of the leader `me`. Empty
+    /// unless this node is the leader.
     pub fn marks(&self, me: MemberId) -> BTreeMap<MemberId, LogMark> {
         let Some(committed) = self.applied.filter(|_| self.is_leader) else { return BTreeMap::new() };
         let mark = |index: u64| LogMark { vote: self.vote_term, index: index.min(committed) };
@@ -83,14 +83,14 @@ impl Status {
         others.chain([(me, mark(committed))]).collect()
     }
 
-    /// What the leader knows to be on the disk of `member`, committed or not: it holds in this leader's own term only.
+    /// Returns the last entry known to be on the disk of `member`, committed or not. Valid only in this leader's term.
     pub fn led(&self, member: MemberId) -> Option<LogMark> {
         let index = self.followers.get(&member).filter(|_| self.is_leader)?.matched?;
         Some(LogMark { vote: self.vote_term, index })
     }
 }
 
-/// A channel that shows the status for as long as consensus runs.
+/// Spawns a task that publishes status changes until consensus stops.
 pub(super) fn follow(raft: &Raft) -> watch::Receiver<Status> {
     let mut metrics = raft.metrics();
     let (status, receiver) = watch::channel(Status::of(&metrics.borrow_and_update()));

@@ -1,10 +1,8 @@
-//! The end of the log in memory: what was appended lately, and from which entry on it is not durable yet.
+//! An in-memory cache of the newest log entries, which also tracks the entries that are not yet durable.
 //!
-//! A leader's own sync and those of its followers run at the same time: what it appends can be read, and so replicated,
-//! before it is on its disk. For openraft the leader's copy counts immediately. It must not count for any other
-//! purpose, so nothing is applied here, and no follower is notified that it is committed, before it is durable here
-//! too: an entry that only followers have is none that this node has acknowledged, whatever becomes of it after a power
-//! cut.
+//! A leader syncs in parallel with its followers: entries are replicated from this cache before they reach the leader's
+//! disk. openraft counts the leader's copy immediately, although a power failure could still lose it. An entry is
+//! therefore not applied, acknowledged or reported to followers as committed until it is durable locally.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,16 +14,16 @@ use super::Consensus;
 use super::types::LogEntry;
 use crate::limits;
 
-/// How far the log is durable.
+/// The sync progress of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Durable {
-    /// The first entry that is not.
+    /// The index of the first entry that is not yet durable.
     pending: Option<u64>,
-    /// Why an append failed: from then on nothing more becomes durable.
+    /// The error of a failed append. No entry becomes durable after a failure.
     failed: Option<String>,
 }
 
-/// The newest entries and what is known of them.
+/// The newest log entries and their sync progress.
 #[derive(Debug, Default)]
 pub(super) struct Tail {
     held: Mutex<Held>,
@@ -34,10 +32,10 @@ pub(super) struct Tail {
 
 #[derive(Debug, Default)]
 struct Held {
-    /// Entries without a gap, each with its length in bytes.
+    /// Consecutive entries by index, each with its encoded length in bytes.
     entries: BTreeMap<u64, (LogEntry, usize)>,
     bytes: usize,
-    /// The first entry of each append under way, in order.
+    /// The first index of each unsynced append, oldest first.
     under_way: VecDeque<u64>,
 }
 
@@ -46,7 +44,7 @@ impl Tail {
         self.held.lock()
     }
 
-    /// Takes in entries that are being appended, and their lengths.
+    /// Caches newly appended entries with their encoded lengths.
     pub(super) fn push(&self, entries: impl IntoIterator<Item = (LogEntry, usize)>) {
         let mut held = self.held();
         for (entry, length) in entries {
@@ -61,8 +59,7 @@ impl Tail {
         held.forget_durable();
     }
 
-    /// Records that the append of the entries from `first` on is under way; appends end in the order in which they
-    /// began.
+    /// Records an unsynced append that starts at index `first`. Appends must complete in the order they began.
     pub(super) fn begin(&self, first: u64) {
         if planted::is(Bug::OwnCopyNotSynced) {
             return;
@@ -73,7 +70,7 @@ impl Tail {
         self.durable.send_modify(|durable| durable.pending = pending);
     }
 
-    /// The oldest append under way has ended.
+    /// Records the result of the oldest unsynced append.
     pub(super) fn end(&self, result: Result<(), String>) {
         let mut held = self.held();
         if let Err(why) = result {
@@ -86,12 +83,12 @@ impl Tail {
         self.durable.send_modify(|durable| durable.pending = pending);
     }
 
-    /// The entries from `from` on are gone from the log.
+    /// Removes the entries at index `from` and above.
     pub(super) fn cut(&self, from: u64) {
         self.held().cut(from);
     }
 
-    /// The entries up to `upto` are gone from the log.
+    /// Removes the entries at index `upto` and below.
     pub(super) fn purge(&self, upto: u64) {
         let mut held = self.held();
         while let Some(first) = held.entries.first_key_value().map(|(first, _)| *first).filter(|first| *first <= upto) {
@@ -99,13 +96,13 @@ impl Tail {
         }
     }
 
-    /// Whether entry `index` is durable here.
+    /// Returns true if entry `index` is durable on this node.
     pub(super) fn is_durable(&self, index: u64) -> bool {
         let durable = self.durable.borrow();
         durable.failed.is_none() && durable.pending.is_none_or(|pending| index < pending)
     }
 
-    /// Waits until every entry up to `index` is durable here; the error is why that will never be.
+    /// Waits until every entry up to `index` is durable on this node. Fails if an append has failed.
     pub(super) async fn durable(&self, index: u64) -> Result<(), String> {
         let mut durable = self.durable.subscribe();
         let reached = durable
@@ -116,12 +113,12 @@ impl Tail {
         }
     }
 
-    /// The index of the first entry that is held.
+    /// Returns the index of the oldest cached entry.
     pub(super) fn first(&self) -> Option<u64> {
         self.held().entries.first_key_value().map(|(first, _)| *first)
     }
 
-    /// The entries of `start..end` that are held, in order, with their lengths, until `take` says that it is enough.
+    /// Calls `visit` with each cached entry in `start..end` and its length, until `visit` returns false.
     pub(super) fn read(&self, start: u64, end: u64, mut take: impl FnMut(&LogEntry, usize) -> bool) {
         let held = self.held();
         for (entry, length) in held.entries.range(start..end.max(start)).map(|(_, entry)| entry) {
@@ -133,7 +130,7 @@ impl Tail {
 }
 
 impl Consensus {
-    /// Waits until everything that this node has appended as the leader is on its disk, or never will be.
+    /// Waits until all entries that this node appended as leader are on disk, or a write has failed.
     pub async fn written(&self) {
         if let Err(why) = self.inner.tail.durable(u64::MAX).await {
             tracing::warn!(%why, "the last entries of the consensus log could not be written to disk");
@@ -154,7 +151,7 @@ impl Held {
         }
     }
 
-    /// Keeps within the bounds what the store can give back.
+    /// Evicts the oldest entries until the cache is within its limits. Unsynced entries are never evicted.
     fn forget_durable(&mut self) {
         while self.entries.len() > limits::TAIL_ENTRIES || self.bytes > limits::TAIL_BYTES {
             let Some(first) = self.entries.first_key_value().map(|(first, _)| *first) else { return };

@@ -1,5 +1,5 @@
-//! openraft's types as this cluster uses them. A member is addressed by its id alone: where it answers is committed
-//! state, and the wire looks it up.
+//! The type configuration for openraft. Members are identified by ID only; the transport looks up their addresses in
+//! the committed state.
 
 use std::io::Cursor;
 
@@ -13,17 +13,17 @@ use super::runtime::NodeRuntime;
 #[deprecated(note = "renamed to ConsensusSetup")]
 pub type Ground = super::ConsensusSetup;
 
-/// What applying an entry gave.
+/// The result of applying a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
-    /// The entry's place in the cluster's history.
+    /// The entry's position in the log.
     pub position: Position,
-    /// The answer of its command.
+    /// The result of the entry's command.
     pub answer: Answer,
 }
 
 openraft::declare_raft_types!(
-    /// The cluster's consensus.
+    /// The openraft type configuration.
     pub Types:
         D = Proposal,
         R = Applied,

@@ -1,7 +1,7 @@
-//! Consensus calls between members: what the agent carries, and how calls become bytes.
+//! The RPCs between consensus members, their encoding, and the transport trait that the agent implements.
 //!
-//! The agent carries bytes from one member to another and finds out by itself where a member answers; connections and
-//! their pooling are its own. An append call stays below one data frame of 1 MiB, whatever the log holds.
+//! The agent resolves addresses and manages connections; this module only gives it bytes to deliver. An append request
+//! always fits into one 1 MiB data frame.
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,38 +29,37 @@ use super::yielding::Yielded;
 use crate::limits;
 use crate::rows::{RowError, RowReader, RowWriter};
 
-/// The kinds of calls; the bytes say nothing of it.
+/// The type of an RPC. It is sent separately, because the payload does not contain it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub enum Rpc {
     /// Entries, or a heartbeat.
     Append,
     /// A candidate asks for a vote.
     Vote,
-    /// A part of a snapshot.
+    /// One chunk of a snapshot.
     Snapshot,
-    /// A leader gives its lead up: vote for its successor.
+    /// The leader is stepping down and asks the receiver to vote for its successor.
     Yield,
-    /// A leader gives its lead to the one that is called: stand for election.
+    /// The leader is stepping down and asks the receiver, its successor, to start an election.
     Stand,
 }
 
-/// Why a call brought no answer.
+/// The reason an RPC received no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// The member cannot be reached, or does not take the call: it is left alone for a while.
+    /// The member is unreachable or rejected the RPC. The caller backs off before retrying.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// There was no answer in time; the next call follows immediately.
+    /// The RPC timed out. The caller retries immediately.
     #[error("no answer: {0}")]
     NoAnswer(String),
 }
 
-/// Carries consensus calls to other members.
+/// The transport for consensus RPCs.
 #[async_trait]
 pub trait Wire: Send + Sync + fmt::Debug + 'static {
-    /// Hands `payload` to member `to`, whose agent passes it to [`super::Consensus::serve`], and returns what that gave.
-    /// Nobody waits for it longer than `deadline` from now. Never dials from within: an unconnected member is
-    /// [`WireError::Unreachable`] until the agent has connected.
+    /// Delivers `payload` to [`super::Consensus::serve`] on member `to` and returns the response. Callers wait at most
+    /// `deadline`. Must not open a connection: a member is [`WireError::Unreachable`] until the agent has connected.
     async fn call(&self, to: MemberId, rpc: Rpc, payload: Vec<u8>, deadline: Duration) -> Result<Vec<u8>, WireError>;
 }
 
@@ -111,8 +110,8 @@ pub(super) fn decode_one<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result
     Ok(value)
 }
 
-/// Whether what a peer sends as a call of this kind can be read: for tests of bad input. The kinds by which a lead
-/// is given hold one value each, which the codec reads.
+/// Returns true if `payload` decodes as a request of type `rpc`. Used by tests of malformed input. For `Yield` and
+/// `Stand`, only the framing is checked.
 pub fn reads(rpc: Rpc, payload: &[u8]) -> bool {
     match rpc {
         Rpc::Append => decode_append(payload).is_ok(),
@@ -122,7 +121,7 @@ pub fn reads(rpc: Rpc, payload: &[u8]) -> bool {
     }
 }
 
-/// The level that a member must speak to read the entries of a call.
+/// Returns the format level that a member needs to decode the log entries in `payload`.
 pub fn level_of(rpc: Rpc, payload: &[u8]) -> Level {
     let (mut rows, mut level) = (RowReader::new(payload), Level::FIRST);
     while rpc == Rpc::Append && !rows.is_empty() {
@@ -132,8 +131,8 @@ pub fn level_of(rpc: Rpc, payload: &[u8]) -> Level {
     level
 }
 
-/// Whose word a call is: the leader's, or the candidate's, that its vote names. `None` where it names nobody, or cannot be
-/// read. Consensus itself believes whoever calls; the agent knows who that is, and passes on nobody's word but its own.
+/// Returns the leader or candidate that a request claims to come from, or `None` if it names none or is malformed.
+/// Consensus trusts this claim, so the agent compares it with the authenticated sender.
 pub fn speaker(rpc: Rpc, payload: &[u8]) -> Option<MemberId> {
     let mut rows = RowReader::new(payload);
     let vote = match rpc {
@@ -145,17 +144,17 @@ pub fn speaker(rpc: Rpc, payload: &[u8]) -> Option<MemberId> {
     vote.leader_id().voted_for().map(MemberId::from_number)
 }
 
-/// The answer to a part of a snapshot.
+/// The response to a snapshot chunk.
 pub(super) type SnapshotAnswer = Result<InstallSnapshotResponse<u64>, SnapshotMismatch>;
 
-/// Makes the network of each follower.
+/// Creates openraft's client for each other member.
 pub(super) struct Network {
     pub(super) wire: Arc<dyn Wire>,
-    /// What of this node's own log is durable.
+    /// Tracks which local log entries are durable.
     pub(super) tail: Arc<Tail>,
-    /// How long to leave an unreachable member alone.
+    /// The delay before retrying an unreachable member.
     pub(super) pause: Duration,
-    /// Set once a member that was asked for its vote has a longer log.
+    /// Set when a vote response shows that the voter has a longer log.
     pub(super) behind: Arc<AtomicBool>,
 }
 
@@ -174,7 +173,7 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-/// The way to one member.
+/// The RPC client for one member.
 pub(super) struct Link {
     wire: Arc<dyn Wire>,
     tail: Arc<Tail>,
@@ -186,8 +185,8 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// What of `committed` may be told: entries that this node has durably itself. A message that only tells waits a
-    /// little for its sync, which began before the follower's.
+    /// Returns the commit index to announce, which only advances to locally durable entries. If `may_wait`, waits
+    /// briefly for the local sync, which started before the follower's.
     async fn may_tell(&mut self, committed: Option<LogId>, waits: bool) -> Option<LogId> {
         let Some(id) = committed else { return self.told };
         if waits && !self.tail.is_durable(id.index) {
@@ -214,7 +213,7 @@ impl Link {
     }
 }
 
-/// Whatever fails without having taken time is "unreachable" to openraft: it sends the same again at once after any other.
+/// Reports an undecodable response as "unreachable": after any other error, openraft retries without backoff.
 fn unreadable<E: std::error::Error>(error: &RowError) -> RPCError<u64, EmptyNode, E> {
     RPCError::Unreachable(Unreachable::new(&AnyError::error(format!("the answer cannot be read: {error}"))))
 }

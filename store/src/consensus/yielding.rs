@@ -1,16 +1,17 @@
-//! Leadership transfer: another member becomes the leader immediately, without waiting for the old leader's lease to
-//! end.
+//! Leadership transfer: makes another member the leader without waiting for the current lease to expire.
 //!
-//! A voter that has just received a heartbeat refuses its vote, so that its leader may count on its lease. Only that
-//! leader counts on it: once it acts no more it may release the others from waiting. It does so by a vote for its
-//! successor in the very next term, which it takes first itself and then hands to the other voters. Such a vote is no
-//! more than any candidate could have sent, without the wait: it is on disk before it is answered, it is taken only by
-//! a node that still follows the term that is given up, a vote of a later term is greater and refuses it, and it elects
-//! no leader. The successor is elected by an ordinary request for votes, which checks its log as always. So two leaders
-//! in one term, or one that lacks an entry, are as impossible as before; what is skipped is the waiting alone.
+//! A voter that recently received a heartbeat rejects vote requests, which is what makes the leader's lease safe. Only
+//! the leader relies on this, so once it has stopped acting it can release the voters. It stores a vote for its
+//! successor in the next term, then sends that vote to the other voters.
 //!
-//! openraft 0.9 offers no transfer. The vote travels as a snapshot that is older than everything, of which only the vote
-//! counts: the message that says nothing else.
+//! This skips only the wait, and keeps Raft's guarantees:
+//!
+//! - The vote is durable before it is acknowledged.
+//! - Only a node that is still in the old term accepts the vote, and any vote from a later term overrides it.
+//! - The vote elects nobody. The successor still runs a normal election, which checks its log.
+//!
+//! openraft 0.9 has no transfer API. The vote is therefore installed with an empty snapshot, which openraft discards as
+//! outdated after it has processed the vote.
 
 use std::collections::BTreeSet;
 use std::io::Cursor;
@@ -31,17 +32,17 @@ use super::error::stopped;
 use super::types::{SnapshotMeta, Vote};
 use super::{Consensus, Progress, ProposeError, Rpc, ServeError, Wire, WireError, nanos, wire};
 
-/// How long the other voters may take to put the vote on disk: ten times the p99 of a sync on a busy machine. A successor
-/// whose voters are later asks them again automatically.
+/// How long a voter may take to persist the vote: ten times the p99 sync latency of a busy machine. The successor
+/// automatically asks slower voters again.
 const VOTE_DEADLINE: Duration = Duration::from_millis(500);
 
-/// How long the successor may lack the last entries before the transfer is given up.
+/// How long to wait for the successor to catch up before aborting the transfer.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(1);
 
 /// A leadership transfer: the term that ends, and the successor.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Yielded {
-    /// The vote under which it was led.
+    /// The outgoing leader's vote.
     pub(super) from: Vote,
     /// The successor.
     to: u64,
@@ -53,7 +54,7 @@ impl Yielded {
     }
 }
 
-/// A leadership transfer that is prepared: the members cannot be changed meanwhile.
+/// A prepared leadership transfer. Blocks membership changes while it exists.
 #[derive(Debug)]
 pub struct Yielding<'a> {
     consensus: &'a Consensus,
@@ -62,8 +63,8 @@ pub struct Yielding<'a> {
 }
 
 impl Consensus {
-    /// Prepares the transfer to `to`, a voter that has the whole log; from now until the answer is dropped the
-    /// members do not change. Refused where this node does not lead, or `to` cannot lead just now.
+    /// Prepares a leadership transfer to `to`, and blocks membership changes until the result is dropped. Fails unless
+    /// this node is the leader and `to` is another voter with the complete log.
     pub async fn begin_to_yield(&self, to: MemberId) -> Result<Yielding<'_>, ProposeError> {
         let changing = self.begin_change()?;
         let from = self.vote().await?;
@@ -81,8 +82,8 @@ impl Consensus {
         Ok(Yielding { consensus: self, yielded: Yielded { from, to: to.number() }, _changing: changing })
     }
 
-    /// Steps down where no majority answers: from now on this node sends nothing that would keep others from electing
-    /// another leader. Does nothing where it leads alone, or not at all.
+    /// Steps down after losing quorum, so that this node's heartbeats no longer prevent an election. Does nothing if
+    /// this node is the only voter or is not the leader.
     pub async fn step_aside(&self) -> Result<(), ProposeError> {
         let from = self.vote().await?;
         let status = self.status();
@@ -93,7 +94,7 @@ impl Consensus {
         }
     }
 
-    /// When the last message of the leader that it follows arrived; `None` if none came, or it stepped down.
+    /// Returns when the last message from the leader arrived, or `None` if none has or the leader has stepped down.
     pub fn heard_leader(&self) -> Option<Time> {
         match self.inner.heard.load(Ordering::SeqCst) {
             0 => None,
@@ -101,10 +102,12 @@ impl Consensus {
         }
     }
 
-    /// From when on this node, as the leader of `vote_term`, may count on no earlier leader having a lease:
-    /// immediately, unless it was asked to stand in another term than the one that it won, or was started a moment ago
-    /// as the only member that its log knows of. Its data folder may have been put back from a time before there were
-    /// others, whose leader calls it within a lease then.
+    /// Returns the time until which this node, as leader of `vote_term`, must wait for earlier leases to expire, if
+    /// any.
+    ///
+    /// It must wait if it was asked to take over in a different term than the one it won. It must also wait after
+    /// restarting as the only member: its data directory may be a backup from before other members joined, in which
+    /// case their leader will contact it within one lease period.
     pub fn counts_from(&self, vote_term: u64) -> Option<Time> {
         let stood = *self.inner.stood.lock();
         let stood = stood.filter(|(term, _)| *term != vote_term && !planted::is(Bug::HeirWaitsForNobody));
@@ -129,13 +132,13 @@ impl Consensus {
         self.inner.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| stopped(&error))
     }
 
-    /// Takes `vote` where it is greater than this node's own: it is on disk then, and this node does not lead.
+    /// Persists `vote` if it is greater than the current vote, which also ends this node's leadership.
     async fn take(&self, vote: Vote) -> Result<(), ProposeError> {
         let nothing = Snapshot { meta: SnapshotMeta::default(), snapshot: Box::new(Cursor::new(Vec::new())) };
         self.inner.raft.install_full_snapshot(vote, nothing).await.map(drop).map_err(|error| stopped(&error))
     }
 
-    /// Serves [`Rpc::Yield`]: takes the successor's vote, unless this node follows another term by now.
+    /// Handles [`Rpc::Yield`]: votes for the successor, unless this node has moved to another term.
     pub(super) async fn serve_yield(&self, payload: &[u8]) -> Result<Vec<u8>, ServeError> {
         let yielded: Yielded = read(payload)?;
         let hold = self.inner.hold.load(Ordering::SeqCst);
@@ -147,7 +150,7 @@ impl Consensus {
         answer(follows)
     }
 
-    /// Serves [`Rpc::Stand`]: starts an election immediately, as the successor of the leader that asks for it.
+    /// Handles [`Rpc::Stand`]: starts an election immediately, as the successor of the requesting leader.
     pub(super) async fn serve_stand(&self, payload: &[u8]) -> Result<Vec<u8>, ServeError> {
         let yielded: Yielded = read(payload)?;
         let hold = self.inner.hold.load(Ordering::SeqCst);
@@ -162,19 +165,18 @@ impl Consensus {
         answer(stands)
     }
 
-    /// Whether this node still follows the leader that steps down.
+    /// Returns true if this node still follows the outgoing leader.
     async fn still_follows(&self, yielded: Yielded) -> Result<bool, ServeError> {
         let vote = self.vote().await.map_err(|error| fault(&error))?;
         Ok(vote == yielded.from || planted::is(Bug::LateYieldTaken))
     }
 
-    /// Whether this node lets itself be made the leader: it starts with `true`; one that is about to stop does not.
+    /// Sets whether this node accepts leadership transfers. Initially true; a node clears it before shutting down.
     pub fn set_succeeds(&self, allowed: bool) {
         self.inner.succeeds.store(allowed, Ordering::SeqCst);
     }
 
-    /// The last leader has stepped down: nothing that was held for it is held any longer. What was held since
-    /// `hold` was read stays.
+    /// Resumes voting after the leader has stepped down, unless the suspension was extended after `hold` was read.
     fn release(&self, hold: u64) {
         let _ = self.inner.hold.compare_exchange(hold, 0, Ordering::SeqCst, Ordering::SeqCst);
         self.inner.heard.store(0, Ordering::SeqCst);
@@ -182,11 +184,12 @@ impl Consensus {
 }
 
 impl Yielding<'_> {
-    /// Transfers the leadership: this node steps down and no longer holds its votes, the others are released from
-    /// waiting, and the successor starts an election. The caller must not act by its lease any more, and nothing that
-    /// it did by it may still be under way. Returns once the successor is a candidate; the status shows whether it was
-    /// elected. After an error it is not: this node then leads as before if the error is [`ProposeError::Busy`], else a
-    /// leader is elected in the ordinary way. `upto` is the last entry that the successor must have.
+    /// Performs the transfer: this node steps down, the voters are released, and the successor starts an election.
+    /// `upto` is the last log index that the successor must have.
+    ///
+    /// The caller must have finished all work that relies on its lease. Returns once the successor is a candidate; the
+    /// status shows whether it wins. After [`ProposeError::Busy`] this node is still the leader. After any other error,
+    /// a normal election follows.
     pub async fn finish(self, upto: u64) -> Result<(), ProposeError> {
         let (consensus, to) = (self.consensus, MemberId::from_number(self.yielded.to));
         let mut status = consensus.watch_status();
@@ -212,7 +215,7 @@ impl Yielding<'_> {
         }
     }
 
-    /// Releases the other voters, until they are a majority together with this node and the successor.
+    /// Releases the other voters. Returns once they form a majority with this node and the successor, or all calls end.
     async fn release_voters(&self, voters: &BTreeSet<MemberId>, payload: &[u8]) {
         let (me, to) = (self.consensus.me(), MemberId::from_number(self.yielded.to));
         let mut calls: FuturesUnordered<_> = voters
@@ -220,7 +223,7 @@ impl Yielding<'_> {
             .filter(|voter| **voter != me && **voter != to)
             .map(|voter| {
                 let (consensus, voter, payload) = (self.consensus.clone(), *voter, payload.to_vec());
-                // Those that are not waited for are called all the same.
+                // Spawned, so that the remaining calls complete after a majority has answered.
                 tokio::spawn(async move { consensus.call(voter, Rpc::Yield, payload).await })
             })
             .collect();

@@ -1,13 +1,14 @@
-//! The journal beside sled's files: the whole content at one time, and every commit since. What sled has lost is taken
-//! from here.
+//! A redundant journal next to sled's files, from which lost data is restored. It contains a base copy of the whole
+//! store, followed by every later commit.
 //!
 //! ```text
-//!   0    magic, version, check
-//!   32   records: mark, place, proof, length, check, then the changes; those of the content at the beginning come first
+//!   0    magic, version, checksum
+//!   32   records, base copy first: magic, index, stamp, length, checksum, changes
 //! ```
 //!
-//! A record is whole or it is none. A power cut tears the last one at most, whose commit was never acknowledged; a whole
-//! record behind something else is damage. The file is replaced as a whole once its commits outgrow its beginning.
+//! A record with a wrong checksum is ignored. A power failure can tear only the last record, whose commit was never
+//! acknowledged, so an invalid record before a valid one means corruption. The file is rewritten once the commits
+//! outgrow the base copy.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,26 +19,26 @@ use std::path::{Path, PathBuf};
 use super::proof::{Changes, Digest, PROOF_BYTES, Proof};
 use crate::check::{CHECK_BYTES, check};
 
-/// The journal's name in the store's folder.
+/// The file name of the journal.
 pub(super) const FILE: &str = "journal";
-/// Its name until it is complete.
+/// The file name of a new journal while it is being written.
 const UNFINISHED: &str = "journal.unfinished";
 const MAGIC: [u8; 8] = *b"LFJOURNL";
-/// The only layout so far. A newer one is refused.
+/// The journal's format version. Any other version is rejected.
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 32;
 const MARK: [u8; 8] = *b"LFCOMMIT";
-/// Bytes of a record before its check, and with it.
+/// The size of a record header without its checksum.
 const FIELDS_BYTES: usize = 8 + 8 + PROOF_BYTES + 8;
 const HEAD_BYTES: usize = FIELDS_BYTES + CHECK_BYTES;
-/// Bytes of content in one of the first records: what is held in memory besides the content.
+/// The target size of one record of the base copy, which bounds the write buffer.
 const PART_BYTES: usize = 1 << 20;
-/// The length of a value that is none.
+/// The value length that marks a deleted key.
 const REMOVED: u32 = u32::MAX;
-/// How much the commits may take before the file is replaced, at least: a cluster's whole state is smaller, and at a few
-/// commits a second this is hours.
+/// The minimum size of the commits before compaction. It exceeds a cluster's whole state, and takes hours to reach at a
+/// few commits per second.
 const GROWS_BY: u64 = 8 << 20;
-/// The same as a multiple of the content: so that replacing costs no more than the commits themselves did.
+/// The commits must also exceed this multiple of the base copy, so that compaction costs less than they did.
 const GROWS_TIMES: u64 = 2;
 
 fn header(version: u32) -> [u8; HEADER_BYTES] {
@@ -61,7 +62,7 @@ fn put(bytes: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) -> io::Result<()> 
     Ok(())
 }
 
-/// The record at `place` with these changes, which lead to `proof`.
+/// Encodes record number `index`. `stamp` describes the store after `changes`.
 fn record(place: u64, proof: &Proof, changes: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEAD_BYTES + changes.len());
     bytes.extend_from_slice(&MARK);
@@ -78,18 +79,18 @@ fn check_of(fields: &[u8], changes: &[u8]) -> [u8; CHECK_BYTES] {
     check(&[fields, &check(changes)].concat())
 }
 
-/// A journal that is written. Everything blocks.
+/// A journal that is open for appending. Its methods perform blocking I/O.
 #[derive(Debug)]
 pub(super) struct Journal {
     file: File,
     next: u64,
-    /// Bytes of the content at the beginning, and of the commits since.
+    /// The size of the base copy, in bytes.
     content: u64,
     commits: u64,
 }
 
 impl Journal {
-    /// Replaces the journal in `folder` by one that begins with `pairs`, the content that `proof` proves.
+    /// Atomically replaces the journal in `folder` with one whose base copy is `pairs`, described by `stamp`.
     pub(super) fn begin(
         folder: &Path,
         proof: &Proof,
@@ -100,7 +101,7 @@ impl Journal {
             File::open(folder)?.sync_all()?;
             Ok(journal)
         });
-        // What does not fit must not take the room that is left. Where it cannot be removed the next one replaces it.
+        // Free the disk space of a partial file. If that fails, the next attempt overwrites the file.
         begun.inspect_err(|_| drop(fs::remove_file(folder.join(UNFINISHED))))
     }
 
@@ -122,7 +123,7 @@ impl Journal {
                 part.clear();
             }
         }
-        // The last one is written even where it is empty: a journal without a record proves nothing.
+        // Write the last record even if it is empty, so that the journal always contains a stamp.
         file.write_all(&record(next, proof, &part))?;
         content += part.len() as u64;
         let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
@@ -130,7 +131,7 @@ impl Journal {
         Ok(Self { file, next: next + 1, content, commits: 0 })
     }
 
-    /// The record of the next commit, to be written at the end of [`Journal::file`].
+    /// Encodes the next commit. The caller must append the result to [`Journal::file`].
     pub(super) fn next(&mut self, proof: &Proof, changes: &Changes) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         changes.iter().try_for_each(|(key, value)| put(&mut bytes, key, value.as_deref()))?;
@@ -140,23 +141,23 @@ impl Journal {
         Ok(record)
     }
 
-    /// The file, for the thread that writes and syncs it.
+    /// Returns a handle to the journal file, for the thread that writes and syncs it.
     pub(super) fn file(&self) -> io::Result<File> {
         self.file.try_clone()
     }
 
-    /// Goes on with it though it is long: there is no room for another one now.
+    /// Postpones compaction after a failed attempt, for example on a full disk.
     pub(super) fn put_off(&mut self) {
         self.commits = 0;
     }
 
-    /// Whether it should be replaced by a new one.
+    /// Returns true if the commits have outgrown both compaction thresholds.
     pub(super) fn is_long(&self) -> bool {
         self.commits > GROWS_BY.max(GROWS_TIMES * self.content)
     }
 }
 
-/// A whole record that was found.
+/// A record with a valid checksum.
 #[derive(Debug)]
 struct Entry {
     place: u64,
@@ -164,29 +165,29 @@ struct Entry {
     changes: Range<usize>,
 }
 
-/// What an earlier life has left.
+/// A journal read from disk at startup.
 #[derive(Debug)]
 pub(super) struct Found {
     path: PathBuf,
     bytes: Vec<u8>,
     entries: Vec<Entry>,
-    /// Where the last whole record ends.
+    /// The offset after the last valid record.
     end: usize,
 }
 
-/// Why there is nothing to be had of a journal.
+/// The reason a journal could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReadError {
-    /// The system does not let this process have it.
+    /// An I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// A newer program has written it.
+    /// The journal has an unknown format version.
     #[error("version {0}")]
     Newer(u32),
 }
 
 impl Found {
-    /// What the journal in `folder` has; `None` where there is none.
+    /// Reads the journal in `folder`. Returns `None` if it does not exist.
     pub(super) fn read(folder: &Path) -> Result<Option<Self>, ReadError> {
         let path = folder.join(FILE);
         let bytes = match fs::read(&path) {
@@ -211,7 +212,7 @@ impl Found {
         Ok(Some(found))
     }
 
-    /// The next whole record, at `at` or behind damage, and where it ends.
+    /// Returns the first valid record at or after offset `at`, and its end offset.
     fn entry_from(&self, at: usize) -> Option<(Entry, usize)> {
         self.entry(at).or_else(|| {
             let rest = self.bytes.get(at..)?;
@@ -234,12 +235,12 @@ impl Found {
         Some((Entry { place: number(8), proof, changes: begin..end }, end))
     }
 
-    /// The newest proof.
+    /// Returns the stamp of the last valid record.
     pub(super) fn last(&self) -> Option<Proof> {
         self.entries.last().map(|entry| entry.proof)
     }
 
-    /// The changes of a record, which is whole.
+    /// Decodes the changes in a valid record.
     fn changes(&self, entry: &Entry) -> Option<Changes> {
         let (mut rest, mut changes) = (&self.bytes[entry.changes.clone()], Changes::new());
         while !rest.is_empty() {
@@ -259,7 +260,7 @@ impl Found {
         Some(changes)
     }
 
-    /// The whole content that it leads to; `None` where any of it is damaged or missing.
+    /// Replays the journal and returns the store's content, or `None` if a record is damaged or missing.
     pub(super) fn content(&self) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
         let last = self.last()?;
         let mut content = BTreeMap::new();
@@ -274,11 +275,11 @@ impl Found {
                 }
             }
         }
-        // The file may have been cut off within the content at its beginning, all of whose records have its proof.
+        // All records of the base copy have the same stamp, so only the digest reveals a truncation among them.
         (Digest::of(&content) == last.digest).then_some(content)
     }
 
-    /// What was committed after number `number`, in one; `None` where any of it is damaged or missing.
+    /// Returns the merged changes of all commits after `number`, or `None` if one is damaged or missing.
     pub(super) fn since(&self, mut number: u64) -> Option<Changes> {
         let mut all = Changes::new();
         for entry in self.entries.iter().filter(|entry| entry.proof.number > number).collect::<Vec<_>>() {
@@ -291,8 +292,8 @@ impl Found {
         Some(all)
     }
 
-    /// Notes durably that the store is about to be opened by this program: what it finds there that is not in this
-    /// journal is damage then, and not the work of another one.
+    /// Durably records that this version is about to open the store. After a crash, differences from the journal then
+    /// count as corruption, not as writes by an older version.
     pub(super) fn note_opening(&self) -> io::Result<()> {
         let Some(last) = self.entries.last() else { return Ok(()) };
         let proof = Proof { opened: u64::MAX, ..last.proof };
@@ -300,7 +301,7 @@ impl Found {
             return Ok(());
         }
         let mut file = File::options().write(true).open(&self.path)?;
-        // What a power cut has torn goes first.
+        // Discard a torn record at the end first.
         file.set_len(self.end as u64)?;
         io::Seek::seek(&mut file, io::SeekFrom::End(0))?;
         file.write_all(&record(last.place + 1, &proof, &[]))?;
@@ -308,7 +309,7 @@ impl Found {
     }
 }
 
-/// Makes a journal one of another version.
+/// Overwrites the format version in a journal's header.
 #[cfg(test)]
 pub(super) fn become_version(bytes: &mut [u8], version: u32) {
     bytes[..HEADER_BYTES].copy_from_slice(&header(version));

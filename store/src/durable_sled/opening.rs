@@ -1,13 +1,13 @@
-//! Opening a store: it has all that was acknowledged, or gets it back from the journal, or stays closed.
+//! Verifies a store when it is opened, and restores missing commits from the journal.
 //!
-//! | sled's content | the journal | then |
+//! | sled's content | Journal | Result |
 //! |---|---|---|
-//! | is what its proof says, and the newest | | it opens; a journal that is damaged or missing is made anew |
-//! | is what its proof says, and older: a power cut, or a log that was cut off | has the commits since | it gets them |
-//! | is anything else | is whole | it is made anew from the journal, and the damaged files are set aside |
-//! | | is damaged or missing | it stays closed, and no file is changed |
-//! | was changed by an older program, which has no journal | | it opens as it is, unless that program had lost commits |
-//! | has no proof | is missing | an older program has written it: it opens as it is |
+//! | Matches its stamp, up to date | Any | Opens, and the journal is rewritten |
+//! | Matches its stamp, but behind (power failure, truncation) | Has the later commits | The commits are replayed |
+//! | Damaged | Intact | Rebuilt from the journal; the damaged files are set aside |
+//! | Damaged | Damaged or missing | Fails without changing any file |
+//! | Changed by an older version that writes no journal | Any | Opens as is, unless that version lost commits |
+//! | Has no stamp (created by an older version) | Missing | Opens as is |
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,10 +22,10 @@ use super::sled_files::{self, Closed, LOG};
 use super::{FORMAT, FORMAT_KEY, NODE_KEY};
 use crate::unopened::OpenError;
 
-/// Pairs that a store gets in one batch while it is made anew.
+/// The number of key-value pairs per batch when a store is rebuilt.
 const PAIRS_TOGETHER: usize = 1000;
 
-/// An open store, whose content is durable and proven.
+/// An open store whose content is verified and durable.
 pub(super) struct Opened {
     pub db: sled::Db,
     /// sled's log, for syncing.
@@ -34,7 +34,7 @@ pub(super) struct Opened {
     pub journal: Journal,
 }
 
-/// What is known of a store before sled opens it.
+/// Opens a store, using what was read from its directory before sled could modify it.
 struct Before<'a> {
     folder: &'a Path,
     journal: Option<Found>,
@@ -42,13 +42,13 @@ struct Before<'a> {
     mark: u64,
 }
 
-/// A content that may be used once it got `missing`.
+/// The result of a successful verification: the store matches `stamp` once `missing` is applied.
 struct Sound {
     proof: Proof,
     missing: Changes,
 }
 
-/// Opens the store in `folder`, or makes one where it is `fresh`, for `node`.
+/// Opens the store of `node` in `folder`, or creates it if `fresh` is true.
 pub(super) fn open(folder: &Path, node: &NodeName, fresh: bool) -> Result<Opened, OpenError> {
     let failed = |error: io::Error| OpenError::Unusable { folder: folder.to_owned(), why: error.to_string() };
     let journal = Found::read(folder).map_err(|error| match error {
@@ -76,7 +76,7 @@ impl Before<'_> {
         Ok((db, Sound { proof: Proof::default(), missing: Changes::new() }))
     }
 
-    /// Whether another program has committed since this one did.
+    /// Returns true if a version that writes no journal has opened the store since the last journal record.
     fn has_moved_on(&self) -> bool {
         self.journal.as_ref().and_then(Found::last).is_some_and(|last| self.mark > last.opened)
     }
@@ -108,13 +108,14 @@ impl Before<'_> {
         }
     }
 
-    /// Opens sled's files in `folder`, provided that they have everything.
+    /// Opens sled's files in `folder` and verifies their content.
     fn opened(&self, folder: &Path) -> Result<(sled::Db, Sound), Closed> {
         let db = sled_files::open(folder)?;
         self.judge(&db).map(|sound| (db.clone(), sound)).inspect_err(|_| sled_files::close(db))
     }
 
-    /// sled changes damaged files when it opens them. Where nothing can replace them, a copy shows first what they are.
+    /// Verifies a copy of sled's files. sled modifies damaged files on opening, so this protects the originals when the
+    /// journal cannot replace them.
     fn try_on_a_copy(&self) -> Result<(), OpenError> {
         let copy = sled_files::copy(self.folder).map_err(|error| self.failed(&error));
         let tried = copy.and_then(|copy| self.opened(&copy).map_err(|closed| self.refused(closed)));
@@ -143,7 +144,7 @@ impl Before<'_> {
                 let Some(last) = last.filter(|last| last.number > found.number) else { return accepted(proof) };
                 match self.commits_since(db, &found, &last) {
                     Some(missing) => {
-                        // A power cut costs sled one commit at most, which was not acknowledged.
+                        // A power failure loses at most one commit, which was unacknowledged. Losing more means damage.
                         if last.number > found.number + 1 {
                             self.tell_restored("the latest commits were missing");
                         }
@@ -152,7 +153,7 @@ impl Before<'_> {
                     None => lost("committed changes are missing"),
                 }
             }
-            // A power cut tears one record of the journal, not two.
+            // A power failure tears at most one journal record.
             (Some(found), Some(last)) if found.number > last.number + 1 => {
                 Err(Closed::Lost("the database is damaged, and its journal is truncated".to_owned()))
             }
@@ -160,7 +161,7 @@ impl Before<'_> {
         }
     }
 
-    /// What leads from `found`, which `db` has, to `last`.
+    /// Returns the journaled changes that take `db` from stamp `found` to stamp `last`, if their digest matches.
     fn commits_since(&self, db: &sled::Db, found: &Proof, last: &Proof) -> Option<Changes> {
         let missing = self.journal.as_ref()?.since(found.number)?;
         let mut digest = found.digest;
@@ -168,7 +169,7 @@ impl Before<'_> {
         (digest == last.digest).then_some(missing)
     }
 
-    /// Makes the store anew out of the journal's `content`, whose proof is `last`.
+    /// Rebuilds the store from the journal's `content`, whose stamp is `last`.
     fn restore(
         &self,
         content: &BTreeMap<Vec<u8>, Vec<u8>>,
@@ -201,7 +202,7 @@ impl Before<'_> {
         );
     }
 
-    /// Makes durable what was found or made, checks whose it is, and begins a new journal with it.
+    /// Checks that the store belongs to `node`, applies missing commits, syncs, and starts a new journal.
     fn settle(&self, db: sled::Db, sound: Sound, node: &NodeName) -> Result<Opened, OpenError> {
         let failed = |error: io::Error| self.failed(&error);
         let unwritten = |error: sled::Error| self.damaged(error.to_string());
@@ -220,12 +221,12 @@ impl Before<'_> {
         Ok(Opened { db, log, proof, journal })
     }
 
-    /// Refuses a store of another format or node; what a new one gets to say which it is.
+    /// Fails if the store has another format or node name. For a new store, returns the changes that record both.
     fn check_owner(&self, db: &sled::Db, node: &NodeName) -> Result<Changes, OpenError> {
         let folder = self.folder.to_owned();
         let read = |key| db.get(key).map_err(|error: sled::Error| self.damaged(error.to_string()));
         match (read(FORMAT_KEY)?, read(NODE_KEY)?) {
-            // A creation that was cut short has left no key at all: nothing was ever answered from it.
+            // An interrupted creation also leaves an empty store, which never acknowledged a commit.
             (None, None) if db.is_empty() => Ok(Changes::from([
                 (FORMAT_KEY.to_vec(), Some(FORMAT.to_be_bytes().to_vec())),
                 (NODE_KEY.to_vec(), Some(node.as_str().as_bytes().to_vec())),
@@ -246,7 +247,7 @@ impl Before<'_> {
     }
 }
 
-/// The digest of what `db` has, and the proof that it keeps itself.
+/// Computes the digest of `db`, and returns it with the stamp stored in `db`.
 fn digest_of(db: &sled::Db) -> sled::Result<(Digest, Option<Proof>)> {
     let (mut digest, mut proof) = (Digest::default(), None);
     for pair in db.iter() {
@@ -260,7 +261,7 @@ fn digest_of(db: &sled::Db) -> sled::Result<(Digest, Option<Proof>)> {
     Ok((digest, proof))
 }
 
-/// Makes `digest`, which is that of `db`, the one that it has after `changes`.
+/// Updates `digest`, the current digest of `db`, to its value after `changes`. Does not modify `db`.
 pub(super) fn follow(digest: &mut Digest, db: &sled::Db, changes: &Changes) -> sled::Result<()> {
     for (key, value) in changes {
         if let Some(before) = db.get(key)? {
@@ -273,7 +274,7 @@ pub(super) fn follow(digest: &mut Digest, db: &sled::Db, changes: &Changes) -> s
     Ok(())
 }
 
-/// Makes `changes` in `db`, and keeps the proof of what they lead to: all of it or nothing.
+/// Atomically writes `changes` and the resulting `stamp` to `db`.
 pub(super) fn commit(db: &sled::Db, changes: &Changes, proof: &Proof) -> sled::Result<()> {
     let mut batch = sled::Batch::default();
     for (key, value) in changes {
@@ -286,7 +287,7 @@ pub(super) fn commit(db: &sled::Db, changes: &Changes, proof: &Proof) -> sled::R
     db.apply_batch(batch)
 }
 
-/// Replaces the journal in `folder` by one that begins with what `db` has, which is what `proof` proves.
+/// Replaces the journal in `folder` with a base copy of `db`, whose stamp is `stamp`.
 pub(super) fn begin_journal(folder: &Path, db: &sled::Db, proof: &Proof) -> io::Result<Journal> {
     let pairs = db.iter().filter(|pair| !matches!(pair, Ok((key, _)) if **key == *PROOF_KEY));
     let pairs = pairs.map(|pair| match pair {

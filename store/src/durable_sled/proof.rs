@@ -1,22 +1,23 @@
-//! What proves that a store has all that was acknowledged: the number of its last commit, and a digest of its content.
+//! Commit stamps, which show that a store has lost nothing: a commit number and a digest of the whole content.
 //!
-//! sled takes damage for the torn end of its log and goes on with what is left, without a word. So each commit puts the
-//! proof of what it leaves behind into the store itself, and into the journal beside it. A store whose content has the
-//! digest of its proof is whole; one whose proof has the journal's last number is the newest.
+//! sled treats corruption as a torn end of its log and silently drops the rest. Each commit therefore writes its stamp
+//! to both sled and the journal. A store is intact if its content matches its stamp's digest, and up to date if that
+//! stamp has the journal's last commit number.
 
 use std::collections::BTreeMap;
 
 use crate::check::check;
 
-/// The proof within the store. Nothing but this folder reads it: an older program leaves it as it is.
+/// The key of the stamp in sled. Older versions neither read nor update it.
 pub(super) const PROOF_KEY: &[u8] = b"!proof";
-/// Bytes of an encoded proof.
+/// The size of an encoded stamp, in bytes.
 pub(super) const PROOF_BYTES: usize = 32;
 
-/// Changes of keys: each to a value, or to nothing.
+/// New values by key. `None` deletes the key.
 pub(super) type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// A sum over all pairs, so that a change costs what it changes. Damage is no adversary, who could make two that cancel.
+/// The sum of the hashes of all key-value pairs, which can be updated incrementally. It detects accidental corruption,
+/// not deliberate collisions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Digest(u128);
 
@@ -29,12 +30,12 @@ impl Digest {
         u128::from_le_bytes(check(&bytes))
     }
 
-    /// Takes a pair in.
+    /// Adds a key-value pair to the digest.
     pub(super) fn add(&mut self, key: &[u8], value: &[u8]) {
         self.0 = self.0.wrapping_add(Self::of_pair(key, value));
     }
 
-    /// Takes a pair out that was in.
+    /// Removes a previously added pair from the digest.
     pub(super) fn remove(&mut self, key: &[u8], value: &[u8]) {
         self.0 = self.0.wrapping_sub(Self::of_pair(key, value));
     }
@@ -47,14 +48,14 @@ impl Digest {
     }
 }
 
-/// What a commit leaves behind.
+/// Identifies the content of the store after a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Proof {
-    /// Commits up to this one.
+    /// The sequence number of the commit.
     pub number: u64,
-    /// The digest of every key but the proof's own.
+    /// The digest of all pairs except the stamp itself.
     pub digest: Digest,
-    /// The mark that sled made in the folder when it was last opened here: see [`super::opening`].
+    /// The position of sled's index file after this version last opened the store. See [`super::opening`].
     pub opened: u64,
 }
 

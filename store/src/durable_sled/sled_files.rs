@@ -1,4 +1,4 @@
-//! sled's files in a store's folder: opening them, copying them, setting them aside.
+//! Opens, copies and sets aside the files that sled keeps in the store's directory.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -8,30 +8,29 @@ use std::time::Duration;
 
 use crate::limits;
 
-/// sled's log, where every record is.
+/// The name of sled's log file.
 pub(super) const LOG: &str = "db";
-/// What sled keeps besides: its layout, and records that are too large for the log.
+/// The name of sled's configuration file. `BLOBS` is its directory for records that are too large for the log.
 const CONF: &str = "conf";
 const BLOBS: &str = "blobs";
-/// How the name of its index begins; the log's position in hexadecimal digits follows.
+/// The name prefix of sled's index file. The log position follows in hexadecimal.
 const INDEX: &str = "snap.";
-/// How the folder's name begins that damaged files are set aside in.
+/// The name prefix of the directory to which damaged files are moved.
 const ASIDE: &str = "damaged-";
-/// A copy that is opened in place of files that must stay as they are.
+/// The directory for a scratch copy, which is opened when the originals must not change.
 const COPY: &str = "copy";
 
-/// How long sled may take to let go of its file after an earlier opening by this process failed: a thread of its own
-/// drops it some time later.
+/// How long to wait for sled's file lock after a failed open. sled releases it on a background thread.
 const LET_GO: Duration = Duration::from_secs(2);
 
-/// Why sled does not open.
+/// The reason sled failed to open.
 #[derive(Debug)]
 pub(super) enum Closed {
-    /// The system is in the way: another process, no room, no permission.
+    /// An environment problem: locked by another process, out of disk space, or no permission.
     System(String),
-    /// Its files are not what it has written.
+    /// sled's files are corrupt.
     Damage(String),
-    /// As [`Closed::Damage`], and the journal lacks commits that they still name.
+    /// Like [`Closed::Damage`], but the journal is also missing commits, so it cannot restore the store.
     Lost(String),
 }
 
@@ -54,7 +53,7 @@ fn is_locked(why: &str) -> bool {
     why.contains("could not acquire lock")
 }
 
-/// Does `work` on a thread of its own: on damage sled has been seen to panic.
+/// Runs `work` on a separate thread and reports a panic as corruption, because sled can panic on damaged files.
 pub(super) fn guarded<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, sled::Error> + Send + 'static,
 ) -> Result<T, Closed> {
@@ -64,8 +63,8 @@ pub(super) fn guarded<T: Send + 'static>(
     }
 }
 
-/// Opens the files in `folder`. Our own lock is held already, so sled's can only be held by a leftover of this very
-/// process, which goes.
+/// Opens sled in `folder`, retrying while it is locked. The caller holds Landfall's lock, so sled's lock can only
+/// belong to an instance in this process that is still closing.
 pub(super) fn open(folder: &Path) -> Result<sled::Db, Closed> {
     let mut waited = Duration::ZERO;
     loop {
@@ -86,14 +85,13 @@ pub(super) fn open(folder: &Path) -> Result<sled::Db, Closed> {
     }
 }
 
-/// Closes a store that is not used. sled syncs once more while it closes, and panics where that fails.
+/// Closes `db` on a separate thread, because sled panics if its final sync fails.
 pub(super) fn close(db: sled::Db) {
     drop(thread::spawn(move || drop(db)).join());
 }
 
-/// The position in the log that sled's index has, 0 without one. sled writes its index when it is opened, and at no other
-/// time, under the position that it finds then: where it is higher than after the last opening here, somebody else has
-/// opened the files since.
+/// Returns the log position in the name of sled's index file, or 0 if there is none. sled writes the index only on
+/// opening, so a position above the recorded one means that another program has opened the store.
 pub(super) fn mark(folder: &Path) -> io::Result<u64> {
     let mut mark = 0;
     for entry in fs::read_dir(folder)? {
@@ -113,12 +111,12 @@ fn sleds(folder: &Path) -> io::Result<Vec<String>> {
     let names = fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
     let mut names: Vec<String> = names.collect::<io::Result<_>>()?;
     names.retain(|name| is_sleds(name));
-    // The log last: where it has been moved, everything has.
+    // Sort the log last, so that a moved log implies that all files were moved.
     names.sort_by_key(|name| name == LOG);
     Ok(names)
 }
 
-/// Copies the files in `folder` into a folder beside them. It is removed by [`remove_copy`].
+/// Copies sled's files into a subdirectory of `folder`, which [`remove_copy`] deletes.
 pub(super) fn copy(folder: &Path) -> io::Result<PathBuf> {
     remove_copy(folder)?;
     let to = folder.join(COPY);
@@ -138,7 +136,7 @@ pub(super) fn copy(folder: &Path) -> io::Result<PathBuf> {
     Ok(to)
 }
 
-/// Removes what [`copy`] has made, now or in an earlier life.
+/// Deletes the directory created by [`copy`], including one left by a crash.
 pub(super) fn remove_copy(folder: &Path) -> io::Result<()> {
     remove(&folder.join(COPY))
 }
@@ -148,9 +146,8 @@ fn remove(path: &Path) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Moves the damaged files in `folder` into a folder beside them, which is named after `number` and takes the place of an
-/// earlier one. Where an attempt with the same number broke off, the damaged ones are there already, and what is found
-/// here is what that attempt had begun.
+/// Moves sled's damaged files to a subdirectory named after commit `number`, and deletes older such directories. If an
+/// interrupted restore has already moved them, deletes that restore's partial files instead.
 pub(super) fn set_aside(folder: &Path, number: u64) -> io::Result<PathBuf> {
     let aside = format!("{ASIDE}{number}");
     for entry in fs::read_dir(folder)? {
@@ -175,7 +172,7 @@ pub(super) fn set_aside(folder: &Path, number: u64) -> io::Result<PathBuf> {
     Ok(aside)
 }
 
-/// Makes the names of new files durable: the files, their folder, and the folder's own entry.
+/// Syncs every file in `folder`, `folder` itself and its parent.
 pub(super) fn sync_names(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         File::open(entry?.path())?.sync_all()?;

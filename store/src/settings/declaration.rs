@@ -1,4 +1,4 @@
-//! The one table of settings: key, type, bounds, default, prose, and the name that Hyper-V gives the same thing.
+//! Declares every setting: its key, type, range, default, description and Hyper-V equivalent.
 
 use std::time::Duration;
 
@@ -7,30 +7,30 @@ use landfall_proto::level::Level;
 
 use super::zone::TIME_ZONE;
 
-/// What values a setting takes.
+/// The type of a setting's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `true` or `false`.
     Flag,
-    /// One of these words; the refused ones have a remedy each.
+    /// One of a fixed list of words.
     Choice {
-        /// What can be chosen.
+        /// The accepted words.
         allowed: &'static [&'static str],
-        /// Words that people may try, and the remedy.
+        /// Unsupported words that users may try, each with advice.
         refused: &'static [(&'static str, &'static str)],
     },
     /// A whole number.
     Count {
-        /// The least.
+        /// The minimum value.
         least: u64,
-        /// The most.
+        /// The maximum value.
         most: u64,
     },
-    /// A length of time: a whole number with a unit.
+    /// A duration: a whole number with a unit.
     Span {
-        /// The shortest.
+        /// The minimum duration.
         least: Duration,
-        /// The longest.
+        /// The maximum duration.
         most: Duration,
     },
     /// A time of day, `HH:MM`, UTC.
@@ -39,9 +39,9 @@ pub enum Kind {
     Zone,
     /// The name of a storage location.
     Storage,
-    /// `always`, `never`, or a part of each day, `HH:MM-HH:MM`, in the cluster's time zone.
+    /// `always`, `never`, or a daily window `HH:MM-HH:MM` in the cluster's time zone.
     Daily,
-    /// Mbit/s by the time of the week, in the cluster's time zone.
+    /// A rate in Mbit/s, or a weekly schedule of rates in the cluster's time zone.
     Bandwidth,
     /// Mail addresses.
     Recipients,
@@ -49,23 +49,23 @@ pub enum Kind {
     Schedule,
 }
 
-/// One setting.
+/// The declaration of one setting.
 #[derive(Clone, Copy, Debug)]
 pub struct Declaration {
-    /// Its name.
+    /// The name of the setting.
     pub key: &'static str,
-    /// Its values.
+    /// The type and range of the value.
     pub kind: Kind,
-    /// Its value where none is set.
+    /// The default value, if any.
     pub default: Option<&'static str>,
-    /// What Hyper-V calls it; empty where Hyper-V has no such setting.
+    /// The name of the equivalent Hyper-V setting, or empty if there is none.
     pub hyper_v: &'static str,
-    /// What it does.
+    /// The description shown to users.
     pub prose: &'static str,
 }
 
 impl Declaration {
-    /// The level since which every node knows this setting.
+    /// Returns the format level that introduced this setting.
     pub fn since(&self) -> Level {
         match self.key {
             TIME_ZONE => Level(2),
@@ -76,7 +76,7 @@ impl Declaration {
         }
     }
 
-    /// Refuses `text` as a value of this setting.
+    /// Returns the error for the invalid value `text`.
     pub(crate) fn refuse(&self, text: &str) -> Refusal {
         Refusal::invalid(self.key, text, &format!("use {}", self.kind.allowed()))
     }
@@ -85,7 +85,7 @@ impl Declaration {
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Every setting, in the order in which people are shown them.
+/// All settings, in display order.
 pub const DECLARATIONS: &[Declaration] = &[
     Declaration {
         key: "replication_enabled",

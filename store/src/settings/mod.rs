@@ -1,7 +1,7 @@
-//! The cluster-wide settings: declared once, in [`declaration`]; everything else about a setting derives from there.
+//! Cluster-wide settings. Validation, help text and documentation all derive from [`declaration`].
 //!
-//! The committed state keeps canonical text by key, and only where it differs from the default. [`Settings`] is the
-//! resolved form, which has no invalid value.
+//! The committed state stores only non-default values, as canonical text. [`Settings`] is the typed form, which is
+//! always valid.
 
 pub mod declaration;
 mod page;
@@ -29,21 +29,21 @@ pub use zone::{Zone, Zoned};
 /// Committed values by key: canonical text, absent where the default applies.
 pub type Values = BTreeMap<String, String>;
 
-/// A setting's value as JSON shows it.
+/// A setting's value in JSON output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum Shown {
-    /// A switch.
+    /// A boolean.
     Flag(bool),
     /// A number.
     Count(u64),
-    /// Anything else, in the form in which it can be set.
+    /// Any other value, in the syntax used to set it.
     Text(String),
     /// Not set, and no default.
     Nothing,
 }
 
-/// Finds the declaration of `key`; an unknown one is refused with the nearest that exists.
+/// Returns the declaration of `key`. The error for an unknown key suggests the closest match.
 pub fn declaration_of(key: &str) -> Result<&'static Declaration, Refusal> {
     DECLARATIONS.iter().find(|declaration| declaration.key == key).ok_or_else(|| {
         let nearest = DECLARATIONS.iter().min_by_key(|declaration| distance(key, declaration.key));
@@ -54,8 +54,8 @@ pub fn declaration_of(key: &str) -> Result<&'static Declaration, Refusal> {
     })
 }
 
-/// The level that a cluster must speak before `command` may be committed, as far as that depends on the settings that it
-/// names: a node of an older version would refuse one that it does not know, and have another state than the others.
+/// Returns the format level required by the settings that `command` changes. An older node would reject an unknown
+/// setting, and its state would diverge.
 pub fn level_of(command: &Command) -> Level {
     let Command::Set { changes, .. } = command else { return Level::FIRST };
     let named = DECLARATIONS.iter().filter(|declaration| changes.contains_key(declaration.key));
@@ -79,13 +79,13 @@ pub fn validate(key: &str, text: &str) -> Result<String, Refusal> {
     })
 }
 
-/// The present value of `key`: the committed one, else the default, `None` where there is neither.
+/// Returns the committed value of `key`, or else its default, if any.
 pub fn effective(values: &Values, key: &str) -> Option<String> {
     let default = || DECLARATIONS.iter().find(|declaration| declaration.key == key)?.default.map(str::to_owned);
     values.get(key).cloned().or_else(default)
 }
 
-/// Every setting with its present value, typed for JSON.
+/// Returns the effective value of every setting, typed for JSON.
 pub fn show(values: &Values) -> BTreeMap<&'static str, Shown> {
     let shown = |declaration: &Declaration| {
         let Some(text) = effective(values, declaration.key) else { return Shown::Nothing };
@@ -98,7 +98,7 @@ pub fn show(values: &Values) -> BTreeMap<&'static str, Shown> {
     DECLARATIONS.iter().map(|declaration| (declaration.key, shown(declaration))).collect()
 }
 
-/// The list of settings for a terminal: one a line, with what is allowed and the default.
+/// Returns help text with one line per setting: its name, allowed values and default.
 pub fn help() -> String {
     let line = |declaration: &Declaration| {
         let default = declaration.default.map_or_else(|| "not set".to_owned(), |default| format!("default {default}"));
@@ -107,7 +107,7 @@ pub fn help() -> String {
     format!("Settings:\n{}", DECLARATIONS.iter().map(line).collect::<String>())
 }
 
-/// Applies `changes` to `values`; refused as a whole if any is wrong, or if the result contradicts itself.
+/// Returns `values` with `changes` applied. Fails if any change is invalid or the result is inconsistent.
 pub fn change(values: &Values, changes: &BTreeMap<String, Option<String>>) -> Result<Values, Refusal> {
     if changes.is_empty() || changes.len() > limits::SETTINGS_CHANGES {
         return Err(Refusal::invalid("key", &changes.len().to_string(), "give one or more KEY=VALUE"));
@@ -134,7 +134,7 @@ pub fn change(values: &Values, changes: &BTreeMap<String, Option<String>>) -> Re
     Ok(next)
 }
 
-/// How many letters apart two words are (Levenshtein).
+/// Returns the Levenshtein distance between two strings.
 fn distance(left: &str, right: &str) -> usize {
     let right: Vec<char> = right.chars().collect();
     let mut row: Vec<usize> = (0..=right.len()).collect();

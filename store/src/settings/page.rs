@@ -1,4 +1,4 @@
-//! `docs/settings.md`, written from the declarations.
+//! Generates the settings reference page from the declarations.
 
 use std::fmt::Write;
 
@@ -40,7 +40,7 @@ const TAIL: &str = "
 | DisableCertRevocationCheck | not needed: the member list cuts off a removed host immediately |
 ";
 
-/// The page as it should be on disk.
+/// Returns the settings reference as Markdown.
 pub fn page() -> String {
     let mut page = HEAD.to_owned();
     for declaration in DECLARATIONS {

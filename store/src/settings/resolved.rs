@@ -1,4 +1,4 @@
-//! Settings as code reads them: typed, complete, always valid.
+//! The typed form of the settings, with defaults filled in.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ pub enum Authentication {
     Certificate,
 }
 
-/// How the node of a new replica is drawn.
+/// How the host for a new replica is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Placement {
-    /// At random among the nodes that could take it.
+    /// At random among the eligible hosts.
     Random,
 }
 
-/// All settings of a cluster. `docs/settings.md` says what each one does.
+/// All settings of a cluster. The settings reference describes each in detail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Whether replicas are accepted.
@@ -35,19 +35,19 @@ pub struct Settings {
     pub allowed_from_any_server: bool,
     /// Where replicas go when any server is allowed.
     pub default_storage_location: Option<StorageName>,
-    /// Over how long statistics are gathered.
+    /// The period over which statistics are collected.
     pub monitoring_interval: Duration,
-    /// When an interval begins.
+    /// The time of day at which a monitoring interval begins.
     pub monitoring_start_time: TimeOfDay,
-    /// When a comparison that waits may begin.
+    /// When a pending resync may start automatically.
     pub auto_resync: Zoned<AutoResync>,
     /// Whether senders compress.
     pub compression: Compression,
     /// Change sets that a node sends at a time.
     pub maximum_active_transfers: usize,
-    /// First copies that a node sends at a time.
+    /// The maximum number of concurrent initial replications per host.
     pub maximum_initial_copies: usize,
-    /// What all senders together may take of the line.
+    /// The total bandwidth for outgoing replication.
     pub bandwidth_limit: Zoned<Bandwidth>,
     /// Disks of one VM written at a time; never 0 here.
     pub apply_disk_limit: usize,
@@ -55,39 +55,39 @@ pub struct Settings {
     pub apply_vm_limit: Option<usize>,
     /// On how many nodes each replica is kept: 1 or 2.
     pub copies: usize,
-    /// How far apart older points are.
+    /// The time between older recovery points.
     pub point_interval: Duration,
-    /// Who gets mail.
+    /// The recipients of alert emails.
     pub notify_mail: Option<String>,
-    /// How long a condition lasts before that.
+    /// How long a problem must last before it is reported.
     pub notify_after: Duration,
     /// How far apart application-consistent points are; `None` if there are none.
     pub application_points: Option<Duration>,
-    /// For how many days kept points stay; 0 if there are none.
+    /// The retention of daily and weekly points, in days. 0 disables them.
     pub keep_days: u64,
     /// When drills begin.
     pub drill: Option<Zoned<Schedule>>,
-    /// How long the start of a site may take.
+    /// The recovery time objective for starting all VMs of a site.
     pub recovery_target: Option<Duration>,
-    /// How long a point goes unread.
+    /// How often each recovery point is verified.
     pub scrub_interval: Duration,
-    /// How fast points are read back, in bytes a second; `None` is not at all.
+    /// The read rate for verification, in bytes per second. `None` disables verification.
     pub scrub_rate: Option<u64>,
-    /// How a node is drawn.
+    /// How the host for a new replica is chosen.
     pub placement: Placement,
-    /// When a silent node loses its replicas.
+    /// How long a host must be unreachable before its replicas are reassigned.
     pub node_down_after: Duration,
-    /// When a replica without a live copy is filled again.
+    /// How long to wait before a replica with no reachable copy is rebuilt from its primary.
     pub rehome_without_copy_after: Duration,
 }
 
 const MIB: u64 = 1 << 20;
 
-/// What `apply_disk_limit` 0 stands for, as in Hyper-V.
+/// The limit used when `apply_disk_limit` is 0, as in Hyper-V.
 const DISK_LIMIT: usize = 4;
 
 impl Settings {
-    /// The settings that `values` and the defaults give. Values were validated before they were committed.
+    /// Parses `values` and fills in the defaults. The values were validated before they were committed.
     pub fn resolve(values: &Values) -> Self {
         let text = |key| effective(values, key).unwrap_or_default();
         let count = |key| text(key).parse::<usize>().unwrap_or_default();

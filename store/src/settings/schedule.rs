@@ -1,4 +1,4 @@
-//! A time that comes back each day or each week.
+//! Daily and weekly schedules.
 
 use std::fmt;
 
@@ -33,15 +33,15 @@ impl Schedule {
         Some(Self { day, time: TimeOfDay::parse(&format!("{time:0>5}"))? })
     }
 
-    /// The milliseconds between two of its times.
+    /// Returns the time between two occurrences, in milliseconds.
     pub fn period_ms(self) -> u64 {
         if self.day.is_some() { 7 * DAY_MS } else { DAY_MS }
     }
 }
 
 impl Zoned<Schedule> {
-    /// The latest of its times up to `now`. A time that the clocks show twice counts the first time, and one that they
-    /// skip comes that much later.
+    /// Returns the latest occurrence at or before `now`. At a daylight saving change, a repeated time occurs only the
+    /// first time, and a skipped time is shifted forward by the length of the gap.
     pub fn last(&self, now: UnixMillis) -> UnixMillis {
         let Schedule { day, time } = self.windows;
         let zone = jiff::tz::db().get(self.zone.name()).unwrap_or(TimeZone::UTC);

@@ -1,4 +1,4 @@
-//! The texts that values of settings are written as, and their one canonical form.
+//! Parses the values of settings and formats them canonically.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use landfall_proto::model::Bandwidth;
 use super::declaration::Kind;
 use super::zone;
 
-/// Why a text is no value.
+/// The reason a value is invalid.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// It is not one of the values allowed.
+    /// The value is malformed or out of range.
     NotAllowed,
-    /// It is a known value that is not supported; the text is the remedy.
+    /// The value is recognized but unsupported. Contains advice for the user.
     Unsupported(&'static str),
-    /// It is one of many forms, and wrong in this way.
+    /// The value is invalid for the given reason.
     Because(&'static str),
 }
 
@@ -36,7 +36,7 @@ impl fmt::Display for TimeOfDay {
 }
 
 impl TimeOfDay {
-    /// The time that `text`, `HH:MM`, names.
+    /// Parses `HH:MM`.
     pub fn parse(text: &str) -> Option<Self> {
         let (hour, minute) = text.split_once(':')?;
         let digits = |part: &str| part.len() == 2 && part.bytes().all(|b| b.is_ascii_digit());
@@ -48,7 +48,7 @@ impl TimeOfDay {
     }
 }
 
-/// When what waits for it may begin.
+/// When a pending resync may start automatically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AutoResync {
     /// At any time.
@@ -56,7 +56,7 @@ pub enum AutoResync {
     Always,
     /// Only by command.
     Never,
-    /// Each day from the one time until the other, over midnight where that is the earlier one.
+    /// Daily from the first time to the second. The window spans midnight if the second is earlier.
     Between(TimeOfDay, TimeOfDay),
 }
 
@@ -71,7 +71,7 @@ impl fmt::Display for AutoResync {
 }
 
 impl AutoResync {
-    /// What `text` names. A day's part that ends where it begins says nothing, so it is none.
+    /// Parses `always`, `never` or `HH:MM-HH:MM`. A window whose start equals its end is ambiguous and rejected.
     pub fn parse(text: &str) -> Option<Self> {
         match text {
             "always" => Some(Self::Always),
@@ -85,10 +85,10 @@ impl AutoResync {
     }
 }
 
-/// Units of lengths of time, longest first, with their seconds.
+/// Duration units and their lengths in seconds, longest first.
 const UNITS: [(char, u64); 4] = [('d', 86_400), ('h', 3600), ('m', 60), ('s', 1)];
 
-/// The length of time that `text` names: a whole number and one of `s`, `m`, `h`, `d`.
+/// Parses a duration: a whole number followed by `s`, `m`, `h` or `d`.
 pub fn parse_span(text: &str) -> Option<Duration> {
     let unit = text.chars().next_back()?;
     let (_, seconds) = UNITS.iter().find(|(name, _)| *name == unit)?;
@@ -99,10 +99,10 @@ pub fn parse_span(text: &str) -> Option<Duration> {
     Some(Duration::from_secs(number.parse::<u64>().ok()?.checked_mul(*seconds)?))
 }
 
-/// `span` in the longest unit that divides it.
+/// Formats `span` in the largest unit that divides it evenly.
 pub fn format_span(span: Duration) -> String {
     let seconds = span.as_secs();
-    // Days are for people who wrote days: 12h and 24h both read better than half and whole ones.
+    // Use days only above one day: `24h` reads better than `1d`.
     let fits = |(unit, size): &&(char, u64)| seconds.is_multiple_of(*size) && (*unit != 'd' || seconds > 86_400);
     match UNITS.iter().find(fits) {
         Some((unit, size)) if seconds > 0 => format!("{}{unit}", seconds / size),
@@ -130,7 +130,7 @@ impl Kind {
                 parse_span(text).filter(|span| (least..=most).contains(span)).map(format_span)
             }
             Self::TimeOfDay => TimeOfDay::parse(text).map(|time| time.to_string()),
-            // Which zones there are is not judged here: see `zone`.
+            // Check only the syntax; the `zone` module explains why.
             Self::Zone => zone::is_name(text).then(|| text.to_owned()),
             Self::Daily => AutoResync::parse(text).map(|window| window.to_string()),
             Self::Bandwidth => {
@@ -143,7 +143,7 @@ impl Kind {
         checked.ok_or(Fault::NotAllowed)
     }
 
-    /// What is allowed, in words.
+    /// Describes the allowed values for users.
     pub fn allowed(self) -> String {
         match self {
             Self::Flag => "true or false".to_owned(),
@@ -167,7 +167,8 @@ impl Kind {
     }
 }
 
-/// Addresses as they stand in a header. Nothing in them can be an option, a file or a program for sendmail.
+/// Validates email addresses and joins them for a mail header. Rejects anything that sendmail could interpret as an
+/// option, file or program.
 fn recipients(text: &str) -> Option<String> {
     let all: Vec<&str> = text.split([',', ';', ' ']).filter(|address| !address.is_empty()).collect();
     let is_address = |address: &&str| {

@@ -1,5 +1,5 @@
-//! The state as bytes: what a snapshot is. One row a table row, so that no row outgrows the codec however large the
-//! state is, and equal states give equal bytes.
+//! Serializes the state for snapshots. Each table row is encoded separately, so no value exceeds the codec's size
+//! limit. Equal states produce equal bytes.
 
 use std::sync::Arc;
 
@@ -16,16 +16,16 @@ use super::site::SiteRow;
 use super::{CaState, Claim, Farewell, SettingsChange, State};
 use crate::rows::{RowError, RowReader, RowWriter};
 
-/// The layout of the rows. Another one is refused.
+/// The snapshot format version. Any other version is rejected.
 const VERSION: u32 = 1;
 
-/// Why bytes are not a state.
+/// An error in encoding or decoding a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// They were written by another version.
+    /// The snapshot has an unknown format version.
     #[error("snapshot format {0} is not known, only {VERSION}")]
     Version(u32),
-    /// They are damaged, or a row cannot be written.
+    /// The snapshot is damaged, or a row cannot be encoded.
     #[error("snapshot: {0}")]
     Rows(String),
 }
@@ -36,7 +36,7 @@ impl From<RowError> for ArchiveError {
     }
 }
 
-/// What stands once.
+/// The fields of the state that are not tables.
 #[derive(Serialize, Deserialize)]
 struct Head {
     applied: Position,
@@ -49,7 +49,7 @@ struct Head {
     floor: Revision,
 }
 
-/// What stands many times.
+/// One row of any table.
 #[derive(Serialize, Deserialize)]
 enum Row {
     Member(Box<Member>),
@@ -89,7 +89,7 @@ enum Row {
 }
 
 impl State {
-    /// The bytes of this state; equal states have equal bytes.
+    /// Serializes the state. Equal states produce equal bytes.
     pub fn archive(&self) -> Result<Vec<u8>, ArchiveError> {
         let mut rows = RowWriter::default();
         rows.push(&VERSION)?;
@@ -134,7 +134,7 @@ impl State {
         let drained = self.drained.iter().map(|member| Row::Drained(*member));
         let restored = self.restored.iter().map(|(member, at)| Row::Restored(*member, *at));
         let marks = self.marks.iter().map(|(member, mark)| Row::Mark(*member, *mark));
-        // A cluster of the first level has snapshots that its oldest member reads.
+        // Omit the row at the first level, whose oldest members cannot decode it.
         let level = (self.level > Level::FIRST).then_some(Row::Level(Form, self.level));
         let notified =
             (*self.notified != Notified::default()).then(|| Row::Notified(Form, Notified::clone(&self.notified)));
@@ -176,7 +176,7 @@ impl State {
         cluster.chain(vms).chain(sessions).chain(failovers).chain(addresses).chain(rules).chain(site)
     }
 
-    /// The state that `bytes` are of.
+    /// Deserializes a state from a snapshot.
     pub fn from_archive(bytes: &[u8]) -> Result<Self, ArchiveError> {
         let mut rows = RowReader::new(bytes);
         match rows.next::<u32>()? {

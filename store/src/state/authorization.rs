@@ -1,7 +1,8 @@
-//! The authorization table, and which relationships stand without authorization or peer.
+//! Decides which primary sites may replicate here, and stops replications that lose their authorization or peer.
 //!
-//! An exact name goes before a wildcard, a longer wildcard before a shorter. While any server is allowed the table is
-//! not asked: trust group `DEFAULT`, default storage location. It still says who is trusted, and has the limits.
+//! An exact name takes precedence over a wildcard, and a longer wildcard over a shorter one. With
+//! `allowed_from_any_server`, every peer gets the trust group `DEFAULT` and the default storage location, and entries
+//! only set trust and limits.
 
 use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName, TrustGroup, VmId};
 use landfall_proto::model::{Allowance, Amendment, Answer, AuthorizationEntry, Outcome, Replica, Stop};
@@ -14,20 +15,20 @@ use crate::limits;
 /// The trust group of replicas while any server is allowed.
 const ANY_SERVER_GROUP: &str = "DEFAULT";
 
-/// The storage location of an entry that names none.
+/// The storage location used when none is specified.
 const DEFAULT_STORAGE: &str = "default";
 
-/// What a primary is allowed.
+/// A primary site's permission to replicate here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permit {
-    /// Where its new replicas are stored.
+    /// The storage location for the site's new replicas.
     pub storage: StorageName,
-    /// The trust group of its replicas.
+    /// The trust group of the site's replicas.
     pub trust_group: TrustGroup,
 }
 
 impl State {
-    /// What `primary` is allowed, or why nothing. The broker's probe and every placement ask this.
+    /// Returns the permit for `primary`, or the reason it may not replicate here. Used by probes and placements.
     pub fn permit(&self, primary: &Fqdn) -> Result<Permit, Refusal> {
         let settings = self.resolved_settings();
         if !settings.replication_enabled {
@@ -63,12 +64,12 @@ impl State {
         }
     }
 
-    /// This cluster's name, for refusals that are read at another one.
+    /// Returns this site's name, for error messages that are shown at another site.
     pub(super) fn named(&self) -> String {
         self.cap().map_or_else(|| "the replica's site".to_owned(), ToString::to_string)
     }
 
-    /// The row that decides for `primary`.
+    /// Returns the most specific entry that matches `primary`.
     fn entry_of(&self, primary: &Fqdn) -> Option<&AuthorizationEntry> {
         let matching = self.authorization.values().filter(|entry| entry.primary.matches(primary));
         matching.max_by_key(|entry| (entry.primary.is_exact(), entry.primary.as_str().len()))
@@ -79,14 +80,14 @@ impl State {
         self.entry_of(primary).is_some_and(|entry| self.trusted.contains(&entry.primary))
     }
 
-    /// What `primary` may use of this cluster.
+    /// Returns the quota and allowed networks of `primary`.
     pub fn allowance(&self, primary: &Fqdn) -> Allowance {
         self.entry_of(primary).and_then(|entry| self.allowances.get(&entry.primary)).cloned().unwrap_or_default()
     }
 
-    /// The trust and the limits that `primary` has: of its own entry, or of the wildcard that covers it.
+    /// Returns the trust flag and limits of `primary`, from its own entry or the wildcard that covers it.
     pub fn present_terms(&self, primary: &PrimaryPattern) -> (bool, Allowance) {
-        // A wildcard is covered by a wider one, which matches any name in it.
+        // To find a wider wildcard that covers a wildcard, look up a sample name.
         let covering = || {
             self.entry_of(&primary.as_str().replacen('*', "x", 1).parse().ok()?)
                 .filter(|entry| !entry.primary.is_exact())
@@ -95,7 +96,7 @@ impl State {
         (self.trusted.contains(&entry.primary), self.allowances.get(&entry.primary).cloned().unwrap_or_default())
     }
 
-    /// The entry that changes nothing for `primary`: its own, or one with what it gets without an entry.
+    /// Returns the entry for `primary`, or builds one from the values that apply to it without an entry.
     pub fn present_entry(&self, primary: &PrimaryPattern) -> Result<AuthorizationEntry, Refusal> {
         let settings = self.resolved_settings();
         let any = settings.default_storage_location.clone().filter(|_| settings.allowed_from_any_server);
@@ -107,7 +108,7 @@ impl State {
         Ok(AuthorizationEntry { primary: primary.clone(), storage, trust_group })
     }
 
-    /// Adds or replaces an entry, which is not trusted. Its limits stay: a script that is run again must not lift them.
+    /// Adds or replaces an entry as untrusted. Keeps existing limits, so that rerunning a script does not lift them.
     pub(super) fn authorize(&mut self, entry: &AuthorizationEntry) -> Answer {
         self.refuse_any_server()?;
         self.put_entry(entry, false, self.present_terms(&entry.primary).1)
@@ -127,7 +128,7 @@ impl State {
         self.put_entry(&entry, trusted.unwrap_or(was_trusted), allowance)
     }
 
-    /// The entry that `primary` needs to replicate here; none if one covers it, or if none is needed.
+    /// Returns the entry that must be added before `primary` can replicate here, if any.
     pub fn missing_entry(&self, primary: &Fqdn) -> Result<Option<AuthorizationEntry>, Refusal> {
         let is_missing = self.entry_of(primary).is_none() && !self.resolved_settings().allowed_from_any_server;
         is_missing.then(|| self.present_entry(&primary.as_str().parse()?)).transpose()
@@ -167,7 +168,7 @@ impl State {
             true => drop(self.allowances.take(&entry.primary)),
             false => self.allowances.put(entry.primary.clone(), allowance),
         }
-        // An entry that replaced one of another trust group can stop replicas, too.
+        // Changing an entry's trust group can stop replicas.
         let stopped = self.reconcile_stops();
         Ok(if stopped.is_empty() { Outcome::Done } else { Outcome::Stopped(stopped) })
     }
@@ -183,7 +184,8 @@ impl State {
         Ok(Outcome::Stopped(self.reconcile_stops()))
     }
 
-    /// Brings every stop in line with peers, entries and settings; returns the first of the VMs that this stopped.
+    /// Stops or resumes every replication to match the peers, entries and settings. Returns the newly stopped VMs, up
+    /// to `STOPPED_LISTED`.
     pub(super) fn reconcile_stops(&mut self) -> Vec<VmId> {
         let any = self.resolved_settings().allowed_from_any_server;
         let mut stopped = Vec::new();
@@ -220,7 +222,7 @@ impl State {
         stopped
     }
 
-    /// Brings the stop of one replica in line.
+    /// Stops or resumes the replica of `vm` to match the peers, entries and settings.
     pub(super) fn reconcile_stop(&mut self, vm: VmId) {
         let any = self.resolved_settings().allowed_from_any_server;
         let Some(stop) = self.replicas.get(&vm).map(|replica| self.replica_stop(replica, any)) else { return };

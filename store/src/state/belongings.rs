@@ -1,8 +1,8 @@
-//! What belongs to a VM outlives its replication while the VM is away from its home.
+//! Per-VM records that survive disabling replication while the VM is away from its home site.
 //!
-//! The home keeps the VM's definition, addresses, exclusions and bars, and the failover that names its images. The site that runs
-//! the VM keeps its home, its lineage and its old copies. All of it but the old copies ends with `site adopt`, or with `vm disable`
-//! of a VM that is at home.
+//! The home site retains the VM's definition, addresses, excluded disks, start blocks, and the failover ID under which
+//! its images are recorded. The site that runs the VM retains its home, lineage and old copies. `site adopt`, or `vm
+//! disable` of a VM that is at home, deletes all of these except the old copies.
 
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
@@ -15,17 +15,18 @@ use super::{Entry, State};
 use crate::codes;
 
 impl State {
-    /// The failover by which `vm` has left this site, its home. Its old images and its definition are recorded under it.
+    /// Returns the failover by which `vm` left this site, its home. Its old images and definition are recorded under
+    /// this ID.
     pub fn left_by(&self, vm: VmId) -> Option<PromotionId> {
         self.site.origins.get(&vm).and_then(|origin| origin.left_by.0).or(self.lineage(vm))
     }
 
-    /// Whether this site is the home of `vm`, which has left it and is not replicated to it any more.
+    /// Returns true if `vm` has left this site, its home, and no longer replicates back to it.
     pub fn awaits_unreplicated(&self, vm: VmId) -> bool {
         self.replicated(vm).is_none() && self.site.origins.get(&vm).is_some_and(|origin| origin.left_by.0.is_some())
     }
 
-    /// The lineage that `vm` had when its replication was disabled here, away from its home.
+    /// Returns the lineage that `vm` had when its replication was disabled here, away from its home.
     pub(super) fn retained_lineage(&self, vm: VmId) -> Option<PromotionId> {
         self.site.origins.get(&vm)?.lineage.0
     }
@@ -36,30 +37,30 @@ impl State {
         }
     }
 
-    /// `vm` leaves this site by the failover `id`.
+    /// Records that `vm` leaves its home by failover `id`.
     pub(super) fn record_leaving(&mut self, vm: VmId, id: PromotionId) {
         let left_by = Since(self.homes.contains(&vm).then_some(id));
         self.change_belongings(vm, |origin| origin.left_by = left_by);
     }
 
-    /// `vm` is this site's own again.
+    /// Records that `vm` is no longer away from this site.
     pub(super) fn record_return(&mut self, vm: VmId) {
         self.change_belongings(vm, |origin| origin.left_by = Since(None));
     }
 
-    /// The primary `vm` is about to be disabled.
+    /// Saves the lineage of a VM from another site before its replication is disabled.
     pub(super) fn retain_lineage(&mut self, vm: VmId) {
         let lineage = Since(self.home_of(vm).and(self.lineage(vm)));
         self.change_belongings(vm, |origin| origin.lineage = lineage);
     }
 
-    /// `vm` has been enabled here.
+    /// Restores the saved lineage of `vm` when its replication is enabled again.
     pub(super) fn restore_belongings(&mut self, vm: VmId) {
         if let Some(lineage) = self.retained_lineage(vm).filter(|_| !self.has_no_other_home(vm)) {
             self.lineages.put(vm, lineage);
         }
         if self.site.origins.get(&vm).is_some_and(|origin| origin.left_by.0.is_some()) {
-            // Somebody has defined it at its home again, without a failback.
+            // The VM was redefined at its home without a failback, so its saved options are stale.
             self.site.sent_as.take(&vm);
         }
         self.change_belongings(vm, |origin| {
@@ -68,14 +69,15 @@ impl State {
         });
     }
 
-    /// The replica of `vm` is about to be removed.
+    /// Keeps only the departure and old copies in the origin record of `vm`. Call before removing its replica.
     pub(super) fn retain_belongings(&mut self, vm: VmId) {
         let left_by = Since(self.left_by(vm).filter(|_| self.homes.contains(&vm)));
         let old_copies = self.site.origins.take(&vm).map(|origin| origin.old_copies.clone()).unwrap_or_default();
         self.change_belongings(vm, |origin| *origin = Origin { left_by, old_copies, ..Origin::default() });
     }
 
-    /// `from` is about to place a replica of `vm`. If that site keeps lineages and names none, it has adopted the VM.
+    /// Deletes the retained records of `vm` if site `from` has adopted it. A placement request without a lineage
+    /// implies adoption, provided that `from` is new enough to retain lineages.
     pub(super) fn learn_adoption(&mut self, vm: VmId, from: &Fqdn, lineage: Option<PromotionId>) {
         let keeps_lineages = self.peers.get(from).is_some_and(|peer| peer.list.level.0 >= feature::BELONGINGS);
         if self.awaits_unreplicated(vm) && keeps_lineages && lineage.is_none() {
@@ -84,7 +86,7 @@ impl State {
         }
     }
 
-    /// Forgets what is not needed of `vm`, whose replication has ended.
+    /// Deletes the records of `vm` that are not needed after its replication has ended.
     pub(super) fn forget_belongings(&mut self, vm: VmId) {
         if self.retained_lineage(vm).is_none() {
             self.site.recovered.take(&vm);
@@ -100,7 +102,7 @@ impl State {
         }
     }
 
-    /// The old copies at `site`, which is unpaired, of the VMs that have nothing else at this site.
+    /// Forgets the old copies at the unpaired `site`, for VMs that have no other record here.
     pub(super) fn forget_old_copies_at(&mut self, site: &Fqdn) {
         let only_recorded = |vm: &VmId| self.replicated(*vm).is_none() && !self.is_detached(*vm);
         let vms: Vec<VmId> = self.site.origins.keys().copied().filter(only_recorded).collect();
@@ -109,7 +111,7 @@ impl State {
         }
     }
 
-    /// The half written images of `vm` are whole, or are given up.
+    /// Lifts the start block on the half-written images of `vm`, which have been completed or abandoned.
     pub(super) fn unbar(&mut self, entry: Entry, vm: VmId) -> Result<(), Refusal> {
         if self.replicas.contains(&vm) {
             let message = format!("VM {vm} is replicated to this site, so a failback can still complete its images");

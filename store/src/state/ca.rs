@@ -1,8 +1,7 @@
-//! The cluster's CAs: a new one replaces the present one step by step, and a peer's new one is trusted if its old one
-//! vouches for it.
+//! CA rotation for this cluster, and acceptance of a peer's new CA if its previous CA has signed it.
 //!
-//! While a rotation lasts both CAs count. It ends by a commit, once every member has a certificate of the new one and every
-//! peer has committed it; after [`ROTATION_MOST`], or by an operator's decision, also without those that have not.
+//! Both CAs are trusted during a rotation. It finishes once every member has a certificate from the new CA and every
+//! peer has committed that CA. After [`ROTATION_MOST`], or on an operator's request, a majority of members suffices.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,14 +17,13 @@ use serde::{Deserialize, Serialize};
 use super::{Entry, State};
 use crate::codes;
 
-/// How long a rotation waits for members and peers: past the validity of a certificate a node that has not followed
-/// could not take part any more anyway.
+/// How long a rotation waits for members and peers. By then, any certificate that was not renewed has expired.
 pub const ROTATION_MOST: Duration = LEAF_LIFE;
 
-/// A new CA that is taking the old one's place.
+/// A CA rotation in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rotation {
-    /// When it began, by the owner's clock.
+    /// The start time, by the leader's clock.
     pub begun_at: UnixMillis,
     /// Members with a certificate of the new CA.
     pub renewed: BTreeSet<MemberId>,
@@ -36,7 +34,7 @@ pub struct Rotation {
 /// The cluster's own CAs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaState {
-    /// How they followed each other.
+    /// The chain of successive CAs.
     pub line: CaLine,
     /// The rotation that is under way.
     pub rotation: Option<Rotation>,
@@ -71,7 +69,7 @@ fn check_sizes(line: &CaLine) -> Result<(), Refusal> {
 }
 
 impl State {
-    /// A new CA begins to replace the present one, which vouches for it.
+    /// Starts a rotation to a new CA, which the current CA must have signed.
     pub(super) fn rotate_ca(&mut self, entry: Entry, step: &Succession) -> Answer {
         if let Some(refusal) = self.rotation_under_way() {
             return Err(refusal);
@@ -104,14 +102,14 @@ impl State {
         self.ca.rotation.as_mut().filter(|_| newest == *ca).ok_or_else(no_rotation)
     }
 
-    /// A member has a certificate of the new CA.
+    /// Records that `member` has a certificate from the new CA.
     pub(super) fn renewed(&mut self, member: MemberId, ca: &Fingerprint) -> Answer {
         self.require_member(member)?;
         self.rotation_to(ca)?.renewed.insert(member);
         Ok(Outcome::Done)
     }
 
-    /// A peer has committed the new CA.
+    /// Records that peer `cap` has committed the new CA.
     pub(super) fn followed(&mut self, cap: &Fqdn, ca: &Fingerprint) -> Answer {
         if !self.peers.contains(cap) {
             return Err(Refusal::not_found("peer", cap.as_str()));
@@ -120,7 +118,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The members and the peers that have not followed to the new CA, where a rotation is under way.
+    /// Returns the members and peers that do not use the new CA yet, or `None` if no rotation is in progress.
     pub fn waits_for(&self) -> Option<(Vec<MemberId>, Vec<Fqdn>)> {
         let rotation = self.ca.rotation.as_ref()?;
         let members = self.members.keys().filter(|member| !rotation.renewed.contains(member)).copied().collect();
@@ -128,19 +126,19 @@ impl State {
         Some((members, peers))
     }
 
-    /// Their names, nodes first; none where no rotation is under way.
+    /// Returns the names of the hosts, then the peers, that do not use the new CA yet.
     pub fn names_waited_for(&self) -> Vec<String> {
         let (members, peers) = self.waits_for().unwrap_or_default();
         let nodes = members.iter().filter_map(|id| self.members.get(id)).map(|member| member.node.to_string());
         nodes.chain(peers.iter().map(ToString::to_string)).collect()
     }
 
-    /// Whether a rotation is under way that the peer has not followed.
+    /// Returns true if a rotation is in progress and peer `cap` has not committed the new CA.
     pub fn waits_for_peer(&self, cap: &Fqdn) -> bool {
         self.ca.rotation.as_ref().is_some_and(|rotation| !rotation.followed.contains(cap))
     }
 
-    /// What refuses another rotation while one is under way.
+    /// Returns the error for starting a second rotation, if one is in progress.
     pub fn rotation_under_way(&self) -> Option<Refusal> {
         self.ca.rotation.as_ref()?;
         let message = format!("a rotation to the CA {} is under way", ca_fingerprint(self.ca.line.newest()));
@@ -150,7 +148,7 @@ impl State {
         ))
     }
 
-    /// The new CA alone counts from now on.
+    /// Finishes the rotation, after which only the new CA is trusted.
     pub(super) fn retire_ca(&mut self, entry: Entry, ca: &Fingerprint, give_up: bool) -> Answer {
         let begun_at = self.rotation_to(ca)?.begun_at;
         let (members, peers) = self.waits_for().ok_or_else(no_rotation)?;
@@ -178,10 +176,10 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// What a peer says of its CAs, which the one that is pinned has to vouch for.
+    /// Updates the CA chain of peer `cap`. The new chain must descend from the pinned CA.
     pub(super) fn follow(&mut self, entry: Entry, cap: &Fqdn, line: &CaLine) -> Answer {
         let peer = self.peers.get(cap).ok_or_else(|| Refusal::not_found("peer", cap.as_str()))?;
-        // Two of its nodes have sent the same.
+        // Several of the peer's hosts may report the same chain.
         if peer.line == *line {
             return Ok(Outcome::Done);
         }
@@ -194,7 +192,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Refuses a line of `cap` with a CA that vouches for another name.
+    /// Fails if a CA in the chain of `cap` belongs to this site or to another peer.
     pub(super) fn check_unused(&self, cap: &Fqdn, line: &CaLine) -> Result<(), Refusal> {
         let taken =
             |peer: &&Peer| peer.list.cap != *cap && peer.line.all().any(|known| line.all().any(|ca| ca == known));
@@ -210,8 +208,8 @@ impl State {
         }
     }
 
-    /// The line of a peer that is paired, perhaps once more: what a code proves is that an operator wants the pairing, not
-    /// that a known name may have another CA.
+    /// Returns the CA chain to store when pairing with `peer`. A known peer's chain must still descend from its pinned
+    /// CA: a pairing code authorizes the pairing, not a change of CA.
     pub(super) fn paired_line(&self, entry: Entry, peer: &Peer) -> Result<CaLine, Refusal> {
         let (cap, line) = (&peer.list.cap, &peer.line);
         check_sizes(line)?;
@@ -229,8 +227,8 @@ impl State {
         Ok(line.clone())
     }
 
-    /// In the cluster's next incarnation a rotation goes on if the survivor has what it needs for it. Else it is
-    /// undone: the survivor has the old CA's key, and may lack the new one's.
+    /// Continues a rotation after `cluster recover` if `survivor` has renewed its certificate. Otherwise rolls it back,
+    /// because `survivor` may not have the new CA's key.
     pub(super) fn retain_ca(&mut self, now: Position, survivor: MemberId) {
         self.ca.line.changed = now;
         let Some(rotation) = &mut self.ca.rotation else { return };

@@ -1,4 +1,4 @@
-//! The founding of a cluster, and who holds its CAP.
+//! Cluster initialization, the format level, and the leader's claim to the CAP (client access point).
 
 use std::net::SocketAddr;
 
@@ -13,8 +13,7 @@ use super::{Claim, Entry, State};
 use crate::codes;
 use crate::limits;
 
-/// Refuses what a node announces as its own where that is the CAP's address: it would be without one whenever another
-/// node owns the CAP.
+/// Fails if a node advertises the CAP's floating address, which it loses whenever another node leads.
 pub(super) fn check_own(cap: Option<&CapAddress>, control: SocketAddr, data: SocketAddr) -> Result<(), Refusal> {
     let taken = |(_, own): &(&str, SocketAddr)| cap.is_some_and(|cap| cap.has(&own.ip()));
     match [("advertise", control), ("data_advertise", data)].into_iter().find(taken) {
@@ -38,7 +37,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The first command of a cluster; the same one again changes nothing.
+    /// Initializes the cluster. Repeating the same command has no effect.
     pub(super) fn found_cluster(&mut self, entry: Entry, found: &Found) -> Answer {
         if let Some(present) = &self.found {
             if present == found {
@@ -77,7 +76,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Every member speaks `level`. Other clusters are sent it with the members.
+    /// Raises the cluster's format level, which peers receive with the member list.
     pub(super) fn raise(&mut self, entry: Entry, level: Level) -> Answer {
         if level > self.level {
             self.level = level;
@@ -86,7 +85,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// A leader takes the CAP: the entry's position is the new term, and every proposal of an older one is refused.
+    /// Makes `member` the owner of the CAP. The entry's position becomes the term, which fences older proposals.
     pub(super) fn claim_cap(&mut self, entry: Entry, member: MemberId) -> Answer {
         let claimer = self.require_member(member)?;
         if claimer.witness && !planted::is(Bug::WitnessClaims) {
@@ -99,8 +98,7 @@ impl State {
         Ok(Outcome::Claimed { term, vacant })
     }
 
-    /// The owner gives the CAP up. From this entry on no term is the current one, so that whatever was proposed under the
-    /// old one and comes later is refused, wherever it comes from.
+    /// Releases the CAP. No term is current afterwards, so any late proposal from the old term is rejected.
     pub(super) fn yield_cap(&mut self, member: MemberId) -> Answer {
         match self.claim {
             Some(claim) if claim.member == member => {

@@ -1,5 +1,5 @@
-//! Consents for a VM's return to its home. They are separate from the failback, which the other site may have to start, and
-//! they end when the VM is back.
+//! Operator consents for a VM's return to its home site. They are stored apart from the failback, which the other site
+//! may have to start, and are deleted when the VM is back.
 
 use landfall_proto::id::VmId;
 use landfall_proto::internal::Consent;

@@ -1,7 +1,7 @@
-//! A VM that a move, a failback or a restore has asked to shut down is owed a start at one site.
+//! Pending starts ("debts"): a VM that was shut down for a move, failback or restore must be started again.
 //!
-//! The debt outlasts its run: a guest may finish its shutdown after that was given up. It ends when the other site takes the VM,
-//! when the VM has started again, or when a person stops the VM.
+//! The record outlives its site run, because a guest may finish shutting down after the run was cancelled. It is
+//! deleted when the other site takes over the VM, the VM starts again, or an operator stops the VM.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::model::{DepartureState, PromotionId, RunStep};
@@ -11,20 +11,20 @@ use serde::{Deserialize, Serialize};
 use super::{Entry, State};
 use crate::codes;
 
-/// The start that a VM is owed.
+/// A pending start of a VM that Landfall has shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Debt {
-    /// The move or restore that has stopped it.
+    /// The operation that shut the VM down.
     pub by: PromotionId,
-    /// The node that has asked its guest.
+    /// The host that requested the shutdown.
     pub host: MemberId,
-    /// When.
+    /// When the shutdown was requested.
     pub since: UnixMillis,
 }
 
 impl State {
-    /// The move or restore that waits for `vm` to shut down, and that can still be taken back.
+    /// Returns the move, failback or restore that is waiting for `vm` to shut down and can still be cancelled.
     pub fn awaits_shutdown(&self, vm: VmId) -> Option<PromotionId> {
         let departure = self.departures.get(&vm).filter(|departure| departure.state == DepartureState::Preparing);
         let restore = self.site.restore_of(vm).filter(|(.., row)| row.progress.step == RunStep::Stopping);
@@ -58,7 +58,7 @@ impl State {
         Ok(())
     }
 
-    /// A late word about an earlier debt leaves the present one alone.
+    /// Clears the pending start of `vm` if it belongs to `by`, so that a late report cannot clear a newer one.
     pub(super) fn settle_debt(&mut self, vm: VmId, by: PromotionId) {
         if self.site.debts.get(&vm).is_some_and(|debt| debt.by == by) {
             self.site.debts.take(&vm);

@@ -1,7 +1,7 @@
-//! The identity of the disks of each point. A row holds from its point on, until the next row.
+//! Tracks the identity of a VM's disks across recovery points. A row applies from its point up to the next row.
 //!
-//! A disk follows its image to another name, and its name to another image that has its data. It ends with the first point
-//! that lacks it.
+//! A disk keeps its identity if its image is attached under another target name, or if its target gets a new image with
+//! the same data. The identity ends at the first point without the disk.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Position, VmId};
@@ -10,16 +10,16 @@ use landfall_proto::model::{DiskId, KnownDisk, SeenDisk};
 use super::{Entry, SiteState, State};
 use crate::limits;
 
-/// The disks of some points.
+/// The disks shared by a range of recovery points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskRow<'a> {
-    /// The number of the first of these points.
+    /// The number of the first point in the range.
     pub first: u64,
-    /// The disks; none if they are forgotten.
+    /// The disks, or empty if their record was pruned.
     pub disks: &'a [KnownDisk],
 }
 
-/// Gives each disk that is `seen` the identity of one of those `before`, or else a new one.
+/// Assigns each disk in `seen` the ID of the matching disk in `before`, or a new ID.
 fn identify(before: &[KnownDisk], seen: &[SeenDisk], now: Position) -> Vec<KnownDisk> {
     let has_image = |old: &KnownDisk, disk: &SeenDisk| old.image.is_some() && old.image == disk.image;
     let mut given = Vec::new();
@@ -37,12 +37,12 @@ fn identify(before: &[KnownDisk], seen: &[SeenDisk], now: Position) -> Vec<Known
 }
 
 impl SiteState {
-    /// The rows of `vm`, oldest first.
+    /// Returns the disk history of `vm`, oldest first.
     pub fn disk_rows(&self, vm: VmId) -> impl DoubleEndedIterator<Item = DiskRow<'_>> {
         self.disks.range((vm, 0)..=(vm, u64::MAX)).map(|((_, first), disks)| DiskRow { first: *first, disks })
     }
 
-    /// The row that holds for a point; `None` if the point is older than all.
+    /// Returns the row that covers `point`, or `None` if the point predates all rows.
     pub fn disks_at(&self, vm: VmId, point: u64) -> Option<DiskRow<'_>> {
         self.disk_rows(vm).rfind(|row| row.first <= point)
     }
@@ -51,7 +51,7 @@ impl SiteState {
     pub(super) fn record_disks(&mut self, entry: Entry, vm: VmId, point: u64, parent: u64, seen: &[SeenDisk]) {
         let before = self.disks_at(vm, parent).map_or(&[][..], |row| row.disks);
         let disks = identify(before, seen, entry.position);
-        // Their numbers are used again, or their change set was given up.
+        // Rows from `point` on are stale: their numbers are being reused, or their change set was abandoned.
         let void: Vec<u64> = self.disk_rows(vm).map(|row| row.first).filter(|first| *first >= point).collect();
         void.into_iter().for_each(|first| _ = self.disks.take(&(vm, first)));
         let is_same = |old: &KnownDisk, new: &KnownDisk| old.id == new.id && old.target == new.target;
@@ -69,7 +69,7 @@ impl SiteState {
 }
 
 impl State {
-    /// Whether it changes anything that the primary of `vm` has `seen` these disks in `point`.
+    /// Returns true if recording the disks `seen` for `point` would change the state.
     pub fn are_new_disks(&self, vm: VmId, point: u64, seen: &[SeenDisk]) -> bool {
         let is_known = |row: DiskRow<'_>| row.first <= point && identify(row.disks, seen, self.applied) == row.disks;
         !self.site.disk_rows(vm).next_back().is_some_and(is_known) || self.site.has_stay_beyond(vm, point)
@@ -88,7 +88,8 @@ impl State {
         Ok(())
     }
 
-    /// What is known of points outlasts their replica, as their files do. It goes once there is too much of it.
+    /// Prunes the disk history and stays of unreplicated VMs once the tables are large. Until then these records
+    /// outlive the replica, as its files do.
     pub(super) fn forget_unreplicated_points(&mut self) {
         if self.site.disks.len() + self.site.stays.len() < 4 * limits::REPLICAS {
             return;

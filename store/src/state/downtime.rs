@@ -1,4 +1,4 @@
-//! For how long a move, a failback or a restore has kept its VMs down.
+//! Measures the VM downtime of a move, failback or restore.
 
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
@@ -6,7 +6,7 @@ use landfall_proto::model::{RunStep, RunVm};
 
 use super::{Entry, State};
 
-/// The longest time in the run `number` from a VM's shutdown until its guest answered, or else until its start.
+/// Returns the longest downtime in run `number`: from a VM's shutdown until its guest responded, or else it started.
 pub fn downtime_seconds(state: &State, number: u64) -> Option<u64> {
     let of_vm = |row: &RunVm| {
         let up = row.progress.proof.as_ref().map(|(at, _)| *at).or(row.progress.started_at)?;
@@ -16,7 +16,7 @@ pub fn downtime_seconds(state: &State, number: u64) -> Option<u64> {
 }
 
 impl State {
-    /// The VM of a run has reached `step`.
+    /// Records the shutdown time of a run's VM when it first reaches `Stopping` or `Stopped`.
     pub(super) fn record_shutdown(&mut self, entry: Entry, row: (u64, VmId), step: RunStep) {
         let is_down = matches!(step, RunStep::Stopping | RunStep::Stopped);
         if is_down && self.level >= feature::RECOVERY && !self.site.shutdowns.contains(&row) {

@@ -1,7 +1,7 @@
-//! The runs of failed-over VMs that have ended, while their hosts may still have the VMs.
+//! Tracks ended runs that a host may still have to stop. Here, a *run* is an instance of a failed-over VM on one host.
 //!
-//! A host is known by its name, so a row outlasts its membership and `cluster recover`. It also outlasts the failover, and
-//! goes only when that host reports that the VM is gone from it.
+//! Rows are keyed by host name, so they survive the host's removal and `cluster recover`. They also outlive the
+//! failover, and remain until the host reports that the VM is gone.
 
 use landfall_proto::feature;
 use landfall_proto::id::{NodeName, UnixMillis, VmId};
@@ -16,53 +16,53 @@ use crate::limits;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RunEnd {
-    /// The host has handed the VM over with all that it wrote.
+    /// The host handed the VM over with all of its writes.
     HandedOver,
-    /// A person has called the run lost.
+    /// An operator declared the run lost.
     Lost,
-    /// `cluster recover` has left the host behind, and nobody has decided about its run yet.
+    /// `cluster recover` removed the host, and no operator has decided about the run yet.
     Undecided,
 }
 
-/// A run that its host has to end.
+/// An instance of a failed-over VM that its host must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct EndedRun {
-    /// The run.
+    /// The ID of the run.
     pub id: PromotionId,
-    /// Why.
+    /// Why the run ended.
     pub end: RunEnd,
     since: UnixMillis,
 }
 
 impl State {
-    /// The run of `vm` that `host` has yet to end.
+    /// Returns the run of `vm` that `host` still has to stop.
     pub fn ended_run(&self, vm: VmId, host: &NodeName) -> Option<EndedRun> {
         self.site.ended_runs.get(&(vm, host.clone())).copied().filter(|run| run.end != RunEnd::Undecided)
     }
 
-    /// The host that ran `vm` until `cluster recover`, as long as nobody has decided about that run.
+    /// Returns the host that ran `vm` before `cluster recover`, until an operator decides about that run.
     pub fn left_behind_on(&self, vm: VmId) -> Option<&NodeName> {
         self.vm(vm).unknown_right.filter(|mark| mark.lost_run)?;
         let undecided = self.site.ended_runs.iter().filter(|((of, _), run)| *of == vm && run.end == RunEnd::Undecided);
         undecided.max_by_key(|(_, run)| run.since).map(|((_, host), _)| host)
     }
 
-    /// The VMs of which some host may have such a run.
+    /// Returns the VM of each ended run. A VM may appear more than once.
     pub fn vms_with_ended_runs(&self) -> impl Iterator<Item = VmId> {
         self.site.ended_runs.keys().map(|(vm, _)| *vm)
     }
 
-    /// Records that the present run of `vm` ends on its host.
+    /// Records that the host of the current run of `vm` must stop that run.
     pub(super) fn end_run_on_host(&mut self, vm: VmId, end: RunEnd, since: UnixMillis) {
         let host = self.promotions.get(&vm).and_then(|promotion| self.members.get(&promotion.holder));
         let Some(host) = host.map(|member| member.node.clone()) else { return };
         let is_known = self.level >= feature::ENDED_RUNS && !planted::is(Bug::LostRunForgotten);
         let Some(running) = self.running(vm).filter(|_| is_known) else { return };
-        // What an earlier run has left there is in no point, however this one ends.
+        // Keep `Lost`: the host still has writes from an earlier run that are in no recovery point.
         let end = self.ended_run(vm, &host).map(|run| run.end).filter(|end| *end == RunEnd::Lost).unwrap_or(end);
         let rows = &mut self.site.ended_runs;
-        // Those of hosts that never return would otherwise fill the table.
+        // Evict the oldest row, so that hosts that never return cannot fill the table.
         if rows.len() >= limits::ENDED_RUNS
             && let Some(oldest) = rows.iter().min_by_key(|(_, run)| run.since).map(|(key, _)| key.clone())
         {
@@ -71,7 +71,7 @@ impl State {
         rows.put((vm, host), EndedRun { id: running.id, end, since });
     }
 
-    /// A person has decided that `vm` goes on without the hosts that `cluster recover` has left behind.
+    /// Marks the undecided runs of `vm` as lost, after an operator chose to continue without their hosts.
     pub(super) fn lose_undecided_runs(&mut self, vm: VmId) {
         let undecided = self.site.ended_runs.iter().filter(|((of, _), run)| *of == vm && run.end == RunEnd::Undecided);
         for key in undecided.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
@@ -81,14 +81,14 @@ impl State {
         }
     }
 
-    /// `host` has stopped its run `id` of `vm`. A late word about an earlier run changes nothing.
+    /// Records that `host` has stopped run `id` of `vm`. Ignores a late report about an earlier run.
     pub(super) fn vacate(&mut self, vm: VmId, id: PromotionId, host: &NodeName) {
         if self.ended_run(vm, host).is_some_and(|run| run.id == id) {
             self.site.ended_runs.take(&(vm, host.clone()));
         }
     }
 
-    /// `vm` begins a run on its holder, of which no earlier doubt must ever stop it.
+    /// Deletes any undecided run on the host where `vm` is starting, so that it cannot later stop the new run.
     pub(super) fn forget_undecided_run(&mut self, vm: VmId) {
         let host = self.promotions.get(&vm).and_then(|promotion| self.members.get(&promotion.holder));
         if let Some(host) = host.map(|member| member.node.clone()).filter(|host| self.ended_run(vm, host).is_none()) {

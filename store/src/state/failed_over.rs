@@ -1,6 +1,7 @@
-//! A failed-over VM has the record of any sent VM, with this very site as its destination. It grants no right to run.
+//! The replication record of a failed-over VM, which sends its changes to its own replica at this site.
 //!
-//! The record outlasts a restore and a restart on another host, and ends with the VM's stay.
+//! The record has the same form as a primary's, but grants no right to run the VM. It survives restores and restarts on
+//! other hosts, and is deleted when the VM is no longer failed over.
 
 use landfall_proto::id::{SenderEpoch, VmId};
 use landfall_proto::model::{Frequency, Primary, PromotionId, StayChange};
@@ -11,21 +12,21 @@ use super::forks::moved_on;
 use super::vm::check_vm;
 use super::{Entry, State};
 
-/// What is committed of a failed-over VM beside its failover.
+/// The replication settings and power state of a failed-over VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FailedOver {
-    /// Its sender follows from its run: read it through [`State::sending`].
+    /// Read this through [`State::sending`], which fills in the sender from the current run.
     pub(super) sending: Primary,
     pub(super) stays_off: bool,
-    /// Why another host has given it back, if its present run has begun in that way.
+    /// The error of the host that failed to start the VM and returned it, if the current run began that way.
     pub(super) given_back: Option<Refusal>,
-    /// What its primary had asked of the replica, which counts again after a cancel.
+    /// The replica's frequency before the failover. It is restored, with `replica_points`, on cancel.
     replica_frequency: Frequency,
     replica_points: u8,
 }
 
 impl State {
-    /// How `vm` is sent from this site: to another one or, while it is failed over, into its replica here.
+    /// Returns the outgoing replication of `vm`: to another site or, while failed over, to its replica here.
     pub fn sending(&self, vm: VmId) -> Option<Primary> {
         let Some(replica) = self.replicas.get(&vm) else { return self.primaries.get(&vm).cloned() };
         let recorded = self.failed_over(vm)?.sending;
@@ -37,17 +38,17 @@ impl State {
         })
     }
 
-    /// Whether the failed-over `vm` is off on purpose, so that only a person starts it.
+    /// Returns true if the failed-over `vm` was stopped deliberately, so that only an operator may start it.
     pub fn stays_off(&self, vm: VmId) -> bool {
         self.site.failed_over.get(&vm).is_some_and(|record| record.stays_off)
     }
 
-    /// Why the host to which the failed-over `vm` was last moved has given it back.
+    /// Returns the error with which the target host rejected the last move of the failed-over `vm`.
     pub fn given_back(&self, vm: VmId) -> Option<&Refusal> {
         self.site.failed_over.get(&vm)?.given_back.as_ref()
     }
 
-    /// The committed record, or the one that `vm` begins with.
+    /// Returns the stored record of the failed-over `vm`, or builds the initial one from its replica.
     fn failed_over(&self, vm: VmId) -> Option<FailedOver> {
         let promotion = self.promotions.get(&vm)?;
         if let Some(record) = self.site.failed_over.get(&vm) {
@@ -64,7 +65,7 @@ impl State {
             rivals: Default::default(),
             stopped: None,
             created_at: promotion.started_at,
-            // An earlier pause was meant for its primary.
+            // A pause from before the failover applied only to the primary.
             paused: replica.paused.filter(|since| *since > promotion.started_at),
             resync: None,
             starts_at: None,
@@ -81,21 +82,21 @@ impl State {
         })
     }
 
-    /// `None` unless `vm` is failed over, and every host knows such records.
+    /// Returns the record for editing, or `None` if `vm` is not failed over or the cluster's level is too low.
     pub(super) fn edit_failed_over(&mut self, vm: VmId) -> Option<&mut FailedOver> {
         let record = self.failed_over(vm).filter(|_| self.level >= feature::FAILED_OVER_RECORDS)?;
         self.site.failed_over.put(vm, record);
         self.site.failed_over.edit(&vm)
     }
 
-    /// The failed-over `vm` is to reach another site through its points.
+    /// Resumes replication of the failed-over `vm`, whose recovery points are needed to send it to another site.
     pub(super) fn end_pause(&mut self, vm: VmId) {
         let Some(record) = self.edit_failed_over(vm) else { return };
         record.sending.paused = None;
         self.replicas.edit(&vm).into_iter().for_each(|replica| replica.paused = None);
     }
 
-    /// How `vm` is sent from this site, to be changed.
+    /// Returns the outgoing replication of `vm` for editing.
     pub(super) fn edit_sending(&mut self, vm: VmId) -> Result<&mut Primary, Refusal> {
         let sending = match self.primaries.contains(&vm) {
             true => self.primaries.edit(&vm),
@@ -134,7 +135,7 @@ impl State {
         Ok(())
     }
 
-    /// `vm` begins another run, whose disks are exactly those of a point.
+    /// Resets the record for a new run of `vm`. Its disks equal a recovery point, so no resync is needed.
     pub(super) fn renew_record(&mut self, vm: VmId, stays_off: bool) {
         if let Some(record) = self.edit_failed_over(vm) {
             record.stays_off = stays_off;
@@ -143,7 +144,7 @@ impl State {
         }
     }
 
-    /// Ends the record, unless a restore has failed `vm` over again. A replica that stays is its primary's again.
+    /// Deletes the record and restores the replica's original settings, unless a restore has failed `vm` over again.
     pub(super) fn end_record(&mut self, vm: VmId) {
         if !self.promotions.contains(&vm) {
             self.site.overwritten.take(&vm);

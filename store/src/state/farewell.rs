@@ -1,7 +1,7 @@
-//! Replications that were ended here and whose end was not yet reported to the cluster that keeps the replica.
+//! Pending notices ("farewells") that tell a replica site that a VM's replication was disabled here.
 //!
-//! The report is committed together with the end itself, so that no restart loses it; the owner sends it as soon as the
-//! other cluster answers. To enable the VM with that cluster again withdraws it.
+//! A notice is committed with the disable command, so it survives restarts. The leader sends it once the other site is
+//! reachable. Enabling replication to that site again cancels the notice.
 
 use landfall_proto::id::{Fqdn, Position, VmId, VmName};
 use landfall_proto::model::{Answer, Outcome, Primary};
@@ -11,18 +11,18 @@ use serde::{Deserialize, Serialize};
 use super::{Entry, State};
 use crate::limits;
 
-/// A replication that was ended here.
+/// A pending notice that a VM's replication was disabled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Farewell {
-    /// The VM's name: data only.
+    /// The VM's name, for information only.
     pub name: VmName,
-    /// Where it was ended: which end this is.
+    /// The log position of the disable command, which identifies this notice.
     pub at: Position,
 }
 
 impl State {
-    /// `primary` is ended: its replica's cluster is to be notified. If that is no peer any more, or too many wait, an
-    /// operator has to end the other half.
+    /// Queues a notice for the replica site of `primary`. If that site is unpaired or the queue is full, an operator
+    /// has to remove the replica.
     pub(super) fn remember_farewell(&mut self, entry: Entry, primary: &Primary) {
         if self.peers.contains(&primary.to) && self.farewells.len() < limits::FAREWELLS {
             let farewell = Farewell { name: primary.vm.name.clone(), at: entry.position };
@@ -30,7 +30,7 @@ impl State {
         }
     }
 
-    /// The cluster `cap` has ended its half of the replication of `vm` that was ended here `at`, or never will.
+    /// Deletes the notice with position `at`, which site `cap` has processed or never will.
     pub(super) fn half_ended(&mut self, vm: VmId, cap: &Fqdn, at: Position) -> Answer {
         let key = (vm, cap.clone());
         if self.farewells.get(&key).is_some_and(|farewell| farewell.at == at) {
@@ -39,14 +39,14 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// `vm` is replicated to `cap` again: what waits there is no left-over any more.
+    /// Cancels the notice to `cap`, because `vm` replicates to that site again.
     pub(super) fn take_farewell_back(&mut self, vm: VmId, cap: &Fqdn) {
         if !planted::is(Bug::OldFarewellKept) {
             self.farewells.take(&(vm, cap.clone()));
         }
     }
 
-    /// `cap` is no peer any more and cannot be notified.
+    /// Deletes all notices for `cap`, which is no longer paired.
     pub(super) fn forget_farewells(&mut self, cap: &Fqdn) {
         let waiting: Vec<_> = self.farewells.keys().filter(|(_, to)| to == cap).cloned().collect();
         for key in waiting {

@@ -1,7 +1,7 @@
-//! While a VM is failed over, its host sends its change sets into the replica that it has started from.
+//! Forks of a replica's history, which let a failed-over VM add its *own points* to the replica it started from.
 //!
-//! A change set always follows the newest point. So the start point is listed once more first, as the newest: that is a
-//! fork. After a cancel, a second fork makes the primary's last point the newest again.
+//! A change set always applies to the newest point. A *fork* therefore first lists the start point again under a new
+//! number. If the failover is cancelled, a second fork makes the primary's last point the newest again.
 //!
 //! ```text
 //!   3   4   5   6                       12 = 6    13 ...   the primary's points
@@ -18,27 +18,27 @@ use super::{Entry, State};
 use crate::codes;
 use crate::limits;
 
-/// The latest fork of a replica.
+/// A fork of a replica: an existing recovery point that is listed again as the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Fork {
     /// The point that is listed once more.
     pub from: PointName,
-    /// Its new number.
+    /// The new number of the point.
     pub number: u64,
-    /// The run whose points follow it; `None` if the primary's do.
+    /// The failed-over run whose points follow the fork, or `None` if the primary's points do.
     pub run: Option<PromotionId>,
-    /// The number of the first fork since the primary has last sent.
+    /// The point number of the first fork since the primary last sent a change set.
     pub first: u64,
-    /// When it was committed.
+    /// When the fork was committed.
     pub at: UnixMillis,
 }
 
-/// The points that a VM has made in a failover that was cancelled.
+/// The range of recovery points created during a failover that was later cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cancelled {
     first: u64,
-    /// The number after the last of them.
+    /// The exclusive end of the range.
     end: u64,
     at: UnixMillis,
 }
@@ -70,45 +70,45 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Whether every host of this site knows the own points of a failed-over VM.
+    /// Returns true if every host supports recovery points of failed-over VMs.
     pub fn knows_own_points(&self) -> bool {
         self.level >= feature::OWN_POINTS
     }
 
-    /// The fork that every copy of the replica of `vm` follows.
+    /// Returns the latest fork of the replica of `vm`, which every copy must apply.
     pub fn fork_of(&self, vm: VmId) -> Option<Fork> {
         self.site.forks.get(&vm).copied()
     }
 
-    /// Whether the replica of `vm` has been forked for the run that its failover has now.
+    /// Returns true if the replica has been forked for the current run of the failed-over `vm`.
     pub fn has_forked(&self, vm: VmId) -> bool {
         self.running(vm).is_some_and(|running| self.fork_of(vm).is_some_and(|fork| fork.run == Some(running.id)))
     }
 
-    /// Whether the host that runs the failed-over `vm` sends it into its replica now.
+    /// Returns true if the failed-over `vm` is currently replicated into its replica at this site.
     pub fn makes_own_points(&self, vm: VmId) -> bool {
         let is_open = self.promotions.get(&vm).is_some_and(|promotion| !promotion.state.is_over());
         is_open && self.has_forked(vm) && (self.moves_in_as(vm).is_none() || self.level >= feature::SENDING_AHEAD)
     }
 
-    /// The number from which on the points of `vm` are its own, as long as the primary's do not follow again.
+    /// Returns the first point number created by the failed-over `vm`, or `None` once the primary's points resume.
     pub fn first_own_point(&self, vm: VmId) -> Option<u64> {
         self.fork_of(vm).filter(|fork| fork.run.is_some()).map(|fork| fork.first)
     }
 
-    /// Whether the failover of `vm` is cancelled, and its newest point is still one of its own.
+    /// Returns true if the failover of `vm` was cancelled and the replica has yet to fork back to the primary's point.
     pub fn must_fork_back(&self, vm: VmId) -> bool {
         let is_at_rest = self.replicas.get(&vm).is_some_and(|replica| replica.seeding.is_none());
         self.first_own_point(vm).is_some() && is_at_rest && !self.vm(vm).is_pinned()
     }
 
-    /// When the failover was cancelled in which `vm` has made the point of this number, if that is so.
+    /// Returns the cancellation time if `point` was created during a cancelled failover of `vm`.
     pub fn cancelled_at(&self, vm: VmId, point: u64) -> Option<UnixMillis> {
         let mut all = self.site.cancelled.get(&vm).into_iter().flatten();
         all.find(|points| (points.first..points.end).contains(&point)).map(|points| points.at)
     }
 
-    /// Whether `vm` has made the point of this number at this site, in its present failover or in a cancelled one.
+    /// Returns true if `point` was created at this site, during the current or a cancelled failover of `vm`.
     pub fn is_own_point(&self, vm: VmId, point: u64) -> bool {
         self.first_own_point(vm).is_some_and(|first| point >= first) || self.cancelled_at(vm, point).is_some()
     }
@@ -143,7 +143,7 @@ impl State {
         Ok(())
     }
 
-    /// The failed-over `vm` becomes this site's own, so its points here end.
+    /// Records that `vm` stops creating local recovery points, because it now belongs to this site.
     pub(super) fn end_own_points(&mut self, entry: Entry, vm: VmId) {
         if self.first_own_point(vm).is_some() && self.present_stay(vm).is_none() {
             self.begin_stay(entry, vm, super::stays::FROM_NEWEST);
@@ -151,7 +151,7 @@ impl State {
         self.forget_forks(vm);
     }
 
-    /// The replica of `vm` ends, or begins anew with other points.
+    /// Deletes the fork history of `vm` when its replica is removed or rebuilt.
     pub(super) fn forget_forks(&mut self, vm: VmId) {
         self.site.forks.take(&vm);
         self.site.cancelled.take(&vm);

@@ -1,4 +1,4 @@
-//! A VM that was stopped to start elsewhere, and does not start there, returns to the host or the site that it came from.
+//! Rolls back a planned move: a VM that fails to start on its new host returns to the host or site that it came from.
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::{FailoverKind, Progress, PromotionId, PromotionState, RunStep, SiteRun};
@@ -8,13 +8,14 @@ use super::forks::moved_on;
 use super::{Entry, State};
 
 impl State {
-    /// Whether the failed-over `vm` was handed to its host, and could still go back without loss if it has never run there.
+    /// Returns true if the move of the failed-over `vm` can be rolled back without loss, provided that it never
+    /// started.
     pub fn may_give_back(&self, vm: VmId) -> bool {
         let Some(promotion) = self.promotions.get(&vm).filter(|promotion| !promotion.state.is_over()) else {
             return false;
         };
         let has_origin = match self.site.restarts.get(&vm) {
-            // Once only: two hosts that both fail would hand it back and forth.
+            // Roll back only once, or two failing hosts would pass the VM back and forth.
             Some(run) => {
                 let has_copy = |host| self.replicas.get(&vm).is_some_and(|replica| replica.in_sync.contains(&host));
                 run.handed_over_by.is_some_and(has_copy) && self.given_back(vm).is_none()
@@ -33,7 +34,7 @@ impl State {
             self.fail_in_site_run(entry, vm, why);
             return self.set_promotion(vm, PromotionState::Withdrawing).map(drop);
         };
-        // Any number will do that no earlier run of the VM has had.
+        // The ID only has to differ from those of the VM's earlier runs.
         let next_run = PromotionId(running.id.0.rotate_left(64).wrapping_add(1));
         self.move_run(entry, vm, next_run, former_host, true)?;
         if let Some(record) = self.edit_failed_over(vm) {

@@ -1,4 +1,5 @@
-//! VMs that no node of their own site has any more, although all answer. Each site dates that by its own clock.
+//! Tracks *gone* VMs: every host of the primary site is reachable, but none has the VM. Each site records the time by
+//! its own clock.
 
 use std::collections::BTreeSet;
 
@@ -8,19 +9,19 @@ use landfall_proto::model::Primary;
 use super::{Entry, Phase, State};
 
 impl State {
-    /// Since when this site knows that `vm` is gone from its own.
+    /// Returns when this site learned that `vm` no longer exists at its primary site.
     pub fn gone_since(&self, vm: VmId) -> Option<UnixMillis> {
         let is_at_rest = || matches!(self.vm(vm).phase(), Phase::Sending | Phase::Receiving);
         self.site.gone.get(&vm).copied().filter(|_| is_at_rest())
     }
 
-    /// Whether the primary `vm` has had a sender, and has none. A transient VM is only off then.
+    /// Returns true if the primary `vm` has lost its sending host. Excludes transient VMs, which vanish when off.
     pub fn may_be_gone(&self, vm: VmId) -> bool {
         let is_left = |primary: &Primary| primary.sender.is_none() && primary.sender_epoch != Default::default();
         self.primaries.get(&vm).is_some_and(is_left) && !self.site.transient.contains(&vm)
     }
 
-    /// Of the replicated VMs of `site`, which may be this one, exactly `vms` are gone.
+    /// Sets the gone VMs of `site`, which may be this site, to exactly `vms`.
     pub(super) fn record_gone(&mut self, entry: Entry, site: &Fqdn, vms: &[VmId]) {
         let concerns = |state: &Self, vm: VmId| match state.cap() == Some(site) {
             true => state.may_be_gone(vm),

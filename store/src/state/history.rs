@@ -1,7 +1,8 @@
-//! Tests and failovers from the points of a VM that is at this site already.
+//! Test failovers and rewinds of a VM that already runs at the site that stores its recovery points.
 //!
-//! A rewind ends what runs as a branch that gave way ends: a failover is abandoned, and a primary becomes a replica of its
-//! own disks. The entry that records this end also begins the new failover, so nothing comes in between.
+//! A *rewind* restarts the VM from an older point. It first stops the running version, like the losing side of a split
+//! brain: a failover is abandoned, and a primary becomes a replica of its own disks. The log entry that records the
+//! stop also begins the new failover, so no other command can intervene.
 
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{
@@ -18,13 +19,13 @@ use super::{Entry, State};
 use crate::codes;
 use crate::limits;
 
-/// What is left to do of a rewind.
+/// The state of a rewind in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Rewinding {
     /// The failover that begins once the VM has stopped.
     next: Option<Rewind>,
-    /// The lineage under which the other site keeps its replica, if the VM was to be a primary here. The right to run
-    /// stays here, and the other site sees only that the content has changed.
+    /// The lineage of the other site's replica, if the VM was or was becoming a primary here. This site keeps the right
+    /// to run the VM, and the other site sees only changed data.
     under: Option<PromotionId>,
 }
 
@@ -57,22 +58,22 @@ impl State {
         }
     }
 
-    /// Whether `step` would be accepted now: it is applied to a copy of the state.
+    /// Checks whether `step` would be accepted, by applying it to a copy of the state.
     pub fn check_history(&self, vm: VmId, step: &HistoryStep) -> Result<(), Refusal> {
         self.clone().history(Entry { position: self.applied, at: Default::default() }, vm, step).map(drop)
     }
 
-    /// Whether `vm` itself is at this site, so that its points are only history.
+    /// Returns true if `vm` is a primary or is failed over at this site, rather than only a replica.
     pub fn has_vm_itself(&self, vm: VmId) -> bool {
         self.primaries.contains(&vm) || self.promotions.contains(&vm)
     }
 
-    /// The point that `vm` starts from once it has stopped.
+    /// Returns the point from which a pending rewind will restart `vm`.
     pub fn rewinds_to(&self, vm: VmId) -> Option<PointName> {
         Some(self.site.rewinds.get(&vm)?.next.as_ref()?.point)
     }
 
-    /// The lineage under which the other site keeps its replica of a VM that was rewound here.
+    /// Returns the lineage of the other site's replica, if `vm` was rewound here.
     pub fn rewound_under(&self, vm: VmId) -> Option<PromotionId> {
         self.site.rewinds.get(&vm)?.under
     }
@@ -109,7 +110,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Makes the primary of `vm` a replica whose holder stops the VM and takes its disks in. Returns its lineage.
+    /// Converts the primary `vm` to a replica, whose host stops the VM and imports its disks. Returns the lineage.
     fn make_own_replica(&mut self, entry: Entry, vm: VmId, rewind: &Rewind) -> Result<PromotionId, Refusal> {
         let primary = self.require_primary(vm)?.clone();
         let (name, export) =
@@ -146,7 +147,7 @@ impl State {
         Ok(lineage)
     }
 
-    /// `vm` has stopped here and is a replica. If a rewind waits for that, its failover begins.
+    /// Begins the failover of a pending rewind, now that `vm` has stopped and is a replica.
     pub(super) fn resume_rewind(&mut self, entry: Entry, vm: VmId) {
         let Some(Rewind { id, point, loss, .. }) = self.site.rewinds.edit(&vm).and_then(|one| one.next.take()) else {
             return;
@@ -155,21 +156,21 @@ impl State {
             self.site.rewinds.take(&vm);
         }
         let epoch = self.replicas.get(&vm).map(|replica| replica.epoch).unwrap_or_default();
-        // If it is refused, the VM stays a replica, and an ordinary failover starts it.
+        // If the promotion fails, the VM remains a replica and can be failed over normally.
         let new = NewPromotion { id, kind: FailoverKind::Unplanned, point, order: None, loss };
         if self.promote(entry, vm, epoch, new).is_ok() {
             self.site.recovered.put(vm, id);
         }
     }
 
-    /// The node that was to stop `vm` is given up, so no failover follows by itself.
+    /// Cancels the pending failover of a rewind, because the host that was to stop `vm` is lost.
     pub(super) fn drop_rewind(&mut self, vm: VmId) {
         if let Some(rewinding) = self.site.rewinds.edit(&vm) {
             rewinding.next = None;
         }
     }
 
-    /// The promotion `id` of `vm` has become a primary. Returns its lineage.
+    /// Finishes any rewind when promotion `id` becomes a primary. Returns the primary's lineage.
     pub(super) fn end_rewind(&mut self, vm: VmId, id: PromotionId) -> PromotionId {
         let Some(under) = self.site.rewinds.take(&vm).and_then(|one| one.under) else { return id };
         self.site.recovered.put(vm, under);

@@ -1,7 +1,8 @@
-//! Who holds a replica, and who has all of it.
+//! Assigns each replica's holder (the active replica host) and in-sync set (the hosts with all acknowledged data).
 //!
-//! Every command here names the epoch that it was decided on and is refused when that is no longer the current one. A
-//! new holder comes out of the in-sync set; only a seeding node, once it is complete, replaces the set.
+//! Every command carries the epoch on which it was based, and is rejected if that epoch is stale. A new holder must
+//! come from the in-sync set. The exception is *seeding*: a host that has rebuilt the replica from the primary replaces
+//! the whole set.
 
 use std::collections::BTreeSet;
 
@@ -13,12 +14,12 @@ use landfall_proto::{Class, Code, Refusal};
 use super::{Entry, State};
 use crate::codes;
 
-/// What helps where a replica was assigned again since the caller looked it up.
+/// The advice shown when a replica was reassigned after the caller looked it up.
 pub(super) const ASSIGNED_AGAIN: &str =
     "check the replica's current host with `landfall vm show VM`, then repeat the command";
 
 impl State {
-    /// The replica of `vm`, provided that `epoch` is its current one.
+    /// Returns the replica of `vm`. Fails if `epoch` is stale.
     pub(super) fn replica_at(&self, vm: VmId, epoch: Epoch) -> Result<&Replica, Refusal> {
         let replica = self.require_replica(vm)?;
         if replica.epoch == epoch || planted::is(Bug::EpochNotCompared) {
@@ -44,7 +45,7 @@ impl State {
         }
     }
 
-    /// Has a node copy the replica, or gives that up.
+    /// Assigns host `to` to make a second copy of the replica. `None` cancels the assignment.
     pub(super) fn copy(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: Option<MemberId>) -> Answer {
         let replica = self.replica_at(vm, epoch)?;
         let next = match to {
@@ -79,8 +80,8 @@ impl State {
         Ok(Outcome::Epoch(epoch))
     }
 
-    /// Adds a node that has copied the replica to the in-sync set. It must still be assigned to, and by the same entry:
-    /// a repeated command whose node was given up since adds none.
+    /// Adds `member` to the in-sync set after it has copied the replica. Fails unless the assignment made at `begun` is
+    /// still current.
     pub(super) fn admit(&mut self, vm: VmId, epoch: Epoch, member: MemberId, begun: Position) -> Answer {
         let replica = self.replica_at(vm, epoch)?;
         self.refuse_seeding(replica)?;
@@ -101,7 +102,7 @@ impl State {
         Ok(Outcome::Epoch(epoch))
     }
 
-    /// Takes a node out of the in-sync set, whether it has joined it or is about to. The holder cannot leave.
+    /// Removes `member` from the in-sync set, or cancels its copy in progress. Fails for the holder.
     pub(super) fn leave(&mut self, vm: VmId, epoch: Epoch, member: MemberId) -> Answer {
         let replica = self.replica_at(vm, epoch)?;
         self.refuse_seeding(replica)?;
@@ -116,7 +117,7 @@ impl State {
         Ok(Outcome::Epoch(epoch))
     }
 
-    /// The holder lists its first point.
+    /// Records that the holder has its first recovery point.
     pub(super) fn acknowledged(&mut self, vm: VmId, epoch: Epoch) -> Answer {
         let replica = self.replica_at(vm, epoch)?;
         self.refuse_seeding(replica)?;
@@ -127,7 +128,7 @@ impl State {
         Ok(Outcome::Epoch(epoch))
     }
 
-    /// The holder says what the replica's files take.
+    /// Records the disk space that the replica uses.
     pub(super) fn measured(&mut self, vm: VmId, epoch: Epoch, bytes: u64) -> Answer {
         self.replica_at(vm, epoch)?;
         if let Some(replica) = self.replicas.edit(&vm) {
@@ -136,7 +137,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Starts or gives up a hand-over.
+    /// Starts moving the replica to host `to`. `None` cancels the move.
     pub(super) fn handover(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: Option<MemberId>) -> Answer {
         let replica = self.replica_at(vm, epoch)?;
         let next = match to {
@@ -173,7 +174,7 @@ impl State {
             }
         };
         if let Some(replica) = self.replicas.edit(&vm) {
-            // The node that takes the replica over becomes a copy of it, too.
+            // The move creates a copy on its target, so it replaces any other copy in progress.
             replica.joiner = replica.joiner.filter(|_| next.is_none());
             replica.handover = next;
         }
@@ -197,7 +198,7 @@ impl State {
         if let Some(replica) = self.replicas.edit(&vm) {
             let moved = replica.handover.as_ref().is_some_and(|handover| handover.to == to);
             if moved && replica.in_sync.len() > copies {
-                // It was moved away from there, so that one is the first too many.
+                // There is one copy too many, so drop the host that the replica was moved from.
                 replica.in_sync.remove(&replica.holder);
             }
             replica.holder = to;
@@ -209,7 +210,7 @@ impl State {
         Ok(Outcome::Epoch(Epoch(entry.position)))
     }
 
-    /// Starts to fill a node from the primary; the set and the holder stay until it is complete.
+    /// Starts rebuilding the replica on `to` from the primary. The holder and in-sync set change only on completion.
     pub(super) fn seed(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: MemberId) -> Answer {
         let replica = self.replica_at(vm, epoch)?;
         self.require_taker(to)?;
@@ -232,11 +233,11 @@ impl State {
         Ok(Outcome::Epoch(Epoch(entry.position)))
     }
 
-    /// The seeding node is complete: it is the holder, and the only one that has everything acknowledged.
+    /// Completes a rebuild: the seeded host becomes the holder and the only in-sync host.
     pub(super) fn seeded(&mut self, vm: VmId, epoch: Epoch) -> Answer {
         let replica = self.replica_at(vm, epoch)?;
         let Some(node) = replica.seeding else {
-            // Its own answer was lost and asked for again: the epoch is still the one of the seeding.
+            // A retry after a lost response. Completing the rebuild did not change the epoch.
             if replica.acknowledged && replica.in_sync == BTreeSet::from([replica.holder]) {
                 return Ok(Outcome::Epoch(epoch));
             }

@@ -1,6 +1,7 @@
-//! A failback in rounds, at the VM's home. The VM stays a primary, whose disks are written as in a restore.
+//! The home site's side of a failback in rounds. Each round copies what the VM wrote during the previous one.
 //!
-//! The row outlasts its run: the VM is barred and is not sent until its definition fits its disks again.
+//! The VM remains a primary here, and its disks are overwritten as in a restore. The record outlives the site run: the
+//! VM can neither start nor replicate until its definition matches its disks again.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::model::{
@@ -16,36 +17,36 @@ use super::vm::check_vm;
 use super::{Entry, SiteState, State};
 use crate::codes;
 
-/// How far a VM is on its way home.
+/// The stage of a failback at the VM's home site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum InboundStage {
-    /// Its disks follow the other site whenever a failback is under way.
+    /// The disks receive rounds from the other site whenever a failback is running.
     Following,
-    /// Its host replaces its definition, and completes that whatever happens.
+    /// The host is replacing the VM's definition. This stage cannot be cancelled.
     Defining,
-    /// It has not started here. It stays barred, so that the other site can start it again.
+    /// The VM failed to start here. It remains blocked, so that the other site can start it again.
     Refused,
 }
 
-/// The disks of a VM that a failback writes.
+/// The home site's record of a VM whose disks a failback is writing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Inbound {
-    /// Names the host's record of those disks. It stays the same through several runs.
+    /// The ID of the host's local record of the disks. It does not change when the failback is retried.
     pub id: PromotionId,
     /// The token of the latest site run.
     pub token: PromotionId,
-    /// The host that writes them.
+    /// The host that writes the disks.
     pub host: MemberId,
-    /// What they hold.
+    /// The current content of the disks.
     pub content: HomeContent,
-    /// How far the VM is.
+    /// The stage of the failback.
     pub stage: InboundStage,
 }
 
 impl SiteState {
-    /// No failback will complete the disks of `vm`. If they are half written, they stay barred.
+    /// Abandons the failback of `vm`. Half-written disks remain blocked from starting.
     pub(super) fn drop_inbound(&mut self, vm: VmId) {
         if self.inbound.take(&vm).is_some_and(|inbound| !inbound.content.is_whole()) {
             self.half_restored.put(vm, ());
@@ -54,26 +55,26 @@ impl SiteState {
 }
 
 impl State {
-    /// The host that has the disks of `vm` for a failback in rounds, if this is its home and still its primary's site.
+    /// Returns the host whose disks a failback in rounds would write, if `vm` is a primary here and this is its home.
     pub fn inbound_host(&self, vm: VmId) -> Option<MemberId> {
         let primary = self.primaries.get(&vm).filter(|_| self.homes.contains(&vm))?;
         let writer = self.site.inbound.get(&vm).map(|inbound| inbound.host);
         writer.filter(|host| self.members.contains(host)).or(primary.sender)
     }
 
-    /// The step of `vm` in the run that writes its disks, or that starts it from them.
+    /// Returns the step of `vm` in the site run that is writing its disks or starting it from them.
     pub fn inbound_step(&self, vm: VmId) -> Option<RunStep> {
         let token = self.site.inbound.get(&vm)?.token;
         self.site.run_of(vm).filter(|(run, _)| run.token == token).map(|(_, row)| row.progress.step)
     }
 
-    /// Whether the host of `vm` fetches rounds now.
+    /// Returns true if the host of `vm` should currently fetch failback rounds.
     pub fn fetches_rounds(&self, vm: VmId) -> bool {
         let is_following = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.stage == InboundStage::Following);
         is_following && matches!(self.inbound_step(vm), Some(RunStep::Writing | RunStep::Prepared | RunStep::Stopping))
     }
 
-    /// Whether `vm` is this site's again, so that its host ends the failback with what the disks hold.
+    /// Returns true if `vm` belongs to this site again, so that its host can finish the failback.
     pub fn is_back(&self, vm: VmId) -> bool {
         self.site.inbound.get(&vm).is_some_and(|inbound| match inbound.stage {
             InboundStage::Following => {
@@ -85,7 +86,7 @@ impl State {
         })
     }
 
-    /// The replica that the VM of `spec` would have here. Its terms and addresses follow from that.
+    /// Builds the replica record that the VM would have here, from which its limits and addresses are derived.
     pub fn as_replica(&self, spec: VmSpec, host: MemberId) -> Result<Replica, Refusal> {
         check_vm(&spec)?;
         let primary = self.require_primary(spec.id)?;
@@ -94,7 +95,7 @@ impl State {
         Ok(first_assignment(entry, spec, primary.to.clone(), self.permit(&primary.to)?, often, host))
     }
 
-    /// Refuses what needs the disks of `vm` while a failback has only partly written them.
+    /// Fails if a failback has left the disks of `vm` half written.
     pub fn refuse_torn(&self, vm: VmId) -> Result<(), Refusal> {
         let is_torn = |inbound: &&Inbound| {
             inbound.content == HomeContent::Torn
@@ -110,7 +111,7 @@ impl State {
         ))
     }
 
-    /// Refuses what must wait while a failback works on the disks of `vm`.
+    /// Fails while a failback is writing the disks of `vm`.
     pub(super) fn refuse_inbound_run(&self, vm: VmId) -> Result<(), Refusal> {
         let is_completed = |inbound: &Inbound| {
             matches!(inbound.content, HomeContent::Logged(_)) && self.members.contains(&inbound.host)
@@ -135,7 +136,8 @@ impl State {
         self.site.inbound.put(vm, Inbound { token: run.token, host, ..inbound });
     }
 
-    /// The failover `run` starts `vm` from its last whole round. If the other site returns, the VM has two versions.
+    /// Lets the failover `run` start `vm` from its last complete round. If the other site returns, this causes a split
+    /// brain.
     pub(super) fn claim_inbound(&mut self, entry: Entry, run: &SiteRun, vm: VmId) {
         let is_usable = self.refuse_torn(vm).is_ok();
         let Some(inbound) = self.site.inbound.edit(&vm).filter(|_| is_usable) else { return };
@@ -145,20 +147,20 @@ impl State {
         if self.level >= feature::TAKEOVERS {
             self.site.takeovers.put(vm, entry.at);
         }
-        // That site has the right to run it, and must learn that this is contested.
+        // The other site holds the right to run the VM, and must learn that it is contested.
         if self.departures.take(&vm).is_some() || self.is_right_unknown(vm) {
             self.unknown_rights.put(vm, UnknownRight { since: entry.at, lost_run: false, decided: Some(Side::Here) });
         }
     }
 
-    /// Something else than home's refusal keeps `vm` from running twice now.
+    /// Leaves the `Refused` stage, once another record prevents `vm` from running at both sites.
     pub(super) fn end_refusal(&mut self, vm: VmId) {
         if let Some(inbound) = self.site.inbound.edit(&vm).filter(|inbound| inbound.stage == InboundStage::Refused) {
             inbound.stage = InboundStage::Following;
         }
     }
 
-    /// `cluster recover` has given hosts up. One that was fetching may have begun to write since.
+    /// Marks disks as torn if `cluster recover` removed their host during a failback: it may have begun writing.
     pub(super) fn doubt_inbound(&mut self) {
         let is_lost = |(vm, inbound): &(&VmId, &Inbound)| {
             !self.members.contains(&inbound.host) && self.inbound_step(**vm).is_some()
@@ -201,7 +203,7 @@ impl State {
         Ok(())
     }
 
-    /// One VM after the other is written in place, so that the loss of the other site costs at most one.
+    /// Allows only one VM at a time to be written in place, so that losing the other site damages at most one.
     fn refuse_second_tear(&self, vm: VmId, content: HomeContent) -> Result<(), Refusal> {
         let is_torn = |vm: &VmId| self.site.inbound.get(vm).is_some_and(|inbound| inbound.content == HomeContent::Torn);
         let other = self.site.inbound.keys().find(|other| is_torn(other) && self.fetches_rounds(**other));
@@ -219,12 +221,12 @@ impl State {
         if let Some(spec) = spec.filter(|spec| spec.id == vm) {
             check_vm(spec)?;
             let spec = self.at_home(spec.clone());
-            // Its first cycle would otherwise drop the disks that it has gained.
+            // Otherwise the first replication cycle would drop disks that were added while the VM was away.
             if let Some(primary) = self.primaries.edit(&vm).filter(|primary| primary.vm.disks != spec.disks) {
                 primary.vm = spec;
             }
             if let Some(primary) = self.primaries.edit(&vm) {
-                // A new image may have another format, and a pause was meant for the old copy.
+                // New images may have different formats, and any pause applied only to the old copy.
                 primary.formats = Default::default();
                 primary.paused = None;
             }

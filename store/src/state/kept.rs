@@ -1,4 +1,5 @@
-//! Kept points: the history of a replica that its primary cannot shorten, dated by this site's clock.
+//! Kept points and arrival times. *Kept points* are the daily and weekly recovery points that the primary site cannot
+//! delete. All times come from this site's clock.
 
 use landfall_proto::id::{Epoch, MemberId, UnixMillis, VmId};
 use landfall_proto::model::{Dating, KeptPoint, PointName, Replica};
@@ -9,32 +10,33 @@ use crate::codes;
 use crate::limits;
 
 impl SiteState {
-    /// The kept points of a replica by their numbers, oldest first.
+    /// Returns the kept points of `vm` with their sequence numbers, oldest first.
     pub fn kept_of(&self, vm: VmId) -> impl DoubleEndedIterator<Item = (u64, &KeptPoint)> {
         self.kept.range((vm, 0)..=(vm, u64::MAX)).map(|((_, sequence), point)| (*sequence, point))
     }
 
-    /// A point, if it is kept.
+    /// Returns the kept point numbered `sequence`, if any.
     pub fn kept(&self, vm: VmId, sequence: u64) -> Option<&KeptPoint> {
         self.kept.get(&(vm, sequence))
     }
 
-    /// The same if it has this content. A number is used again where a replica begins in another folder.
+    /// Returns the kept point with the number and root hash of `point`. A rebuilt replica can reuse numbers.
     pub fn kept_as(&self, vm: VmId, point: PointName) -> Option<&KeptPoint> {
         self.kept(vm, point.sequence).filter(|kept| kept.root == point.root)
     }
 
-    /// When each point of a VM has arrived here; `None` until its holder has dated the first one.
+    /// Returns the arrival time of each point of `vm`, or `None` if the holder has not reported any.
     pub fn dates_of(&self, vm: VmId) -> Option<&[(PointName, UnixMillis)]> {
         self.dates.get(&vm).map(Vec::as_slice)
     }
 
-    /// Which point was the newest of a replica at some times of this site's clock, oldest first.
+    /// Returns periodic samples of the replica's newest point number with their times, oldest first.
     pub fn arrivals_of(&self, vm: VmId) -> &[(u64, UnixMillis)] {
         self.arrivals.get(&vm).map_or(&[], Vec::as_slice)
     }
 
-    /// Records that a point was the newest at a time, keeps it if `kept` is given, and lets those of `drop` go.
+    /// Records that point `sequence` was the newest at `at`. Stores `kept`, if given, and releases the points in
+    /// `drop`.
     pub fn arrive(&mut self, vm: VmId, (sequence, at): (u64, UnixMillis), kept: Option<KeptPoint>, drop: &[u64]) {
         drop.iter().for_each(|sequence| _ = self.kept.take(&(vm, *sequence)));
         if let Some(kept) = kept.filter(|_| self.kept(vm, sequence).is_none()) {
@@ -46,7 +48,7 @@ impl SiteState {
         self.arrivals.put(vm, arrivals);
     }
 
-    /// The earliest time of this site's clock by which a point is known to have arrived.
+    /// Returns the earliest time by which point `sequence` is known to have arrived.
     pub fn arrived_by(&self, vm: VmId, sequence: u64) -> Option<UnixMillis> {
         let kept = self.kept_of(vm).map(|(sequence, point)| (sequence, point.at));
         let all = kept.chain(self.arrivals_of(vm).iter().copied());
@@ -55,19 +57,20 @@ impl SiteState {
 }
 
 impl State {
-    /// `replica` as it was described at a point, if that is kept.
+    /// Returns `replica` with the VM specification saved for point `sequence`, if that is a kept point.
     pub fn replica_as_of(&self, replica: &Replica, sequence: u64) -> Replica {
         let vm = self.site.kept(replica.vm.id, sequence).map_or(&replica.vm, |point| &point.vm);
         Replica { vm: vm.clone(), ..replica.clone() }
     }
 
-    /// The same if the kept point of that number has this content.
+    /// Returns `replica` with the VM specification saved for `point`, if a kept point matches its number and hash.
     pub fn replica_of_point(&self, replica: &Replica, point: PointName) -> Replica {
         let is_kept = self.site.kept_as(replica.vm.id, point).is_some();
         if is_kept { self.replica_as_of(replica, point.sequence) } else { replica.clone() }
     }
 
-    /// A point keeps its first date. What a former holder says is passed over, so that it does not hold up the others.
+    /// Records arrival times, never overwriting one. A former holder's report is ignored, so that it does not fail the
+    /// rest of the batch.
     pub(super) fn date(&mut self, holder: MemberId, Dating { vm, epoch, add, drop }: &Dating) {
         if !self.replicas.get(vm).is_some_and(|replica| replica.holder == holder && replica.epoch == *epoch) {
             return;

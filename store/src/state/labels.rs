@@ -1,4 +1,4 @@
-//! What a site keeps for going back: labelled points, which operators or restores ask for, and the length of its trails.
+//! Labelled recovery points, which operators and restores create, and the retention of the rewind journal.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use super::{Entry, SiteState, State};
 use crate::codes;
 use crate::settings::value::parse_span;
 
-/// The most labelled points of a VM. Each makes its chains one file deeper.
+/// The maximum number of labelled points per VM. Each adds one layer to the VM's overlay chains.
 const LABELS: usize = 8;
-/// The most of them that operators have asked for: the rest is left to restores.
+/// The maximum number of labels that operators may create. The rest are reserved for undoing restores.
 const ASKED: usize = 5;
 
-/// Refuses one more label beside the `labels` of `vm`. None is displaced: it may be the only way back.
+/// Fails if `labels` has reached its limit. Labels are never evicted, because each may be the only way to roll back.
 pub fn check_room_for_label(vm: VmId, labels: &[Label], undoes: bool) -> Result<(), Refusal> {
     let labels: Vec<&Label> = labels.iter().filter(|label| !is_reserved(label)).collect();
     let asked = || labels.iter().filter(|label| !label.undoes);
@@ -47,7 +47,7 @@ impl SiteState {
 }
 
 impl State {
-    /// The setting `rewind`.
+    /// Returns the retention of the rewind journal (the `rewind` setting), if enabled.
     pub fn rewind_span(&self) -> Option<Duration> {
         parse_span(self.settings_values().get("rewind")?)
     }
@@ -56,7 +56,7 @@ impl State {
         self.require_replica(vm)?;
         Label::check(&label.text, label.until.0.saturating_sub(entry.at.0) / 1000)?;
         let mut labels: Vec<Label> = self.site.labels_of(vm, entry.at).cloned().collect();
-        // A restore that is interrupted labels the same content again.
+        // A resumed restore labels the same content again.
         let is_same = |old: &Label| {
             let is_again = old.point == label.point || (label.undoes && old.point.root == label.point.root);
             is_again && old.text == label.text

@@ -1,7 +1,7 @@
-//! A failback from a site that has no space for recovery points. Home then fetches the VM's own disks.
+//! Failback from a site that has no disk space for recovery points. The home site reads the VM's disks directly.
 //!
-//! The images that the VM leaves behind are newer than every point of this site. They stay as a branch, and a failover starts
-//! from them, until home has sent a newer point.
+//! The *last images* that the VM leaves here are newer than every local recovery point. They are kept as a branch, and
+//! a failover starts from them until the home site has sent a newer point.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::internal::UNSTORED;
@@ -13,24 +13,24 @@ use serde::{Deserialize, Serialize};
 use super::forks::moved_on;
 use super::{Entry, State};
 
-/// Those images.
+/// The disk images that a VM left here after a failback without recovery points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastImages {
-    /// The branch that has them.
+    /// The branch that contains the images.
     pub branch: PromotionId,
-    /// Its host.
+    /// The host that stores the branch.
     pub host: MemberId,
-    /// The point that they are based on.
+    /// The recovery point on which the images are based.
     pub base: PointName,
-    /// The points up to this number are older.
+    /// The images are newer than all points up to this number.
     pub newer_than: u64,
     /// When the VM left.
     pub at: UnixMillis,
-    /// The failover that starts from them.
+    /// The failover that starts from the images, if any.
     pub resumed_by: Option<PromotionId>,
 }
 
-/// Whether the failback of `vm` reads its own disks. The VM makes no recovery points meanwhile.
+/// Returns true if the failback of `vm` reads its disks directly. The VM creates no recovery points meanwhile.
 pub fn serves_disks(state: &State, vm: VmId) -> bool {
     state
         .site
@@ -39,12 +39,12 @@ pub fn serves_disks(state: &State, vm: VmId) -> bool {
         .is_some_and(|(token, _)| state.outbound(vm).is_some_and(|outbound| outbound.token == *token))
 }
 
-/// The images that `vm` has left at this site.
+/// Returns the images that a failback of `vm` left at this site.
 pub fn last_images(state: &State, vm: VmId) -> Option<LastImages> {
     state.site.last_images.get(&vm).copied()
 }
 
-/// The same if a failover starts from them in place of the holder's `newest` point.
+/// Returns the last images of `vm` if a failover should start from them instead of the holder's `newest` point.
 pub fn images_to_resume(state: &State, vm: VmId, newest: u64) -> Option<LastImages> {
     let holder = state.replicas.get(&vm)?.holder;
     last_images(state, vm).filter(|images| images.host == holder && newest <= images.newer_than)
@@ -59,7 +59,7 @@ impl State {
         Ok(())
     }
 
-    /// `vm` is being handed back.
+    /// Records the images that `vm` leaves behind when it is handed back, if the failback read its disks directly.
     pub(super) fn record_last_images(&mut self, entry: Entry, vm: VmId) {
         let token = self.site.outbound.get(&vm).map(|outbound| outbound.token);
         let served =
@@ -81,7 +81,8 @@ impl State {
         }
     }
 
-    /// The point of the failover `id`, which has `chosen` one. If it wants the newest state, that may be the base of the images.
+    /// Returns the start point for failover `id`. This is `chosen`, unless the failover wants the newest state and the
+    /// last images are newer: then it claims those images and starts from their base point.
     pub(super) fn resume_last_images(&mut self, vm: VmId, id: PromotionId, chosen: PointName) -> PointName {
         let is_newest = chosen.sequence == UNSTORED
             || self.site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failover && run.options.before.is_none());

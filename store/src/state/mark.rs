@@ -1,7 +1,7 @@
-//! How far each member's log had come: what the others remember of a node that may have lost it.
+//! Log high-water marks, by which the cluster detects a member that has lost part of its log.
 //!
-//! Only what is committed is recorded, so a node that has lost nothing has it, whatever else of its log a later leader
-//! has replaced. Marks only rise. They are in every node's state and in its snapshots, one a member.
+//! Each member has one mark, which only increases. Marks cover only committed entries, which no later leader replaces,
+//! so an intact log always reaches its mark.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use landfall_proto::model::{LogMark, Outcome};
 use super::State;
 
 impl State {
-    /// Records `marks`; those of nodes that are not members are left out.
+    /// Raises the stored marks to `marks`, ignoring nodes that are not members.
     pub(super) fn mark(&mut self, marks: &BTreeMap<MemberId, LogMark>) -> Outcome {
         for (member, mark) in marks.iter().filter(|(member, _)| self.members.contains(member)) {
             let before = self.marks.get(member).copied();

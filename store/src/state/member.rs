@@ -1,4 +1,4 @@
-//! Members: joining, moving, leaving. An id is the position of the entry that admitted it and is never used again.
+//! Adds, readdresses, drains and removes members. A member's ID is the log position of its join and is never reused.
 
 use std::net::SocketAddr;
 
@@ -13,7 +13,7 @@ use super::{Entry, State};
 use crate::codes;
 use crate::limits;
 
-/// A node that asks to be admitted.
+/// A node's request to join the cluster.
 pub(super) struct Newcomer<'a> {
     pub(super) key: Fingerprint,
     pub(super) node: &'a NodeName,
@@ -23,12 +23,12 @@ pub(super) struct Newcomer<'a> {
 }
 
 impl State {
-    /// The name of member `id`, for people; its number once it is removed.
+    /// Returns the display name of member `id`, or its number if it was removed.
     pub(super) fn node_name(&self, id: MemberId) -> String {
         self.members.get(&id).map_or_else(|| format!("member {id}"), |member| member.node.to_string())
     }
 
-    /// The member `id`, or a refusal.
+    /// Returns member `id`. Fails if there is no such member.
     pub(super) fn require_member(&self, id: MemberId) -> Result<&Member, Refusal> {
         self.members.get(&id).ok_or_else(|| {
             Refusal::new(
@@ -40,7 +40,7 @@ impl State {
         })
     }
 
-    /// The member `id`, provided that it can keep VMs.
+    /// Returns member `id`. Fails if it is unknown or a witness.
     pub(super) fn require_host(&self, id: MemberId) -> Result<&Member, Refusal> {
         let member = self.require_member(id)?;
         if member.witness {
@@ -50,7 +50,7 @@ impl State {
         Ok(member)
     }
 
-    /// The member `id`, provided that it can be given something new to keep.
+    /// Returns member `id`. Fails unless it can accept new replicas.
     pub(super) fn require_taker(&self, id: MemberId) -> Result<&Member, Refusal> {
         let member = self.require_host(id)?;
         if self.drained.contains(&id) {
@@ -63,8 +63,7 @@ impl State {
         Ok(member)
     }
 
-    /// Drains a node, or ends that, and vouches for it; what is so already stays so. A witness, which is never drained, can
-    /// be vouched for as well.
+    /// Drains member `id`, or restores it to service if `on` is false. A witness can be restored but not drained.
     pub(super) fn drain(&mut self, entry: Entry, id: MemberId, on: bool) -> Answer {
         if on {
             self.require_host(id)?;
@@ -77,7 +76,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Admits a node that proved a token; the same key asking again gets the same id.
+    /// Adds a node that presented a valid token. A retry with the same key returns the same ID.
     pub(super) fn join(&mut self, entry: Entry, ticket: u64, newcomer: &Newcomer<'_>) -> Answer {
         let kept = self.usable_ticket(entry, ticket, &newcomer.key, Purpose::Join)?;
         self.check_announced(newcomer.control, newcomer.data)?;
@@ -132,8 +131,8 @@ impl State {
         Ok(Outcome::Joined(id))
     }
 
-    /// A key that is a member's already: the lost answer of its own join, or, by another token, an operator's
-    /// permission that the node may have a certificate again, since its own ended while it slept.
+    /// Handles a join with an existing member's key. This is either a retry after a lost response, or a node that uses
+    /// a new token because its certificate expired while it was offline.
     fn join_again(
         &mut self,
         entry: Entry,
@@ -154,7 +153,7 @@ impl State {
         Ok(Outcome::Joined(member.id))
     }
 
-    /// The member that the newcomer takes the place of.
+    /// Returns the member that `newcomer` replaces, if any. Fails if its name conflicts with the token or a member.
     fn replaced(&self, replaces: Option<&NodeName>, newcomer: &Newcomer<'_>) -> Result<Option<MemberId>, Refusal> {
         let namesake = self.member_named(newcomer.node).map(|member| member.id);
         match replaces {
@@ -221,8 +220,8 @@ impl State {
         .remedy("run `landfall broker move HOST` first to make another host the leader"))
     }
 
-    /// Refuses to take a member away with the only copy of something, or the last that can own the CAP.
-    /// `another` says that a node which can own it takes this one's place.
+    /// Fails if member `id` has the only copy of a replica, runs a failed-over VM, or is the last host that can lead.
+    /// `has_replacement` means that a host that can lead is taking its place.
     fn check_removable(&self, id: MemberId, another: bool) -> Result<(), Refusal> {
         let name = self.node_name(id);
         let hosts = self.members.values().filter(|member| member.id != id && !member.witness).count();
@@ -256,7 +255,7 @@ impl State {
         Ok(())
     }
 
-    /// Takes a member out of everything that names it.
+    /// Removes member `id` from the member tables, replicas and primaries.
     fn take_member(&mut self, entry: Entry, id: MemberId) {
         self.members.take(&id);
         self.drained.remove(&id);
@@ -292,8 +291,8 @@ impl State {
     }
 }
 
-/// Takes member `id` out of a replica. The replica keeps its data: the next holder is in its in-sync set. One that has
-/// no data yet goes to the seeding node, or to `spare`, from which the broker may move it immediately.
+/// Removes member `id` from `replica`. If it was the holder, an in-sync host takes over. A replica without data goes to
+/// the seeding host or to `spare`, from which the leader may move it immediately.
 fn leave_replica(replica: &mut Replica, entry: Entry, id: MemberId, spare: Option<MemberId>) {
     replica.in_sync.remove(&id);
     replica.handover = replica.handover.take().filter(|handover| handover.to != id);
@@ -313,7 +312,7 @@ fn leave_replica(replica: &mut Replica, entry: Entry, id: MemberId, spare: Optio
                 return;
             }
             (None, Some(seeding)) => {
-                // Nothing was acknowledged: the node being filled simply becomes the holder, at its own epoch.
+                // No data was acknowledged, so the seeding host becomes the holder and keeps the epoch.
                 replica.holder = seeding;
                 replica.seeding = None;
                 return;

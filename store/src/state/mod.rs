@@ -1,8 +1,15 @@
-//! The committed state of a cluster: what every agent has alike once it has applied the same log.
+//! The committed state of a cluster, which is identical on all nodes that have applied the same log.
 //!
-//! [`State::apply`] is a plain function of the state and one entry: no clock, no randomness, no order but that of keys.
-//! Every precondition is checked there and its result is the answer, so a refused command has changed nothing and two
-//! nodes never differ. One file a noun. Copies are cheap, since tables share their rows.
+//! [`State::apply`] is deterministic: it uses no clock or randomness, and iterates in key order. It checks every
+//! precondition itself, and a rejected command changes nothing. Clones are cheap, because tables share their rows.
+//!
+//! The submodules use these terms:
+//!
+//! - *Promotion*: a failover, as recorded at the site that starts the VM.
+//! - *Departure*: a planned failover, as recorded at the site that the VM leaves.
+//! - *Rival*: the other site's version of a VM in a split brain.
+//! - *Lineage*: the ID of the failover from which a VM's current version descends.
+//! - *Right to run*: the authority to start a VM, which at most one site holds.
 
 mod archive;
 mod authorization;
@@ -106,47 +113,47 @@ pub use volume_bars::VolumeBar;
 use crate::codes;
 use crate::settings::{Settings, Values};
 
-/// Who holds the CAP.
+/// A leader's claim to the CAP (the site's client access point).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Claim {
-    /// The owner.
+    /// The leader.
     pub member: MemberId,
-    /// The position of its claim.
+    /// The log position of the claim.
     pub term: Term,
-    /// When it claimed, by its own clock; display only.
+    /// The time of the claim by the leader's clock, for display only.
     pub since: UnixMillis,
 }
 
 /// The committed state as of one entry of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
-    /// The last entry that this state contains.
+    /// The position of the last applied entry.
     pub applied: Position,
-    /// The cluster's life, counted from 0.
+    /// The cluster's generation. Starts at 0 and increases with each `cluster recover`.
     pub incarnation: u16,
-    /// What `cluster init` recorded.
+    /// The parameters recorded by `cluster init`.
     pub found: Option<Found>,
-    /// Its CAs.
+    /// The cluster's certificate authorities.
     pub ca: CaState,
-    /// Who holds the CAP.
+    /// The current leader's claim to the CAP.
     pub claim: Option<Claim>,
-    /// What the cluster speaks: the lowest level of its members, once they have all said so.
+    /// The format level in use, which every member has confirmed that it supports.
     pub level: Level,
     /// The members.
     pub members: Table<MemberId, Member>,
     /// The entry that last changed the members.
     pub members_changed: Position,
-    /// Tickets that may still be valid, by their public part.
+    /// Join tokens and pairing codes that may still be valid, by ID.
     pub tickets: Table<u64, Ticket>,
     /// The settings.
     pub settings: SettingsState,
     /// The authorization table.
     pub authorization: Table<PrimaryPattern, AuthorizationEntry>,
-    /// The entries of that table whose primaries' definitions are trusted: see [`State::is_trusted`].
+    /// The authorization entries whose VM definitions are trusted. See [`State::is_trusted`].
     pub trusted: Table<PrimaryPattern, ()>,
-    /// The limits of those entries that have any: see [`State::allowance`].
+    /// The limits of each authorization entry that has any. See [`State::allowance`].
     pub allowances: Table<PrimaryPattern, landfall_proto::model::Allowance>,
-    /// Of replicas that were taken over: the newest point of each replaced primary, and when it was replaced.
+    /// For replicas that changed primary site: each former primary's last point, and the time of the change.
     pub replaced: Table<VmId, Vec<(u64, UnixMillis)>>,
     /// Paired clusters, by CAP.
     pub peers: Table<Fqdn, Peer>,
@@ -154,51 +161,51 @@ pub struct State {
     pub replicas: Table<VmId, Replica>,
     /// VMs of this cluster that are replicated elsewhere.
     pub primaries: Table<VmId, Primary>,
-    /// For VMs that are no longer replicated: the clusters that have yet to be notified.
+    /// Pending notices to replica sites that a VM's replication was disabled.
     pub farewells: Table<(VmId, Fqdn), Farewell>,
-    /// What operators were notified of.
+    /// The alerts that were sent to operators.
     pub notified: Arc<Notified>,
     /// Client sessions, by their random id.
     pub sessions: Table<u128, Session>,
     /// Replicas that are failed over.
     pub promotions: Table<VmId, Promotion>,
-    /// What the promotions that began while the primary's site was silent gave up, if that site was dead.
+    /// For failovers begun while the primary site was unreachable: the data lost if that site had really failed.
     pub losses_if_died: Table<VmId, LossIfDied>,
     /// Test failovers.
     pub tests: Table<VmId, TestRun>,
-    /// VMs of this cluster that are failed over as planned.
+    /// Planned failovers away from this cluster.
     pub departures: Table<VmId, Departure>,
-    /// Of each VM and its primary's cluster the last hand-over that this cluster took or declined.
+    /// The position of the last handover accepted or declined here, by VM and primary cluster.
     pub hand_off_floors: Table<(VmId, Fqdn), Position>,
-    /// What adapters have where this cluster brings their VM up, by VM and name.
+    /// The IP addresses that a VM gets when it fails over to this cluster, by VM and adapter name.
     pub failover_addresses: Table<(VmId, String), Addresses>,
-    /// The adapters of VMs whose home is here, as each had them when it left last; empty as long as it never has.
+    /// The VMs whose home is this site, with their adapters when they last left. The list is empty until then.
     pub homes: Table<VmId, Vec<Adapter>>,
-    /// The definitions that those VMs had when they left last.
+    /// The definition that each VM had when it last left this site, its home.
     pub home_definitions: Table<VmId, HomeDefinition>,
-    /// Of each peer's subnets the one that stands for it here.
+    /// Maps each peer's subnets to local subnets.
     pub network_rules: Table<(Fqdn, Subnet), Subnet>,
-    /// The promotion under which the primary of a VM runs, here or at the other cluster; none as it was first enabled.
+    /// The failover from which each VM's primary descends. Absent if the VM was never failed over.
     pub lineages: Table<VmId, PromotionId>,
-    /// VMs that ran here, are replicas now, and whose disks their holder takes in.
+    /// Former primaries whose old disks are being converted into a replica.
     pub returns: Table<VmId, Return>,
-    /// Branches of VMs of this cluster that others run.
+    /// Split brains: versions of this cluster's VMs that another cluster is running.
     pub rivals: Table<VmId, Rival>,
-    /// Of each primary the last branches at the other cluster that were dropped for it, newest last.
+    /// For each primary, the rival branches that the other cluster recently dropped, newest last.
     pub dropped: Table<VmId, Vec<PromotionId>>,
-    /// Members that are drained: they get nothing new, and what they hold is moved away.
+    /// Drained members, which get no new replicas and have their existing ones moved away.
     pub drained: BTreeSet<MemberId>,
-    /// Members for which an operator has vouched, and when last: what they did before counts no more.
+    /// The position of each member's last `node restore`. Earlier problems no longer count against the member.
     pub restored: Table<MemberId, Position>,
-    /// How far each member's log had come, as an owner has noted it.
+    /// The log high-water mark of each member, as recorded by a leader.
     pub marks: Table<MemberId, LogMark>,
-    /// VMs of which this cluster does not know whether it has the right to run them, since it was recovered.
+    /// VMs for which `cluster recover` has left it unknown which site may run them.
     pub unknown_rights: Table<VmId, UnknownRight>,
-    /// The plan, the runs and the kept points.
+    /// Site-wide tables, such as boot plans, site runs and kept points.
     pub site: SiteState,
 }
 
-/// Where and when a command is applied.
+/// The log position and timestamp of the command being applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     pub(crate) position: Position,
@@ -206,7 +213,7 @@ pub(crate) struct Entry {
 }
 
 impl State {
-    /// Applies one entry and returns its answer. A refused one changes nothing but the session that it belongs to.
+    /// Applies one entry and returns its result. A rejected command updates only `applied` and its client session.
     pub fn apply(&mut self, position: Position, proposal: &Proposal) -> Answer {
         self.pass(position);
         if let Some(request) = proposal.request
@@ -214,7 +221,7 @@ impl State {
         {
             return answer;
         }
-        // Not remembered: the owner of the next term carries out the same request.
+        // A stale term is not cached in the session, so that the next leader can execute the same request.
         self.check_term(proposal)?;
         if let Some(request) = proposal.request {
             self.check_session(request)?;
@@ -226,7 +233,7 @@ impl State {
         answer
     }
 
-    /// Notes an entry that changes nothing here: a leader's blank one, or a change of voters.
+    /// Advances `applied` past an entry without a command: a new leader's blank entry or a membership change.
     pub fn pass(&mut self, position: Position) {
         self.applied = position;
     }
@@ -326,12 +333,12 @@ impl State {
         }
     }
 
-    /// The cluster's consensus clocks, once it is founded.
+    /// Returns the consensus timeouts, or `None` before the cluster is initialized.
     pub fn timing(&self) -> Option<Timing> {
         self.found.as_ref().map(|found| found.timing)
     }
 
-    /// The name of the CAP, once it is founded.
+    /// Returns the name of the CAP, or `None` before the cluster is initialized.
     pub fn cap(&self) -> Option<&Fqdn> {
         self.found.as_ref().map(|found| &found.cap)
     }
@@ -341,12 +348,12 @@ impl State {
         self.claim.map(|claim| claim.term)
     }
 
-    /// The revision at which the settings stand.
+    /// Returns the current revision of the settings.
     pub fn revision(&self) -> Revision {
         self.settings.revision
     }
 
-    /// The settings, resolved.
+    /// Returns the typed settings, with defaults filled in.
     pub fn resolved_settings(&self) -> Arc<Settings> {
         self.settings.resolved()
     }
@@ -361,7 +368,7 @@ impl State {
         self.members.values().find(|member| member.node == *node)
     }
 
-    /// The member list as other clusters are sent it; `None` before the cluster is founded.
+    /// Returns the member list that is sent to peers, or `None` before the cluster is initialized.
     pub fn member_list(&self) -> Option<MemberList> {
         let found = self.found.as_ref()?;
         Some(MemberList {
@@ -373,14 +380,14 @@ impl State {
         })
     }
 
-    /// Whether this state and `other` have the same members and peers, as far as that shows without comparing them.
+    /// Returns true if `other` shares the member and peer tables. Compares pointers, so equal tables may return false.
     pub fn shares_lists(&self, other: &Self) -> bool {
         self.members_changed == other.members_changed
             && self.members.is_shared(&other.members)
             && self.peers.is_shared(&other.peers)
     }
 
-    /// Refuses with `code` when `count` has reached `limit`.
+    /// Fails if `count` has reached `limit`. `what` names the counted items in the error.
     fn room(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
         if count < limit || planted::is(Bug::TableUnbounded) {
             return Ok(());

@@ -1,4 +1,5 @@
-//! A VM that was failed over to its home moves into its own images: one failover ends, and the next begins where it did.
+//! *Moving in*: a VM that was failed over to its home site switches back to its original disk images. Its failover
+//! ends, and a new one continues from the same data.
 
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
@@ -9,7 +10,7 @@ use super::{Entry, State, departure_in};
 use crate::codes;
 
 impl State {
-    /// Whether a failback would move `vm`, which is failed over to its home, into its own images.
+    /// Returns true if a failback would move `vm`, which is failed over to its home, into its original images.
     pub fn may_move_in(&self, vm: VmId) -> bool {
         let Some(promotion) = self.promotions.get(&vm) else { return false };
         let is_open = matches!(promotion.state, PromotionState::Running | PromotionState::Completed);
@@ -20,7 +21,7 @@ impl State {
             && !self.site.runs.values().any(has_moved_in)
     }
 
-    /// The failover under which `vm` goes on, while a run waits for it to stop and move in.
+    /// Returns the ID of the next failover of `vm`, while a site run waits for it to stop and switch images.
     pub fn moves_in_as(&self, vm: VmId) -> Option<PromotionId> {
         let (run, row) = self.site.run_of(vm).filter(|(run, row)| run.is_moving_in(row))?;
         let promotion = self.promotions.get(&vm).filter(|promotion| promotion.order.is_none())?;
@@ -38,11 +39,12 @@ impl State {
             self.site.recovered.put(vm, id);
         }
         self.continue_stay(entry, vm, point.sequence);
-        // The new failover starts it.
+        // The new failover starts the VM.
         self.site.debts.take(&vm);
         self.forget_restarts(vm);
         if let Some(promotion) = self.promotions.edit(&vm) {
-            // What it wrote is in the point now, and no branch would keep that after a cancel.
+            // Make the failover final: the VM's writes are now in `point`, and a cancel would not save them as a
+            // branch.
             (promotion.id, promotion.point, promotion.state) = (id, point, PromotionState::Completed);
         }
         let number = self.site.active().find(|(_, run)| departure_in(run, vm) == id).map(|(number, _)| number);

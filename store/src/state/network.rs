@@ -1,8 +1,8 @@
-//! Failover addresses: what a VM's adapters have where this cluster brings it up.
+//! Failover addresses and subnet mapping rules, which set a VM's IP addresses when this cluster starts it.
 //!
-//! They belong to the relationship, at either side: a replica's cluster uses its own at a failover, and the primary's its
-//! own when the VM comes home. They stay while the VM is a primary or a replica here, whichever of both it becomes. So does
-//! what a VM had at home when it left: it gets that back unless something else was given.
+//! Each site has its own: the replica site uses them for a failover, and the primary site for a failback. They remain
+//! while the VM is a primary or a replica here. The home site also saves the addresses that the VM had when it left,
+//! and restores them unless others are configured.
 
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{
@@ -25,7 +25,7 @@ impl State {
         }
     }
 
-    /// The VM as this cluster knows it, in whichever part.
+    /// Returns the specification of `vm` if it is a replica or a primary here.
     pub fn replicated(&self, vm: VmId) -> Option<&VmSpec> {
         let replica = self.replicas.get(&vm).map(|replica| &replica.vm);
         replica.or_else(|| self.primaries.get(&vm).map(|primary| &primary.vm))
@@ -88,7 +88,7 @@ impl State {
         if !self.failover_addresses.contains(&key) {
             Self::room(self.failover_addresses.len(), limits::FAILOVER_ADDRESSES, "failover addresses")?;
             let of_vm = self.addresses_of(vm).count();
-            // Those of adapters that the VM has no more count, too.
+            // The count includes adapters that were since removed from the VM.
             Self::room(of_vm, limits::ADAPTERS, "adapters of this VM with failover addresses")?;
         }
         let before = self.failover_addresses.get(&key).cloned().unwrap_or_default();
@@ -102,7 +102,7 @@ impl State {
 
     fn clear_addresses(&mut self, vm: VmId, adapter: &str, families: &[Family]) -> Answer {
         let spec = self.require_replicated(vm)?;
-        // An adapter that the VM has no more is called by its name.
+        // A removed adapter can be identified only by name.
         let name = find(spec, adapter).map_or(adapter, |found| &found.name).to_owned();
         let key = (vm, name);
         let before = self.failover_addresses.get(&key);
@@ -121,7 +121,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records what the adapters of a VM have as it leaves its home; of one that was only here for a while, nothing.
+    /// Saves the adapters of `vm` as it leaves. Does nothing unless this site is its home.
     pub(super) fn leave_home(&mut self, vm: &VmSpec) {
         if let Some(adapters) = self.homes.edit(&vm.id) {
             adapters.clone_from(&vm.adapters);
@@ -148,8 +148,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The VM as it is once it is home again: what its adapters had at the other site stays there. What they were given here
-    /// instead is committed when its sender has seen it.
+    /// Returns `vm` with the network settings that it had when it left home. If it was given other addresses here, its
+    /// sender commits them once it has observed them.
     pub(super) fn at_home(&self, mut vm: VmSpec) -> VmSpec {
         for before in self.homes.get(&vm.id).into_iter().flatten() {
             if let Some(adapter) = vm.adapters.iter_mut().find(|adapter| adapter.name == before.name) {
@@ -159,7 +159,7 @@ impl State {
         vm
     }
 
-    /// Forgets the addresses of a VM that is neither primary nor replica here any more.
+    /// Deletes the failover addresses and other per-VM records if `vm` is no longer a primary or replica here.
     pub(super) fn reconcile_failover_addresses(&mut self, vm: VmId) {
         if self.replicated(vm).is_some() {
             return;
@@ -234,7 +234,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Whether `site` may say what the guest of `vm` has. A VM's home takes that from nobody else.
+    /// Returns true if `site` may report the guest network settings of `vm`. A home site trusts only itself.
     pub fn speaks_for_guest(&self, site: &Fqdn, vm: VmId) -> bool {
         match self.homes.contains(&vm) {
             true => self.cap() == Some(site) && self.primaries.contains(&vm),
@@ -259,7 +259,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The rules for what comes from a peer: (there, here), by the subnet there.
+    /// Returns the subnet mappings for `peer` as `(remote, local)`, sorted by remote subnet.
     pub fn rules_for(&self, peer: &Fqdn) -> Vec<(Subnet, Subnet)> {
         self.network_rules.iter().filter(|((of, _), _)| of == peer).map(|((_, from), to)| (*from, *to)).collect()
     }
@@ -269,7 +269,7 @@ fn same_ip(left: &landfall_proto::model::HostAddress, right: &landfall_proto::mo
     left.ip() == right.ip()
 }
 
-/// The adapter called `name`; else the one with that hardware address.
+/// Finds an adapter by name, or else by MAC address.
 fn find<'a>(spec: &'a VmSpec, name: &str) -> Option<&'a Adapter> {
     let named = spec.adapters.iter().find(|adapter| adapter.name == name);
     named.or_else(|| spec.adapters.iter().find(|adapter| adapter.mac.eq_ignore_ascii_case(name)))

@@ -1,4 +1,4 @@
-//! What an operator had set for a VM whose replication has ended, for the day when it is enabled again.
+//! Saves a VM's options when its replication is disabled, and restores them when it is enabled again.
 
 use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, VmId};
@@ -11,11 +11,11 @@ use crate::limits;
 /// The options of a replication that has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerOptions {
-    /// Its order and port.
+    /// The VM's boot order and readiness port.
     pub boot: Boot,
     /// How many older points were kept.
     pub recovery_points: u8,
-    /// What it could take of the line.
+    /// The VM's bandwidth limit.
     pub limit: Option<Bandwidth>,
     /// The disks that were not replicated.
     pub excluded: Vec<DiskTarget>,
@@ -27,7 +27,7 @@ impl State {
         self.site.options.get(&vm)
     }
 
-    /// The replication of `vm`, which stays at this site, is about to end.
+    /// Saves the options of `vm`, which remains at this site, before its replication ends.
     pub(super) fn retain_options(&mut self, vm: VmId) {
         let record = self.vm(vm);
         let points = record.primary.map(|one| one.recovery_points).or(record.replica.map(|one| one.recovery_points));
@@ -38,7 +38,7 @@ impl State {
             limit: record.primary.and_then(|primary| primary.limit.clone()),
             excluded: record.primary.map(|primary| primary.excluded.clone()).unwrap_or_default(),
         };
-        // Those of deleted VMs would otherwise fill the table for good.
+        // Evict a row, so that the options of deleted VMs cannot fill the table permanently.
         let first = self.site.options.keys().next().copied();
         if let Some(first) = first.filter(|_| self.site.options.len() >= limits::PRIMARIES) {
             self.site.options.take(&first);
@@ -46,8 +46,8 @@ impl State {
         self.site.options.put(vm, options);
     }
 
-    /// `vm` has been enabled again. Points and exclusions stay as the request has them: a disk must not lose its replica
-    /// to an old choice.
+    /// Restores the boot options and bandwidth limit of `vm`. The point count and exclusions come from the new request,
+    /// so that an old choice cannot leave a disk unprotected.
     pub(super) fn restore_options(&mut self, vm: VmId) {
         let Some(options) = self.site.options.take(&vm) else { return };
         if options.boot != Boot::default() {

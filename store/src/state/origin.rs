@@ -1,7 +1,7 @@
-//! A VM that has come from another site: where its home is, and which site still has an old copy of it.
+//! Tracks the home site of a VM that came from another site, and the sites that still have an old copy of it.
 //!
-//! Most such VMs have no row here, because their home is the other end of their replication. A row is made when that
-//! ceases to hold, and it outlasts the replication.
+//! Usually the home is the VM's replication peer, and no row is needed. A row is created when that stops being true,
+//! and it outlives the replication.
 
 use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::feature;
@@ -20,16 +20,16 @@ use crate::limits;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Origin {
     pub(super) home: Option<Fqdn>,
-    /// The CA that the home had when it was unpaired. A site of its name with another one was founded again.
+    /// The home site's CA when it was unpaired. A site with the same name but another CA was reinitialized.
     pub(super) home_ca: Option<Fingerprint>,
     pub(super) old_copies: Vec<OldCopy>,
-    /// Where this failover is to replicate to, instead of the site that it has come from.
+    /// A failover and the site that it will replicate to, overriding the site that the VM came from.
     pub(super) destination: Option<(PromotionId, Fqdn)>,
-    /// The site that it replicated to before. That replica stays until the VM has left, or is disabled.
+    /// The previous replica site. Its replica remains until the VM leaves or its replication is disabled.
     pub(super) spare: Option<Fqdn>,
     /// The lineage of a VM whose replication is disabled here.
     pub(super) lineage: Since<6, Option<PromotionId>>,
-    /// The failover by which it has left this site, its home.
+    /// The failover by which the VM left this site, its home.
     pub(super) left_by: Since<6, Option<PromotionId>>,
 }
 
@@ -40,7 +40,7 @@ fn not_here(vm: VmId) -> Refusal {
 }
 
 impl State {
-    /// The other site that is the home of `vm`, which runs at this one.
+    /// Returns the home site of `vm`, if the VM runs here and its home is another site.
     pub fn home_of(&self, vm: VmId) -> Option<&Fqdn> {
         let record = self.vm(vm);
         if record.is_home || (record.replica.is_some() && !record.is_failed_over()) {
@@ -50,20 +50,21 @@ impl State {
         self.site.origins.get(&vm).and_then(|origin| origin.home.as_ref()).or(record.peer().filter(|_| has_come))
     }
 
-    /// The replicated VMs that run here and have another site as their home, each with that site.
+    /// Returns each replicated VM that runs here away from its home, with its home site.
     pub fn guests(&self) -> impl Iterator<Item = (VmId, &Fqdn)> {
         self.primaries.keys().chain(self.promotions.keys()).filter_map(|vm| Some((*vm, self.home_of(*vm)?)))
     }
 
-    /// Whether the site that has the name of the home of `vm` is another one than the VM has left.
+    /// Returns true if the home site of `vm` was reinitialized under the same name after the VM left.
     pub fn is_home_founded_again(&self, vm: VmId) -> bool {
         let known = self.site.origins.get(&vm).and_then(|origin| origin.home_ca);
         let present = self.home_of(vm).and_then(|home| self.peers.get(home)).map(|peer| ca_fingerprint(&peer.ca));
         known.zip(present).is_some_and(|(known, present)| known != present)
     }
 
-    /// The old copies of the VMs that have been here or replicated here, and whose failover is over. Their sites are notified
-    /// until they give way: the site that runs such a VM may not be paired with them.
+    /// Returns the old copies left by finished failovers of VMs that ran or were replicated here. This site keeps
+    /// notifying their sites until the copies are retired, because the site that runs the VM may not be paired with
+    /// them.
     pub fn old_copies(&self) -> impl Iterator<Item = (VmId, &OldCopy)> {
         let counts = |vm: &VmId| self.level >= feature::THIRD_SITES || self.is_here(*vm) || self.replicas.contains(vm);
         let known = self.site.origins.iter().filter(move |(vm, _)| counts(vm));
@@ -80,28 +81,28 @@ impl State {
         self.has_vm_itself(vm) || self.is_detached(vm) || self.retained_lineage(vm).is_some()
     }
 
-    /// The old copy that `site` has of `vm`, whether the failover stands here or is over.
+    /// Returns the old copy of `vm` at `site`, whether its failover is active or finished.
     pub fn old_copy_at(&self, vm: VmId, site: &Fqdn) -> Option<OldCopy> {
         let recorded = self.site.origins.get(&vm).filter(|_| self.is_here(vm)).into_iter();
         let recorded = recorded.flat_map(|origin| origin.old_copies.iter().cloned());
         self.left_behind(vm).into_iter().chain(recorded).find(|old| old.site == *site)
     }
 
-    /// What the site of its replica is to know of the primary `vm`; `None` if it has never been elsewhere.
+    /// Returns the home and old copies to report to the replica site, or `None` if `vm` was never failed over.
     pub fn provenance(&self, vm: VmId) -> Option<Provenance> {
         let home = self.home_of(vm).cloned();
         let old_copies = self.site.origins.get(&vm).map(|origin| origin.old_copies.clone()).unwrap_or_default();
         (home.is_some() || self.lineage(vm).is_some()).then_some(Provenance { vm, home, old_copies })
     }
 
-    /// What is recorded here if the site `from` says this of its VM; `None` if that changes nothing.
+    /// Merges a report from site `from` into the VM's origin record. Returns `None` if nothing would change.
     fn origin_by(&self, from: &Fqdn, said: &Provenance) -> Option<Origin> {
         let vm = self.vm(said.vm);
         vm.replica.filter(|replica| replica.primary == *from && !vm.is_failed_over())?;
         let known = self.site.origins.get(&vm.id).cloned().unwrap_or_default();
         let is_other = |site: &Fqdn| Some(site) != self.cap() && site != from;
         let home = said.home.clone().filter(|home| is_other(home) && !vm.is_home);
-        // The VM may have left this site before `from` has heard of an old copy. Its silence does not end that copy.
+        // Keep old copies that the report omits: the VM may have left before `from` learned of them.
         let is_unheard = |old: &&OldCopy| {
             self.level >= feature::THIRD_SITES && said.old_copies.iter().all(|one| one.site != old.site)
         };
@@ -112,7 +113,7 @@ impl State {
         (origin != known).then_some(origin)
     }
 
-    /// Whether it is news what `from` says of its VM.
+    /// Returns true if the report from site `from` would change the state.
     pub fn is_new_provenance(&self, from: &Fqdn, said: &Provenance) -> bool {
         self.origin_by(from, said).is_some()
     }
@@ -123,7 +124,7 @@ impl State {
         }
     }
 
-    /// What the failover of `vm` has left at the site that it has come from.
+    /// Returns the old copy that the current failover of `vm` left at its primary site.
     fn left_behind(&self, vm: VmId) -> Option<OldCopy> {
         let (promotion, replica) = self.promotions.get(&vm).zip(self.replicas.get(&vm))?;
         let id = self.rewound_under(vm).unwrap_or(promotion.id);
@@ -131,24 +132,24 @@ impl State {
         Some(OldCopy { site: replica.primary.clone(), back, parent: promotion.parent })
     }
 
-    /// The lineage under which `site` is to keep a replica of `vm`.
+    /// Returns the lineage that a replica of `vm` at `site` must have.
     pub fn lineage_for(&self, vm: VmId, site: &Fqdn) -> Option<PromotionId> {
         let old = self.old_copy_at(vm, site).or_else(|| self.left_behind(vm));
         old.map(|old| old.back.id).or(self.lineage(vm)).or(self.retained_lineage(vm))
     }
 
-    /// The site to which the failed-over `vm` is about to replicate, if that keeps no old copy which must give way.
+    /// Returns the site that the failed-over `vm` was redirected to, where no old copy needs to be retired.
     pub fn destination(&self, vm: VmId) -> Option<&Fqdn> {
         let (id, site) = self.site.origins.get(&vm)?.destination.as_ref()?;
         (self.promotions.get(&vm)?.id == *id).then_some(site)
     }
 
-    /// That destination, if it is not the site that `vm` has come from, and its first copy is sent ahead.
+    /// Returns the destination of `vm` if it is a third site, whose initial replication precedes the reversal.
     pub fn third_destination(&self, vm: VmId) -> Option<&Fqdn> {
         self.destination(vm).filter(|to| self.level >= feature::SENDING_AHEAD && Some(*to) != self.vm(vm).peer())
     }
 
-    /// `vm` no longer waits for that first copy, and is simply failed over again.
+    /// Cancels the initial replication to a third site. `vm` remains failed over.
     pub(super) fn give_third_destination_up(&mut self, entry: Entry, vm: VmId) {
         let Some((to, sending)) = self.third_destination(vm).cloned().zip(self.sending(vm)) else { return };
         self.remember_farewell(entry, &Primary { to, ..sending });
@@ -156,14 +157,14 @@ impl State {
         self.promotions.edit(&vm).into_iter().for_each(|promotion| promotion.state = PromotionState::Running);
     }
 
-    /// Whether a branch of the primary `vm` at `site` counts although the VM replicates elsewhere: that site has had its
-    /// replica, or may take the VMs of the present destination over.
+    /// Returns true if `site` may report a split brain although `vm` replicates elsewhere. That site must have had the
+    /// replica, or share the trust group of the current replica site.
     pub fn may_have_branch(&self, vm: VmId, site: &Fqdn) -> bool {
         self.is_third_site(vm, site) && !self.vm(vm).is_leaving_or_branched()
     }
 
-    /// Whether `site` may say that it runs the branch of `vm` which another site has reported. The VM's replica site
-    /// reports a branch too, and the site that has reported it may be lost by now.
+    /// Returns true if `site` may claim to run a branch of `vm` that another site reported. The reporter may have been
+    /// only a replica site, or may since be lost.
     pub fn may_claim_branch(&self, vm: VmId, site: &Fqdn) -> bool {
         let record = self.vm(vm);
         let is_open = record.departure.is_none() && record.rival.is_some_and(|rival| rival.keep != Some(Side::Here));
@@ -177,14 +178,14 @@ impl State {
         is_alike || self.has_idle_replica(vm, site)
     }
 
-    /// Whether `site` may have a replica of the primary `vm` that is not sent to any more.
+    /// Returns true if `site` may have a replica of the primary `vm` that no longer receives changes.
     pub fn has_idle_replica(&self, vm: VmId, site: &Fqdn) -> bool {
         let is_it = |origin: &Origin| [&origin.home, &origin.spare].iter().any(|one| one.as_ref() == Some(site));
         self.primaries.get(&vm).is_some_and(|primary| primary.to != *site)
             && self.site.origins.get(&vm).is_some_and(is_it)
     }
 
-    /// Whether `vm` would take this site for its home if its replication were enabled.
+    /// Returns true if enabling replication would make this site the home of `vm`.
     pub(super) fn has_no_other_home(&self, vm: VmId) -> bool {
         self.site.origins.get(&vm).is_none_or(|origin| origin.home.is_none())
     }
@@ -197,14 +198,14 @@ impl State {
         }
     }
 
-    /// Records the home of `vm` before what tells it is gone.
+    /// Stores the home of `vm` explicitly, before the records that imply it are changed.
     pub(super) fn retain_home(&mut self, vm: VmId) {
         if let Some(home) = self.home_of(vm).cloned() {
             self.change_origin(vm, |origin| origin.home = Some(home));
         }
     }
 
-    /// `peer` is about to be unpaired.
+    /// Saves the CA of `peer` for the VMs whose home it is. Called when `peer` is unpaired.
     pub(super) fn retain_ca_of(&mut self, peer: &Peer) {
         let guests: Vec<VmId> = self.guests().filter(|(_, home)| **home == peer.list.cap).map(|(vm, _)| vm).collect();
         for vm in guests {
@@ -213,9 +214,9 @@ impl State {
         }
     }
 
-    /// The failover of `vm` is about to end without its old copy having given way. `to` is where it replicates then.
+    /// Records the old copy of `vm` before its failover ends. Omits any copy at `to`, the new replica site.
     pub(super) fn retain_old_copy(&mut self, vm: VmId, to: Option<&Fqdn>) {
-        // After a rewind that site has a replica, and no old copy.
+        // After a rewind, the other site has a replica instead of an old copy.
         let old = self.left_behind(vm).filter(|_| self.rewound_under(vm).is_none());
         self.change_origin(vm, |origin| {
             origin.destination = None;
@@ -226,7 +227,7 @@ impl State {
         });
     }
 
-    /// This site becomes the home of `vm`, once it is replicated.
+    /// Clears the recorded home of `vm`, so that enabling replication makes this site its home.
     pub(super) fn forget_home(&mut self, vm: VmId) {
         self.change_origin(vm, |origin| {
             origin.home = None;
@@ -235,7 +236,7 @@ impl State {
         });
     }
 
-    /// The primary `vm` is about to end here. `runs_at` is the site that runs it, if it has left.
+    /// Updates the origin of `vm` before its primary is removed. `runs_at` is the VM's new site, if it has left.
     pub(super) fn end_primary(&mut self, entry: Entry, vm: VmId, runs_at: Option<&Fqdn>) {
         self.dismiss_spare(entry, vm, runs_at);
         match runs_at {
@@ -253,7 +254,7 @@ impl State {
         }
     }
 
-    /// `vm` replicates to `to` from now on, which becomes its home if `is_home`.
+    /// Redirects the replication of `vm` to site `to`, which also becomes its home if `is_home` is true.
     pub(super) fn redirect(&mut self, entry: Entry, vm: VmId, to: &Fqdn, is_home: bool) -> Answer {
         self.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
         self.refuse_unknown(vm)?;
@@ -285,7 +286,7 @@ impl State {
         self.set_promotion(vm, PromotionState::Reversing)
     }
 
-    /// Gives the primary `vm` another destination, which has a replica or takes one.
+    /// Switches the primary `vm` to replica site `to`, updating its lineage and resetting its sender.
     pub(super) fn send_to(&mut self, entry: Entry, vm: VmId, to: &Fqdn) {
         self.set_lineage(vm, self.lineage_for(vm, to));
         let is_new = self.primaries.get(&vm).is_some_and(|primary| primary.to != *to);
@@ -296,7 +297,7 @@ impl State {
         }
     }
 
-    /// Makes `to` the other site of the primary `vm`. Its lineage stays, and so does its host, which may be silent.
+    /// Sets the peer of the primary `vm` to `to`. Keeps its lineage and its sender, which may be unreachable.
     pub(super) fn turn_to(&mut self, entry: Entry, vm: VmId, to: &Fqdn) {
         self.change_origin(vm, |origin| origin.old_copies.retain(|old| old.site != *to));
         let Some(before) = self.primaries.get(&vm).map(|primary| primary.to.clone()).filter(|before| before != to)
@@ -307,7 +308,7 @@ impl State {
         self.change_origin(vm, |origin| origin.spare = Some(before));
         if let Some(primary) = self.primaries.edit(&vm) {
             primary.to = to.clone();
-            // A new relationship with a new epoch: no point of the old destination may pass for one of the new.
+            // Use a new epoch, so that a point at the old destination is never mistaken for one at the new.
             primary.created_at = entry.at;
             primary.sender_epoch = primary.sender.map_or(primary.sender_epoch, |_| SenderEpoch(entry.position));
             primary.resync = Some(entry.position);
@@ -316,7 +317,7 @@ impl State {
         self.reconcile_stops();
     }
 
-    /// This site is the home of `vm` from now on.
+    /// Makes this site the home of `vm`.
     pub(super) fn adopt(&mut self, entry: Entry, vm: VmId) -> Answer {
         self.refuse_unknown(vm)?;
         if let Some(id) = self.promotions.get(&vm).map(|promotion| promotion.id) {

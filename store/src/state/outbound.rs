@@ -1,6 +1,7 @@
-//! A failback in rounds, at the site where the VM runs. The VM stays failed over until home's disks hold its last point.
+//! The recovery site's side of a failback in rounds. The VM remains failed over until its home has its last point.
 //!
-//! The hand-back then ends the failover as a cancel does, but without a fork: home's next change set follows that point.
+//! The *hand-back* then ends the failover like a cancel, but without forking the replica: the home site's next change
+//! set applies to that last point.
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::{FailbackStep, PointName, PromotionId, PromotionState, RunStep, SiteRun};
@@ -17,18 +18,18 @@ use crate::codes;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Outbound {
-    /// The token of that site run.
+    /// The token of the site run.
     pub token: PromotionId,
-    /// The run of the VM. Any other may have written more than the last point.
+    /// The VM instance being failed back. Another instance may have writes that the last point lacks.
     run: PromotionId,
-    /// The point that home fetches, which stays meanwhile.
+    /// The point that the home site is fetching, which must not be pruned.
     pub point: Option<PointName>,
-    /// Whether the VM is off and barred, and that point has all that it wrote.
+    /// Whether `point` is final: the VM is off and blocked from starting, and the point has all of its writes.
     pub is_last: bool,
 }
 
 impl State {
-    /// Whether the failed-over `vm` could go in rounds to the site that it has come from.
+    /// Returns true if the failed-over `vm` can fail back in rounds to the site that it came from.
     pub fn may_leave_in_rounds(&self, vm: VmId) -> bool {
         let record = self.vm(vm);
         let is_open = record.promotion.is_some_and(|promotion| promotion.state != PromotionState::Reversing);
@@ -40,33 +41,33 @@ impl State {
             && !record.is_right_unknown()
     }
 
-    /// Whether `run` has begun to take `vm` away in rounds, whatever has become of the VM since.
+    /// Returns true if `run` began a failback of `vm` in rounds, even if that was since superseded.
     pub fn leaves_in_rounds(&self, run: &SiteRun, vm: VmId) -> bool {
         self.site.outbound.get(&vm).is_some_and(|outbound| outbound.token == run.token)
     }
 
-    /// The failback of `vm` until its hand-back, unless another command has overtaken it.
+    /// Returns the failback of `vm`, unless the VM was handed back or another command superseded the failback.
     pub fn outbound(&self, vm: VmId) -> Option<Outbound> {
         let outbound = *self.site.outbound.get(&vm)?;
         let stands = self.running(vm)?.id == outbound.run && self.may_leave_in_rounds(vm);
         (stands && self.site.holds_release(vm)).then_some(outbound)
     }
 
-    /// The same from the moment that the VM is to shut down.
+    /// Returns the failback of `vm` if it has reached the step that shuts the VM down.
     pub fn stops_for_failback(&self, vm: VmId) -> Option<Outbound> {
         self.outbound(vm)
             .filter(|_| self.site.run_of(vm).is_some_and(|(_, row)| row.progress.step >= RunStep::Stopping))
     }
 
-    /// The number of the site run of that failback.
+    /// Returns the number of the site run that is failing `vm` back.
     pub fn failback_of(&self, vm: VmId) -> Option<u64> {
         let token = self.site.outbound.get(&vm).filter(|_| self.site.holds_release(vm))?.token;
         self.site.active().find(|(_, run)| run.token == token).map(|(number, _)| number)
     }
 
-    /// Refuses a return to the old copy of `vm`, if a failback has overwritten that.
+    /// Fails if a failback has overwritten the old copy of `vm`.
     pub fn refuse_overwritten(&self, vm: VmId) -> Result<(), Refusal> {
-        // After a takeover, home has a version of its own again.
+        // After a takeover, the home site has a usable version of the VM again.
         let Some(branch) = self.site.overwritten.get(&vm).filter(|_| !self.site.taken_over.contains(&vm)) else {
             return Ok(());
         };
@@ -113,12 +114,12 @@ impl State {
         Ok(())
     }
 
-    /// `vm` is about to start from a point, so its failback is taken back.
+    /// Cancels any failback of `vm`, which is about to restart from a recovery point.
     pub(super) fn cancel_failback(&mut self, entry: Entry, vm: VmId) {
         self.failback_of(vm).into_iter().for_each(|number| self.give_run_up(entry, number, None));
     }
 
-    /// Home has all that `vm` has written, and its replica here is home's again.
+    /// Ends the failover once the home site has all writes of `vm`. The replica then receives from home again.
     pub(super) fn hand_back(&mut self, entry: Entry, vm: VmId) {
         if let Some(sending) = self.sending(vm)
             && let Some(replica) = self.replicas.edit(&vm).filter(|replica| replica.vm.disks != sending.vm.disks)

@@ -1,4 +1,4 @@
-//! What an operator holds back or asks for: pausing at either side, a first copy that begins later, a comparison.
+//! Operator controls for replication: pause, resume, delayed initial replication and resync.
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Answer, Outcome};
@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 use super::{Entry, State};
 use crate::codes;
 
-/// How far ahead a first copy may be set to begin: Hyper-V's seven days.
+/// The maximum delay of an initial replication: seven days, as in Hyper-V.
 const START_MOST_MS: u64 = 7 * 24 * 3600 * 1000;
 
-/// How far back a start may lie and still mean now: the request was on its way, and clocks differ by a little.
+/// How far in the past a start time may be, to allow for request latency and clock skew.
 const START_PAST_MS: u64 = 60 * 1000;
 
-/// Refuses a start of a first copy that lies in the past or too far ahead.
+/// Fails if the start time of an initial replication is in the past or too far ahead.
 pub fn check_start(now: UnixMillis, starts_at: Option<UnixMillis>) -> Result<(), Refusal> {
     let Some(starts_at) = starts_at else { return Ok(()) };
     let wrong = |why: &str| {
@@ -31,16 +31,16 @@ pub fn check_start(now: UnixMillis, starts_at: Option<UnixMillis>) -> Result<(),
     Ok(())
 }
 
-/// A pause that ends by itself.
+/// A pause with an expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TimedPause {
-    /// Tells it from a later pause, if a failover or a failback has ended this one.
+    /// Distinguishes this pause from a later one, in case a failover or failback ended it early.
     since: UnixMillis,
     until: UnixMillis,
 }
 
 impl State {
-    /// Since when the replication of `vm` is paused at this side.
+    /// Returns when the replication of `vm` was paused at this site.
     pub fn paused_since(&self, vm: VmId) -> Option<UnixMillis> {
         match self.sending(vm) {
             Some(sending) => sending.paused,
@@ -48,18 +48,18 @@ impl State {
         }
     }
 
-    /// When that pause ends by itself.
+    /// Returns when the current pause of `vm` expires, if it is timed.
     pub fn paused_until(&self, vm: VmId) -> Option<UnixMillis> {
         let timed = self.site.timed_pauses.get(&vm)?;
         (self.paused_since(vm) == Some(timed.since)).then_some(timed.until)
     }
 
-    /// The VMs whose pause has had its time by `now`.
+    /// Returns the VMs whose timed pause has expired by `now`.
     pub fn pauses_over(&self, now: UnixMillis) -> impl Iterator<Item = VmId> {
         self.site.timed_pauses.iter().filter(move |(_, timed)| timed.until <= now).map(|(vm, _)| *vm)
     }
 
-    /// Pauses a VM's replication for `millis`. That never shortens a pause, and gives no end to one that has none.
+    /// Pauses replication for `millis`. Never shortens an existing pause, including an indefinite one.
     pub(super) fn pause_for(&mut self, entry: Entry, vm: VmId, millis: u64) -> Answer {
         let earlier_end = self.paused_until(vm);
         if self.paused_since(vm).is_some() && earlier_end.is_none() {
@@ -72,13 +72,13 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Resumes `vm` if its pause has had its time. Somebody may have prolonged that meanwhile.
+    /// Resumes `vm` if its pause has expired. The pause may have been extended since this command was proposed.
     pub(super) fn end_timed_pause(&mut self, entry: Entry, vm: VmId) -> Answer {
         match self.paused_until(vm) {
             Some(until) if until <= entry.at => return self.resume(vm),
             Some(_) => {}
             None => {
-                // A failover hides the pause of its replica, and a cancel would bring that back without an end.
+                // A failover hides the replica's pause. Clear it, or a cancel would restore it with no expiry.
                 let since = self.site.timed_pauses.get(&vm).map(|timed| timed.since);
                 if let Some(replica) = self.replicas.edit(&vm).filter(|replica| replica.paused == since) {
                     replica.paused = None;
@@ -89,7 +89,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Pauses a VM's replication at this side until it is resumed. A paused one stays paused since when it was.
+    /// Pauses replication at this site indefinitely. An existing pause keeps its start time.
     pub(super) fn pause(&mut self, entry: Entry, vm: VmId) -> Answer {
         match self.edit_sending(vm) {
             Ok(sending) => sending.paused = sending.paused.or(Some(entry.at)),
@@ -102,7 +102,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Goes on with it. Where it is not paused, a first copy that waits for its time begins now.
+    /// Resumes replication. If `vm` is not paused, starts a delayed initial replication now.
     pub(super) fn resume(&mut self, vm: VmId) -> Answer {
         match self.edit_sending(vm) {
             Ok(sending) if sending.paused.is_some() => sending.paused = None,
@@ -116,7 +116,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Has the sender compare both sides before it sends anything more.
+    /// Requests a resync before the next change set is sent.
     pub(super) fn resync(&mut self, entry: Entry, vm: VmId) -> Answer {
         self.edit_sending(vm)?.resync = Some(entry.position);
         Ok(Outcome::Done)

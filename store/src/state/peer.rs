@@ -1,4 +1,4 @@
-//! Paired clusters: one CA is pinned to one CAP name and one name to one CA, and a member list never goes back.
+//! Pairing with other clusters. CAP names and CAs are pinned one to one, and member lists only move forward.
 
 use landfall_proto::id::{Fingerprint, Fqdn, VmId};
 use landfall_proto::level::Level;
@@ -27,15 +27,15 @@ fn check_list(list: &MemberList) -> Result<(), Refusal> {
 }
 
 impl State {
-    /// The level that every host of this site and of the site `peer` speaks.
+    /// Returns the format level supported by every host of this site and of `peer`.
     pub fn level_with(&self, peer: &Fqdn) -> Level {
         self.peers.get(peer).map_or(Level::FIRST, |peer| peer.list.level.0).min(self.level)
     }
 
-    /// Pairs with a cluster; the same pairing again only takes over a newer member list.
+    /// Pairs with a cluster. Pairing again only accepts a newer member list or CA chain.
     pub(super) fn pair(&mut self, entry: Entry, peer: &Peer, ticket: Option<(u64, Fingerprint)>) -> Answer {
         let code = ticket.map(|(id, key)| self.usable_ticket(entry, id, &key, Purpose::Pair)).transpose()?;
-        // Only the first use: a peer must not bring back an entry that an operator has removed.
+        // Authorize only on first use, so that a peer cannot recreate an entry that an operator removed.
         let authorizes =
             code.is_some_and(|code| code.used_by.is_none() && matches!(code.kind, TicketKind::PairAndAuthorize(_)));
         let cap = &peer.list.cap;
@@ -76,7 +76,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Takes over a peer's member list, never an older one.
+    /// Updates a peer's member list. Fails if `list` is older than the stored list.
     pub(super) fn relist(&mut self, entry: Entry, list: &MemberList) -> Answer {
         let known = self.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
         check_list(list)?;
@@ -96,7 +96,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Forgets a peer and stops what is replicated from and to it.
+    /// Removes a peer and stops all replication to and from it.
     pub(super) fn unpair(&mut self, cap: &Fqdn) -> Answer {
         let Some(peer) = self.peers.take(cap) else {
             let remedy = "run `landfall peer list` to see the paired sites";

@@ -1,4 +1,4 @@
-//! VMs of this cluster that are replicated elsewhere, and which node sends each.
+//! Primaries: the VMs that this cluster replicates to another, and the host that sends each (its *sender*).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use super::vm::{check_excluded, check_points, check_vm};
 use super::{Entry, State};
 use crate::{codes, limits};
 
-/// How a VM is to be replicated.
+/// The options for enabling a VM's replication.
 #[derive(Clone, Copy)]
 pub(super) struct Enabling<'a> {
     pub(super) vm: &'a VmSpec,
@@ -30,7 +30,7 @@ impl State {
         self.primaries.get(&vm).ok_or_else(|| Refusal::not_found("replicated vm", &vm.to_string()).field("vm"))
     }
 
-    /// Enables replication; for a VM that replicates to the same cluster already it changes how.
+    /// Enables replication, or updates its options if the VM already replicates to `to`.
     pub(super) fn enable(&mut self, entry: Entry, to: &Fqdn, request: Enabling<'_>) -> Answer {
         let Enabling { vm, frequency, recovery_points, starts_at, limit, excluded, formats } = request;
         let formats = Since(of_disks(formats, vm));
@@ -105,7 +105,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Changes how a VM is replicated while it is.
+    /// Changes the frequency, point count or bandwidth limit of a replicated VM.
     pub(super) fn adjust(
         &mut self,
         vm: VmId,
@@ -120,7 +120,7 @@ impl State {
         if let Some(limit) = limit {
             sending.limit = Some(limit).filter(|limit| !limit.is_unlimited()).cloned();
         }
-        // The destination of a failed-over VM is here, so no placement has changed it.
+        // A failed-over VM's replica is at this site, so no placement request will update it.
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.frequency = frequency.unwrap_or(replica.frequency);
             replica.recovery_points = recovery_points.unwrap_or(replica.recovery_points);
@@ -146,7 +146,7 @@ impl State {
         let gone = self.require_primary(vm)?.sender.is_none();
         self.refuse_inbound_run(vm)?;
         self.refuse_unknown(vm)?;
-        // Where no node here has the VM, none will ever release it or give it up: what was under way ends with its record.
+        // If no host has the VM, a pending failover or split brain can never finish, so it must not block this.
         if !gone {
             self.refuse_departing(vm)?;
             if self.rivals.get(&vm).is_none_or(|rival| !rival.yielded)
@@ -183,7 +183,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The sender has images whose formats are not committed yet. One that is stays: the images may be read by it by now.
+    /// Records the formats of disks that have none yet. A recorded format may be in use, so it is never changed.
     pub(super) fn record_formats(&mut self, vm: VmId, formats: &BTreeMap<DiskTarget, DiskFormat>) -> Answer {
         self.require_primary(vm)?;
         if let Some(primary) = self.primaries.edit(&vm) {
@@ -194,7 +194,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// A node that has the VM wants to send it. The role changes hands only when it is free or its owner is down.
+    /// Makes `member` the sender of `vm` if there is none or the sender is `down`. Otherwise records a conflict.
     pub(super) fn claim_sender(
         &mut self,
         entry: Entry,
@@ -228,7 +228,7 @@ impl State {
         Ok(Outcome::SenderEpoch(primary.sender_epoch))
     }
 
-    /// The VM is no longer on that node.
+    /// Records that `member` no longer has `vm`.
     pub(super) fn release_sender(&mut self, vm: VmId, member: MemberId) -> Answer {
         self.require_primary(vm)?;
         let Some(primary) = self.primaries.edit(&vm) else { return Ok(Outcome::Done) };
@@ -238,7 +238,7 @@ impl State {
     }
 }
 
-/// The formats of those disks that `vm` has.
+/// Returns the entries of `formats` for the disks that `vm` has.
 fn of_disks(formats: &BTreeMap<DiskTarget, DiskFormat>, vm: &VmSpec) -> BTreeMap<DiskTarget, DiskFormat> {
     let of = |target: &DiskTarget| Some((target.clone(), formats.get(target)?.clone()));
     vm.disks.iter().filter_map(|disk| of(&disk.target)).collect()

@@ -1,9 +1,9 @@
-//! Failover: which replica became the VM, and who has the right to run it.
+//! The failover state machine, which tracks the site that has the right to run each VM.
 //!
-//! In the replica's cluster a [`Promotion`] stands for a replica that is failed over; while it does, the replica stays
-//! with the VM and takes nothing from its primary. In the primary's cluster a [`Departure`] stands for a planned failover, and from its
-//! release on the VM may not run there. A release that was declined, or taken and given back, is never taken again: the
-//! replica's cluster keeps the order of the last one that it has answered for good (the floor).
+//! The replica site records a [`Promotion`], during which the replica stays on the VM's host and receives nothing from
+//! its primary. For a planned failover the primary site records a [`Departure`], and may not run the VM after releasing
+//! it. The replica site stores the position of the last release that it answered (the *floor*), so a release that was
+//! declined or rolled back is never accepted later.
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, Position, VmId};
 use landfall_proto::model::{
@@ -18,16 +18,16 @@ use super::holder::ASSIGNED_AGAIN;
 use super::{Entry, State};
 use crate::{codes, limits};
 
-/// What helps where a replica is moved or filled again: its primary, or the node that had it.
+/// The advice shown when a replica is unavailable because it is being rebuilt.
 pub const FILLED_BY: &str = "wait for the copy to finish; if the primary site is lost, start the previous replica host, which then takes \
      over the replica with its recovery points";
 
-/// What is to be done about a VM that is failed over: taking the failover back costs what the VM wrote since.
+/// The advice shown when a command is rejected because the VM is failed over.
 pub const KEEP_OR_CANCEL: &str = "at the site where the VM runs, run `landfall site failback VM` to fail back with its changes, `landfall \
      site adopt` to keep it there permanently, or `landfall failover cancel VM` to stop it and set its changes \
      aside";
 
-/// What a promotion is made of.
+/// The parameters of a new promotion.
 #[derive(Clone, Copy)]
 pub(super) struct NewPromotion {
     pub(super) id: PromotionId,
@@ -85,13 +85,12 @@ impl State {
         }
     }
 
-    /// Whether the committed state of this cluster gives it the right to run `vm`. An unplanned failover runs its branch
-    /// without having the right.
+    /// Returns true if this cluster has the right to run `vm`. An unplanned failover runs without that right.
     pub fn may_run(&self, vm: VmId) -> bool {
         self.vm(vm).may_run()
     }
 
-    /// What became of the hand-over `id` of `from`, which it committed at `order`.
+    /// Returns the outcome of handover `id`, which site `from` committed at position `order`.
     pub fn hand_off(&self, vm: VmId, from: &Fqdn, id: PromotionId, order: Position) -> HandOff {
         if self.promotions.get(&vm).is_some_and(|promotion| promotion.id == id) {
             HandOff::Taken
@@ -104,7 +103,7 @@ impl State {
         }
     }
 
-    /// Refuses what must not happen to a replica that is failed over.
+    /// Fails if `vm` is failed over here, or is about to be by a rewind.
     pub(super) fn refuse_promoted(&self, vm: VmId) -> Result<(), Refusal> {
         let rewinding = self.rewinds_to(vm).and(self.replicas.get(&vm)).map(|replica| replica.holder);
         match self.promotions.get(&vm).map(|promotion| promotion.holder).or(rewinding) {
@@ -117,12 +116,12 @@ impl State {
         }
     }
 
-    /// The same, unless the VM has points of its own, which need their copies as any others do.
+    /// Fails if `vm` is failed over, unless its replica has forked: new recovery points need second copies.
     pub(super) fn refuse_unforked(&self, vm: VmId) -> Result<(), Refusal> {
         if self.has_forked(vm) { Ok(()) } else { self.refuse_promoted(vm) }
     }
 
-    /// Refuses what must not happen to a VM whose right to run is on its way or elsewhere, or that is being restored.
+    /// Fails if `vm` is in a planned failover away from this site, or is being restored.
     pub(super) fn refuse_departing(&self, vm: VmId) -> Result<(), Refusal> {
         match self.departures.get(&vm) {
             None => self.site.refuse_restoring(vm),
@@ -139,7 +138,7 @@ impl State {
         }
     }
 
-    /// The replica, where it can be failed over or tested: complete, at rest, and at the epoch that was decided on.
+    /// Returns the replica of `vm` if it has a recovery point, is not being moved or rebuilt, and is at `epoch`.
     fn failable(&self, vm: VmId, epoch: Epoch) -> Result<&Replica, Refusal> {
         let replica = self.require_replica(vm)?;
         let name = &replica.vm.name;
@@ -235,7 +234,7 @@ impl State {
         self.forget_restarts(vm);
     }
 
-    /// The failover of `vm` is taken back.
+    /// Deletes the records of a cancelled failover.
     fn drop_promotion(&mut self, vm: VmId) {
         self.forget_promotion(vm);
         self.site.cancel_stay(vm);
@@ -271,7 +270,7 @@ impl State {
     fn complete(&mut self, vm: VmId, id: PromotionId) -> Answer {
         match self.require_promotion(vm, id)?.state {
             PromotionState::Running | PromotionState::Completed => self.set_promotion(vm, PromotionState::Completed),
-            // More final than that it cannot become.
+            // A failover that is being reversed is already final.
             PromotionState::Reversing => Ok(Outcome::Done),
             PromotionState::Withdrawing | PromotionState::Abandoning => self.may_start(vm, id),
         }
@@ -321,7 +320,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// No node will report that the VM has been stopped: the failover is over however far it was.
+    /// Ends a failover in any state, when no host is left to report that the VM has stopped.
     fn give_up(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.promotions.get(&vm).is_some_and(|promotion| promotion.id == id) {
             self.end_run_on_host(vm, RunEnd::Lost, entry.at);
@@ -372,7 +371,7 @@ impl State {
     fn release(&mut self, vm: VmId, id: PromotionId, point: PointName) -> Answer {
         match self.require_departure(vm, id)?.state {
             DepartureState::Preparing => self.set_departure(vm, DepartureState::Released(point)),
-            // Its own answer was lost, and much may have happened since.
+            // A retry after a lost response. The departure may have advanced since.
             _ => Ok(Outcome::Done),
         }
     }
@@ -454,7 +453,7 @@ impl State {
         Self::room(self.hand_off_floors.len(), limits::HAND_OFF_FLOORS, "records of planned failovers")
     }
 
-    /// Whether a promotion runs at `member`, which is then not removed.
+    /// Returns a VM that is failed over to `member`, if any.
     pub(super) fn runs_promotion(&self, member: MemberId) -> Option<VmId> {
         self.promotions.iter().find(|(_, promotion)| promotion.holder == member).map(|(vm, _)| *vm)
     }

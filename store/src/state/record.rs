@@ -1,4 +1,4 @@
-//! One VM as this cluster has committed it: its rows of the tables of replication and failover, and the phase that follows from them.
+//! A view of one VM's rows in the replication and failover tables, and the phase derived from them.
 
 use std::collections::BTreeSet;
 
@@ -14,66 +14,66 @@ use super::{Entry, State};
 /// The rows of one VM. Borrowed from the state; never stored or sent.
 #[derive(Clone, Copy, Debug)]
 pub struct VmRecord<'a> {
-    /// The VM.
+    /// The VM's ID.
     pub id: VmId,
-    /// Its replication from here.
+    /// The VM's outgoing replication.
     pub primary: Option<&'a Primary>,
-    /// Its replica here.
+    /// The VM's replica at this site.
     pub replica: Option<&'a Replica>,
-    /// Its planned failover from here.
+    /// A planned failover away from this site.
     pub departure: Option<&'a Departure>,
-    /// The branch of it that the other cluster runs.
+    /// The other site's version of the VM in a split brain.
     pub rival: Option<&'a Rival>,
-    /// Its failover to this cluster.
+    /// A failover to this site.
     pub promotion: Option<&'a Promotion>,
-    /// The reversal for which its old disks here become a replica.
+    /// The reversal that is converting the VM's old disks into a replica.
     pub returning: Option<&'a Return>,
-    /// Its test failover.
+    /// A running test failover.
     pub test: Option<&'a TestRun>,
-    /// What `cluster recover` has left open about the right to run it.
+    /// Set if `cluster recover` has left it unknown which site may run the VM.
     pub unknown_right: Option<&'a UnknownRight>,
-    /// The failover under which its primary runs; `None` if it never was failed over.
+    /// The failover from which the primary descends, or `None` if the VM was never failed over.
     pub lineage: Option<PromotionId>,
-    /// Whether its replication was first enabled in this cluster.
+    /// Whether this site is the VM's home.
     pub is_home: bool,
 }
 
-/// Where a VM is, in one word for people and jobs. Rows can coexist, such as a test beside a failover, and the first
-/// phase that matches wins. Safety checks therefore use the methods of [`VmRecord`].
+/// A one-word summary of a VM's state. Rows can coexist, such as a test and a failover, and the first matching phase
+/// wins. Safety checks must therefore use the methods of [`VmRecord`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// Since `cluster recover`, this cluster does not know whether it may run the VM.
     RightUnknown,
-    /// The VM is this cluster's, and the other one runs a branch of it.
+    /// Split brain: the VM is a primary here, and the other cluster runs its own version.
     Branched {
-        /// The branch that an operator has chosen.
+        /// The version that an operator chose to keep.
         keep: Option<Side>,
-        /// Whether the VM is off here for good.
+        /// Whether this cluster has stopped the VM and given up the right to run it.
         yielded: bool,
     },
-    /// A planned failover takes it from here.
+    /// A planned failover is moving the VM away.
     Leaving(DepartureState),
-    /// It is failed over to this cluster.
+    /// The VM is failed over to this cluster.
     FailedOver {
-        /// Whether it runs without the right, as after an unplanned failover.
+        /// Whether the primary site has not handed the VM over, as in an unplanned failover.
         branch: bool,
-        /// How far that is.
+        /// The state of the failover.
         state: PromotionState,
     },
-    /// It runs at the other cluster, and its old disks here become a replica.
+    /// The VM runs at the other cluster, and its old disks here are being converted into a replica.
     Returning,
-    /// It is replicated from here.
+    /// The VM is replicated from this cluster.
     Sending,
-    /// This cluster keeps its replica.
+    /// This cluster stores the VM's replica.
     Receiving,
-    /// It came by a failover, and the other cluster was given up.
+    /// The VM arrived by failover, and its replication with the other cluster was ended.
     Detached,
-    /// It is not replicated.
+    /// The VM is not replicated.
     Unprotected,
 }
 
 impl<'a> VmRecord<'a> {
-    /// Where it is.
+    /// Returns the VM's phase.
     pub fn phase(&self) -> Phase {
         match *self {
             _ if self.is_right_unknown() => Phase::RightUnknown,
@@ -90,73 +90,74 @@ impl<'a> VmRecord<'a> {
         }
     }
 
-    /// Its description, if it is replicated.
+    /// Returns the VM's specification, if it is replicated.
     pub fn spec(&self) -> Option<&'a VmSpec> {
         self.primary.map(|primary| &primary.vm).or(self.replica.map(|replica| &replica.vm))
     }
 
-    /// The cluster at the other end of its replication.
+    /// Returns the cluster that the VM replicates to or from.
     pub fn peer(&self) -> Option<&'a Fqdn> {
         self.primary.map(|primary| &primary.to).or(self.replica.map(|replica| &replica.primary))
     }
 
-    /// Whether this cluster has the right to run it. An unplanned failover runs its branch without that right.
+    /// Returns true if this cluster has the right to run the VM. An unplanned failover runs without that right.
     pub fn may_run(&self) -> bool {
         let is_own = self.primary.is_some() && !self.is_released() && self.rival.is_none_or(|rival| !rival.yielded);
         let is_taken = self.promotion.is_some_and(|promotion| promotion.order.is_some());
         (is_own || is_taken) && !self.is_right_unknown()
     }
 
-    /// Whether this cluster does not know if it may run it.
+    /// Returns true if this cluster does not know whether it may run the VM.
     pub fn is_right_unknown(&self) -> bool {
         self.unknown_right.is_some_and(|mark| mark.decided != Some(Side::Here))
     }
 
-    /// Whether a planned failover has given up the right to run it here.
+    /// Returns true if a planned failover has released this cluster's right to run the VM.
     pub fn is_released(&self) -> bool {
         self.departure.is_some_and(|departure| departure.state.released().is_some())
     }
 
-    /// Whether a planned failover or a branch at the other cluster concerns its primary.
+    /// Returns true if the primary is in a planned failover or a split brain.
     pub fn is_leaving_or_branched(&self) -> bool {
         self.departure.is_some() || self.rival.is_some()
     }
 
-    /// Whether its rows bar the start of its primary. [`State::is_locked`] knows the one exception.
+    /// Returns true if these rows block the primary from starting. [`State::is_locked`] also considers restores and
+    /// overruled branches.
     pub fn is_locked(&self) -> bool {
         self.is_leaving_or_branched() || self.is_right_unknown()
     }
 
-    /// Whether exactly one node sends it, as a planned failover needs.
+    /// Returns true if exactly one host is replicating the VM, which a planned failover requires.
     pub fn is_sent(&self) -> bool {
         self.primary
             .is_some_and(|primary| primary.stopped.is_none() && primary.sender.is_some() && primary.rivals.is_empty())
     }
 
-    /// Whether its replica here has become the VM.
+    /// Returns true if the VM is failed over to this cluster.
     pub fn is_failed_over(&self) -> bool {
         self.promotion.is_some()
     }
 
-    /// Whether its replica must stay on its node, which runs the VM or has its old disks.
+    /// Returns true if the replica must stay on its host, which runs the VM or has its old disks.
     pub fn is_pinned(&self) -> bool {
         self.promotion.is_some() || self.returning.is_some()
     }
 
-    /// Whether its replica has a point and is not being moved, as a test or an unplanned failover needs.
+    /// Returns true if the replica has a point and is not being moved or rebuilt, so it can be tested or failed over.
     pub fn is_startable(&self) -> bool {
         self.replica
             .is_some_and(|replica| replica.acknowledged && replica.seeding.is_none() && replica.handover.is_none())
     }
 
-    /// Whether a node has a part in a test, a failover or a reversal of it.
+    /// Returns true if the VM is in a test, failover, split brain or reversal.
     pub fn is_in_failover(&self) -> bool {
         self.test.is_some() || self.is_pinned() || self.is_leaving_or_branched()
     }
 }
 
 impl State {
-    /// What is committed about a VM; a record without rows if nothing is.
+    /// Returns the record of VM `id`. The record of an unknown VM has no rows.
     pub fn vm(&self, id: VmId) -> VmRecord<'_> {
         VmRecord {
             id,
@@ -173,7 +174,7 @@ impl State {
         }
     }
 
-    /// The VMs that are in a failover or whose right is unknown, by id. On a quiet day there is none.
+    /// Returns the VMs that are in a failover or whose right to run is unknown, by ID. Empty in normal operation.
     pub fn failovers(&self) -> impl Iterator<Item = VmRecord<'_>> {
         let at_primary = self.departures.keys().chain(self.rivals.keys()).chain(self.unknown_rights.keys());
         let at_replica = self.promotions.keys().chain(self.returns.keys()).chain(self.tests.keys());
@@ -189,7 +190,7 @@ impl State {
         changed
     }
 
-    /// Whether `step` would be accepted now: it is applied to a copy of the state.
+    /// Checks whether `step` would be accepted, by applying it to a copy of the state.
     pub fn check(&self, vm: VmId, step: &FailoverStep) -> Result<(), Refusal> {
         self.clone().single_failover(Entry { position: self.applied, at: UnixMillis(0) }, vm, step).map(drop)
     }

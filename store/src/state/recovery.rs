@@ -1,8 +1,8 @@
-//! `cluster recover`: the committed state of a cluster's next incarnation, with one member.
+//! The state change for `cluster recover`, which starts a new incarnation of the cluster with a single member.
 //!
-//! Every number that orders something across the clusters (member lists, assignments, sender epochs, the settings'
-//! revision) is given again in the next incarnation, and so is above whatever an older node sends later. What only the
-//! others had is given up: they are not members any more, and must join again.
+//! Member lists, replica epochs, sender epochs and the settings revision get positions in the new incarnation, so they
+//! supersede any later message from an old member. The other members are removed and must rejoin. Data that only they
+//! had is abandoned.
 
 use std::collections::BTreeSet;
 
@@ -14,14 +14,14 @@ use super::State;
 use super::ended_runs::RunEnd;
 use crate::codes;
 
-/// The node with which the next incarnation begins.
+/// The node from which the cluster is recovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survivor {
-    /// Its id.
+    /// The node's member ID.
     pub member: MemberId,
-    /// The replicas of which it has a complete point.
+    /// The VMs for which the node has a complete recovery point.
     pub points: BTreeSet<VmId>,
-    /// What its clock reads.
+    /// The node's current time.
     pub at: UnixMillis,
 }
 
@@ -32,8 +32,8 @@ impl State {
         self.begin_next_incarnation(index, survivor)
     }
 
-    /// Begins the next incarnation at log index `index`, which no entry of an earlier one has. Refused, with nothing
-    /// changed, if the survivor is not a member that can own the CAP.
+    /// Begins the next incarnation at the unused log index `index`. Fails without changing anything if the survivor is
+    /// not a member or is a witness.
     pub fn begin_next_incarnation(&mut self, index: u64, survivor: &Survivor) -> Result<(), Refusal> {
         let me = survivor.member;
         self.require_host(me)?;
@@ -49,10 +49,10 @@ impl State {
         self.settings.history.clear();
         self.claim = None;
         self.retain_ca(now, me);
-        // One that was revoked may be among them.
+        // A lost commit may have revoked any of the tickets.
         self.tickets = Default::default();
         self.drained.clear();
-        // A node that joins again has another id, and the survivor's log goes on at an index that no entry had.
+        // The marks are obsolete: rejoining nodes get new IDs, and the survivor's log continues at a new index.
         self.marks = Default::default();
         self.restored = Default::default();
         let left_behind = self.promotions.iter().filter(|(_, promotion)| promotion.holder != me);
@@ -61,7 +61,7 @@ impl State {
         }
         let others: Vec<MemberId> = self.members.keys().copied().filter(|id| *id != me).collect();
         others.iter().for_each(|id| drop(self.members.take(id)));
-        // Before the replicas lose their present holders.
+        // This must run before the replicas are reassigned.
         self.mark_rights(survivor);
         self.retain_replicas(now, survivor);
         self.retain_primaries(now, me);
@@ -71,8 +71,8 @@ impl State {
         Ok(())
     }
 
-    /// What this cluster may run is unknown from now on. A branch has no right that could be lost, unless it is unknown
-    /// whether the node that ran it is off.
+    /// Marks the right to run each VM as unknown. An unplanned failover never had that right, so it is marked only if
+    /// its host was removed and may still be running the VM.
     fn mark_rights(&mut self, survivor: &Survivor) {
         let mark = |lost_run| UnknownRight { since: survivor.at, lost_run, decided: None };
         let primaries: Vec<VmId> = self.primaries.keys().copied().collect();
@@ -85,7 +85,7 @@ impl State {
             };
             let lost = promotion.holder != survivor.member;
             promotion.holder = survivor.member;
-            // Any number will do that no earlier run of the VM has had.
+            // The ID only has to differ from those of the VM's earlier runs.
             let next_run = PromotionId(promotion.id.0.wrapping_add(self.incarnation.into()));
             if lost || promotion.order.is_some() {
                 self.unknown_rights.put(vm, mark(lost));
@@ -96,7 +96,7 @@ impl State {
         }
     }
 
-    /// Every replica is held by the survivor, under a new epoch; what it has of it is what there is.
+    /// Assigns every replica to the survivor under a new epoch. Replicas of which it has no point start empty.
     fn retain_replicas(&mut self, now: Position, survivor: &Survivor) {
         let me = survivor.member;
         let vms: Vec<VmId> = self.replicas.keys().copied().collect();
@@ -131,7 +131,7 @@ impl State {
         }
     }
 
-    /// What the next incarnation would not have, for the operator who decides about it.
+    /// Returns what a recovery from `survivor` would lose, for the operator to confirm.
     pub fn given_up(&self, survivor: &Survivor) -> GivenUp {
         let me = survivor.member;
         let named = |replica: &&Replica| replica.acknowledged && !survivor.points.contains(&replica.vm.id);
@@ -161,18 +161,18 @@ impl State {
     }
 }
 
-/// What begins again, or is lost, with a cluster's next incarnation.
+/// The members, replicas and VMs that `cluster recover` would lose or reset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GivenUp {
-    /// Members that are none any more.
+    /// The members that would be removed.
     pub members: Vec<landfall_proto::id::NodeName>,
     /// Replicas of which the survivor has no point.
     pub without_points: Vec<String>,
-    /// Replicas of which the survivor has points, and others may have newer ones.
+    /// Replicas whose points on the survivor may be out of date.
     pub older_points: Vec<String>,
-    /// VMs that were failed over to a node that is given up.
+    /// VMs that are failed over to a removed host.
     pub runs: Vec<String>,
-    /// VMs that ran at a node that is given up.
+    /// Primary VMs on a removed host.
     pub senders: Vec<String>,
     /// VMs of this cluster with a planned failover under way.
     pub hand_overs: Vec<String>,

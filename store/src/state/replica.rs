@@ -1,4 +1,4 @@
-//! Replicas as relationships: placing, describing, removing. Which node holds one is decided in `holder`.
+//! Creates, updates and removes replica records. The `holder` module moves replicas between hosts.
 
 use std::collections::BTreeSet;
 
@@ -14,10 +14,10 @@ use super::{Entry, State};
 use crate::codes;
 use crate::limits;
 
-/// The most points of replaced primaries that one replica retains: each makes its chains of overlays longer.
+/// The maximum number of former primaries' points that a replica retains. Each lengthens its overlay chains.
 const REPLACED_MAX: usize = 4;
 
-/// What a primary asks for.
+/// A primary site's request to create or update a replica.
 pub(super) struct PlaceRequest<'a> {
     pub(super) vm: &'a VmSpec,
     pub(super) primary: &'a Fqdn,
@@ -28,7 +28,7 @@ pub(super) struct PlaceRequest<'a> {
 }
 
 impl<'a> PlaceRequest<'a> {
-    /// One that does not say what the primary's images take.
+    /// Creates a request without the allocated size of the primary's images.
     pub(super) fn new(
         vm: &'a VmSpec,
         primary: &'a Fqdn,
@@ -40,8 +40,7 @@ impl<'a> PlaceRequest<'a> {
     }
 }
 
-/// A replica as `holder` gets it at this entry: with nothing in it yet. `often` is the interval of its change sets and how
-/// many older points are kept.
+/// Creates the record of an empty replica on `holder`.
 pub(super) fn first_assignment(
     entry: Entry,
     vm: VmSpec,
@@ -73,12 +72,12 @@ pub(super) fn first_assignment(
 }
 
 impl State {
-    /// The replica of `vm`, or a refusal.
+    /// Returns the replica of `vm`. Fails if there is none.
     pub(super) fn require_replica(&self, vm: VmId) -> Result<&Replica, Refusal> {
         self.replicas.get(&vm).ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))
     }
 
-    /// Refuses a primary that has neither the replica nor its trust group.
+    /// Fails unless `primary` owns the replica or is in its trust group.
     fn check_trust(replica: &Replica, primary: &Fqdn, permit: &Permit) -> Result<(), Refusal> {
         if replica.primary == *primary || permit.trust_group == replica.trust_group {
             return Ok(());
@@ -94,14 +93,14 @@ impl State {
         )))
     }
 
-    /// Refuses a replica to `primary` that is another cluster's. Two VMs of one UUID are copies of one template more often
-    /// than one VM that has moved, and of the first one's points nothing would be left.
+    /// Fails if the replica of `vm` belongs to a site other than `primary`. A duplicate UUID more often means a cloned
+    /// template than a moved VM, and accepting it would overwrite the first VM's points.
     pub fn refuse_other_primary(&self, vm: VmId, primary: &Fqdn) -> Result<(), Refusal> {
         let Some(replica) = self.replicas.get(&vm).filter(|replica| replica.primary != *primary) else {
             return Ok(());
         };
         Self::check_trust(replica, primary, &self.permit(primary)?)?;
-        // Read at the asking cluster, whose version may be older than this one.
+        // The error is shown at the requesting site, which may run an older version.
         let (here, owner) = (self.named(), &replica.primary);
         let message = format!("{here} already has a replica with this UUID from {owner}: {}", replica.vm.name);
         let knows = self.peers.get(primary).is_some_and(|peer| peer.list.level.0 >= feature::FIXED_PRIMARY);
@@ -114,8 +113,8 @@ impl State {
         )))
     }
 
-    /// Creates a replica, or says where it is. A primary whose first holder did not answer gets another one, as long as
-    /// nothing was acknowledged.
+    /// Creates a replica, or updates and returns the existing one. If the holder at epoch `instead_of` did not respond
+    /// and no data was acknowledged, reassigns the replica to `holder`.
     pub(super) fn place(
         &mut self,
         entry: Entry,
@@ -127,7 +126,7 @@ impl State {
         check_vm(request.vm)?;
         check_points(request.recovery_points)?;
         let id = request.vm.id;
-        // The refusals are read at the primary's cluster.
+        // These errors are shown at the primary site, so they name this site.
         let here = self.named();
         if self.primaries.contains(&id) {
             let message = format!("{here} is already the primary site of {}", request.vm.name);
@@ -204,7 +203,7 @@ impl State {
         self.place_again(entry, request, None)
     }
 
-    /// The replica is there: binds it to the asking primary's request and, where given, to another holder.
+    /// Updates an existing replica from `request`, and reassigns it to `holder` if given.
     fn place_again(&mut self, entry: Entry, request: &PlaceRequest<'_>, holder: Option<MemberId>) -> Answer {
         if let Some(replica) = self.replicas.edit(&request.vm.id) {
             replica.primary = request.primary.clone();
@@ -245,19 +244,19 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Removes a replica at its primary's request, or at this side's.
+    /// Removes a replica. `primary` is the requesting site, or `None` for a local request.
     pub(super) fn remove_replica(&mut self, entry: Entry, vm: VmId, primary: Option<&Fqdn>) -> Answer {
         let replica = self.require_replica(vm)?;
         if let Some(primary) = primary
             && replica.primary != *primary
         {
             Self::check_trust(replica, primary, &self.permit(primary)?)?;
-            // Its VM has moved on: what the cluster before it has ended is its own half.
+            // The VM has a new primary site, so the former one may not remove the replica.
             let message = format!("the replica of {} now belongs to {}", replica.vm.name, replica.primary);
             return Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message).field("primary"));
         }
         self.refuse_promoted(vm)?;
-        // A primary cannot remove kept or labelled points, or a trail. A later Place finds the replica where it is.
+        // A primary may not delete kept points, labels or the rewind journal. A later `Place` reuses the replica.
         let has_trail = self.rewind_span().is_some() && self.replicas.get(&vm).is_some_and(|one| one.acknowledged);
         let has_label = self.site.labels_of(vm, entry.at).next().is_some();
         if primary.is_some() && (has_trail || has_label || self.site.kept_of(vm).next().is_some()) {

@@ -1,6 +1,7 @@
-//! A failed-over VM starts again on the host of another copy: because its own host is lost, or to free that host.
+//! Restarts a failed-over VM on another host with a copy of its replica, after a host failure or to free its host.
 //!
-//! The failover keeps its identity and its point, so the VM's home sees nothing of it. Only the run is a new one.
+//! Each restart begins a new *run* (an instance of the VM on one host). The failover keeps its ID and point, so the
+//! VM's home site sees no change.
 
 use landfall_proto::feature;
 use landfall_proto::id::{Epoch, MemberId, VmId};
@@ -14,32 +15,32 @@ use super::forks::moved_on;
 use super::{Entry, State};
 use crate::codes;
 
-/// The run of a failed-over VM: its images on one host, over one point.
+/// One run of a failed-over VM: its overlay images on one host, based on one recovery point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Running {
-    /// Its identity. The first run has that of its failover.
+    /// The ID of the run. The first run uses the failover's ID.
     pub id: PromotionId,
-    /// The point below its images; `None` until its host has found the newest.
+    /// The point that backs the images, or `None` until the host has reported its newest point.
     pub point: Option<PointName>,
-    /// The host that has handed the VM over with all that it wrote, if one has.
+    /// The previous host, if it handed the VM over with all of its writes.
     pub handed_over_by: Option<MemberId>,
     /// Whether the VM was off when it was handed over, or off on purpose when its host was lost.
     pub stays_off: bool,
 }
 
-/// A failed-over VM is to shut down, and to start on another host.
+/// A planned move of a failed-over VM to another host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PlannedRestart {
-    /// The run that it will be there.
+    /// The ID of the run on the target host.
     pub id: PromotionId,
-    /// That host.
+    /// The target host.
     pub to: MemberId,
 }
 
 impl State {
-    /// The present run of `vm`, if it is failed over.
+    /// Returns the current run of `vm`, if it is failed over.
     pub fn running(&self, vm: VmId) -> Option<Running> {
         let Promotion { id, point, .. } = *self.promotions.get(&vm)?;
         let first = Running { id, point: Some(point), handed_over_by: None, stays_off: false };
@@ -51,13 +52,13 @@ impl State {
         self.running(vm)?.point
     }
 
-    /// The restart that `vm` is being shut down for.
+    /// Returns the planned move for which `vm` is being shut down.
     pub fn planned_restart(&self, vm: VmId) -> Option<PlannedRestart> {
         self.site.planned_restarts.get(&vm).copied().filter(|planned| self.may_hand_over(vm, planned.to))
     }
 
-    /// Whether the host of the failed-over `vm` can send it to `to`. Before level 7, one that could not start
-    /// it can only give it back.
+    /// Returns true if the failed-over `vm` can be handed to host `to`. Below level 7, a host that failed to start the
+    /// VM can only return it to the previous host.
     fn may_hand_over(&self, vm: VmId, to: MemberId) -> bool {
         let is_open = self.promotions.get(&vm).is_some_and(|promotion| !promotion.state.is_over());
         let came_from = self.running(vm).and_then(|running| running.handed_over_by);
@@ -65,7 +66,7 @@ impl State {
         self.makes_own_points(vm) || (is_open && !self.has_forked(vm) && may_pass_on)
     }
 
-    /// Refuses unless the failed-over `vm` can start on `to`. After the loss of its host, an older copy will do.
+    /// Fails unless the failed-over `vm` can start on `to`. An unplanned restart accepts an out-of-date copy.
     fn check_restart(&self, vm: VmId, to: MemberId, is_planned: bool) -> Result<(), Refusal> {
         let replica = self.require_replica(vm)?;
         let promotion = self.promotions.get(&vm).ok_or_else(|| moved_on(vm))?;
@@ -127,7 +128,7 @@ impl State {
         self.move_run(entry, vm, id, to, is_planned)
     }
 
-    /// `vm` goes on as the run `id` on the host `to`. Unless that `is_planned`, its present run is lost.
+    /// Moves `vm` to host `to` as run `id`. Unless `is_planned`, the current run is marked as lost.
     pub(super) fn move_run(
         &mut self,
         entry: Entry,
@@ -152,7 +153,7 @@ impl State {
             replica.in_sync.retain(|host| is_planned || *host != from || from == to);
             if !replica.in_sync.contains(&to) {
                 replica.in_sync = [to].into();
-                // A recovery on a host without points has taken that back.
+                // `cluster recover` clears this flag if the survivor has no points.
                 replica.acknowledged |= self.level >= feature::ENDED_RUNS;
             }
         }
@@ -162,7 +163,7 @@ impl State {
         Ok(())
     }
 
-    /// The run `id` takes the place of the present one of `vm`, whose host no longer has the VM.
+    /// Replaces the current run of `vm`, whose host no longer has the VM, with run `id`.
     pub(super) fn begin_next_run(&mut self, vm: VmId, id: PromotionId, handed_over_by: Option<MemberId>) {
         // Without a fork the newest point may be one that the failover has abandoned.
         let point = self.runs_from(vm).filter(|_| !self.has_forked(vm) || planted::is(Bug::RestartedFromOldPoint));
@@ -182,7 +183,7 @@ impl State {
         Ok(())
     }
 
-    /// The failover of `vm` ends, or goes on from another point.
+    /// Deletes the restart records of `vm` when its failover ends or continues from another point.
     pub(super) fn forget_restarts(&mut self, vm: VmId) {
         self.site.restarts.take(&vm);
         self.site.planned_restarts.take(&vm);

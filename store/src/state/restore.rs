@@ -1,8 +1,8 @@
-//! A restore is a run of one VM at its own site. The VM's node commits how far it is, and the owner watches.
+//! In-place restores. A restore is a site run with one VM, whose host commits the progress while the leader monitors.
 //!
-//! From `Stopping` to `Released` the VM is locked. From `Stopped` on nothing is sent, so that half written disks never
-//! become a point. `Released` allows the first write, and ends the right to cancel. From then on both hold until the images are
-//! whole, also if the run or the replication ends.
+//! The VM is blocked from starting from `Stopping` through `Released`. Replication stops at `Stopped`, so that
+//! half-written disks never become a recovery point. `Released` permits the first write and rules out cancelling. Both
+//! blocks then remain until the images are complete, even if the run or the replication ends.
 
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::internal::RunChoices;
@@ -14,7 +14,7 @@ use super::{Entry, SiteState, State};
 use crate::{codes, limits};
 
 impl SiteState {
-    /// The restores that have work left: the number of each run, the run, and its VM.
+    /// Returns the unfinished restores as `(run number, run, VM row)`.
     pub fn restores(&self) -> impl Iterator<Item = (u64, &SiteRun, &RunVm)> {
         let runs = self.active().filter(|(_, run)| run.goal == Goal::Restore);
         runs.filter_map(|(number, run)| {
@@ -22,7 +22,7 @@ impl SiteState {
         })
     }
 
-    /// The one of `vm`.
+    /// Returns the unfinished restore of `vm`, if any.
     pub fn restore_of(&self, vm: VmId) -> Option<(u64, &SiteRun, &RunVm)> {
         self.restores().find(|(.., row)| row.vm == vm)
     }
@@ -34,17 +34,17 @@ impl SiteState {
             || self.restore_of(vm).is_some_and(|(.., row)| is_past(row))
     }
 
-    /// Whether a restore keeps `vm` from starting.
+    /// Returns true if a restore or failback blocks `vm` from starting.
     pub(super) fn is_locked_for_restore(&self, vm: VmId) -> bool {
         self.restore_is_past(vm, RunStep::Stopping)
     }
 
-    /// Whether the disks of `vm` belong to a restore or a failback, so that nothing is sent of them.
+    /// Returns true if a restore or failback is using the disks of `vm`, which must then not be replicated.
     pub fn is_being_restored(&self, vm: VmId) -> bool {
         self.restore_is_past(vm, RunStep::Stopped) && !planted::is(Bug::HalfRestoredSent)
     }
 
-    /// Refuses what must wait until `vm` is restored.
+    /// Fails if `vm` is being restored.
     pub(super) fn refuse_restoring(&self, vm: VmId) -> Result<(), Refusal> {
         let Some((number, _, row)) = self.restore_of(vm) else { return Ok(()) };
         let remedy = format!(
@@ -55,19 +55,20 @@ impl SiteState {
     }
 }
 
-/// Why a restore of `vm` with these `choices` cannot begin.
+/// Checks that a restore of `vm` with `choices` can begin.
 pub fn check_restore(state: &State, vm: VmId, choices: &RunChoices) -> Result<(), Refusal> {
     state.check_restore(vm, choices)
 }
 
 impl State {
-    /// The restore of `vm` that only waits for the guest or for its first point. Another restore, such as its undo, ends it.
+    /// Returns the restore of `vm` that is only waiting for the guest or for a new point. A new restore, such as an
+    /// undo, may supersede it.
     pub fn restore_that_gives_way(&self, vm: VmId) -> Option<u64> {
         let (number, _, row) = self.site.restore_of(vm)?;
         (self.level >= feature::RESTORE_ANYWHERE && row.progress.step >= RunStep::Booting).then_some(number)
     }
 
-    /// Prepares the beginning of a restore of `vm`, by either way.
+    /// Checks that a restore or rewind of `vm` can begin, and ends the runs that it supersedes.
     pub(super) fn admit_restore(
         &mut self,
         entry: Entry,
@@ -86,7 +87,7 @@ impl State {
         Ok(())
     }
 
-    /// Why `vm`, which has come to this site, cannot start again from a point that this site has.
+    /// Checks that `vm`, which came here by failover, can be restarted from a local recovery point.
     pub fn refuse_rewind(&self, vm: VmId) -> Result<(), Refusal> {
         let refused = |code, why: &str, remedy: String| {
             Err(Refusal::new(Class::Refused, code, format!("VM {vm} {why}")).field("vm").remedy(remedy))
@@ -100,7 +101,7 @@ impl State {
         }
         let Some(promotion) = self.promotions.get(&vm) else { return self.refuse_branched(vm) };
         self.may_start(vm, promotion.id)?;
-        // The site that has handed it over would take the end of this failover for a cancel, and start the VM again.
+        // The previous site would mistake the end of this failover for a cancel, and start the VM again.
         if promotion.order.is_some() && self.rewound_under(vm).is_none() {
             let remedy = format!(
                 "run `landfall failover reverse {vm} --wait` first; if the home site has no disk space for a \
@@ -115,7 +116,7 @@ impl State {
         Ok(())
     }
 
-    /// The nodes of restores are given up by `cluster recover`. One that was fetching may have begun to write since.
+    /// Marks images as half written if `cluster recover` removed their host mid-restore: it may have begun writing.
     pub(super) fn doubt_restores(&mut self) {
         self.doubt_inbound();
         let may_write = |row: &&RunVm| {
@@ -128,7 +129,7 @@ impl State {
         }
     }
 
-    /// Why a restore of `vm` cannot begin.
+    /// Checks that a restore of `vm` with default options can begin.
     pub fn refuse_restore(&self, vm: VmId) -> Result<(), Refusal> {
         self.check_restore(vm, &RunChoices::default())
     }
@@ -178,7 +179,7 @@ impl State {
         Self::room(self.site.restores().count(), limits::SITE_RUNS / 4, "concurrent restores")
     }
 
-    /// The node `by` moves the restore `number` on from the step `from`.
+    /// Advances restore `number` from step `from`. Fails unless `by` is the restoring host.
     pub(super) fn advance_restore(
         &mut self,
         entry: Entry,

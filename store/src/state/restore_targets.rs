@@ -1,6 +1,7 @@
-//! What the site of a replica records for a restore at its primary: a pin on the target, and listing it again as the newest point.
+//! The replica site's side of a restore: pins the target point, and lists it again as the newest point.
 //!
-//! Both are labels with slots of their own, so a compromised primary can hold only a few points, and displaces none (R17).
+//! The target and the previous newest point are held by labels with reserved slots. A compromised primary can therefore
+//! hold only a few points, and cannot evict other labels (R17).
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
@@ -12,20 +13,20 @@ use super::{Entry, State};
 
 const TARGET: &str = "the target of a restore";
 const PREVIOUS: &str = "the last point before a restore";
-/// The most labels of a VM with each of these texts.
+/// The maximum number of labels per VM with each reserved text.
 const SLOTS: usize = 2;
 
-/// Whether `label` takes one of those slots.
+/// Returns true if `label` uses a slot that is reserved for restores.
 pub(super) fn is_reserved(label: &Label) -> bool {
     [TARGET, PREVIOUS].contains(&label.text.as_str())
 }
 
-/// The points that restores of `vm` have pinned, the latest last.
+/// Returns the points pinned by restores of `vm`, in the order they were pinned.
 pub fn pinned_points(state: &State, vm: VmId) -> impl Iterator<Item = PointName> {
     state.site.labels.get(&vm).into_iter().flatten().filter(|label| label.text == TARGET).map(|label| label.point)
 }
 
-/// Whether `fork` lists the target of a restore again. Any other fork of a primary follows a failover's.
+/// Returns true if `fork` relists a restore's target. Other forks to the primary always follow a failover's fork.
 pub fn is_relisting(fork: &Fork) -> bool {
     fork.run.is_none() && fork.first == fork.number
 }
@@ -64,14 +65,14 @@ impl State {
         pins.retain(|pin| pin.point != point);
         pins.extend((until > entry.at).then(|| Label { point, text: TARGET.to_owned(), until, undoes: false }));
         pins.drain(..pins.len().saturating_sub(SLOTS));
-        // A copy that has not followed by now is out of sync, and is copied anew.
+        // Drop a fork whose target is unpinned. A copy that has not applied it is out of sync and will be recopied.
         if self.fork_of(vm).is_some_and(|fork| is_relisting(&fork) && pins.iter().all(|pin| pin.point != fork.from)) {
             self.site.forks.take(&vm);
         }
         self.site.labels.put(vm, [others, pins].concat());
     }
 
-    /// Without an undo point, the newest point is the only recent state of the VM.
+    /// Labels the newest `point` unless its content has a label. Without an undo point, it is the only recent state.
     fn keep_previous(&mut self, entry: Entry, vm: VmId, point: PointName, until: UnixMillis) -> Result<(), Refusal> {
         let mut labels: Vec<Label> = self.site.labels_of(vm, entry.at).cloned().collect();
         if labels.iter().all(|label| label.point.root != point.root) {

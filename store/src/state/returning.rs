@@ -1,4 +1,4 @@
-//! The other half of a reversal, at the site that a VM has left: its primary becomes a replica.
+//! The former primary site's side of a reversal: its primary record and old disks become a replica.
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, VmId};
 use landfall_proto::model::{Answer, FailoverStep, Outcome, Promotion, PromotionId, PromotionState, Return, Side};
@@ -11,14 +11,14 @@ use super::{Entry, State};
 use crate::codes;
 use crate::limits;
 
-/// The code of the blocker if this site knows nothing of the VM.
+/// The error code returned when this site is not the VM's primary site.
 pub const NO_PRIMARY: &str = codes::NO_PRIMARY;
 
 impl State {
-    /// Why this cluster cannot keep the replica of `vm`, which `from` runs under the promotion `id`: all reasons.
+    /// Returns every reason why this site cannot become the replica site of `vm`, which `from` runs as failover `id`.
     pub fn return_blockers(&self, vm: VmId, id: PromotionId, parent: Option<PromotionId>, from: &Fqdn) -> Vec<Refusal> {
         let mut blockers: Vec<Refusal> = self.permit(from).err().into_iter().collect();
-        // The refusals are read at the other cluster.
+        // These errors are shown at the other site, so they name this site.
         let here = self.named();
         if let Some(promotion) = self.promotions.get(&vm) {
             blockers.push(self.failed_over_too(vm, promotion));
@@ -60,7 +60,7 @@ impl State {
         blockers
     }
 
-    /// This site has started the VM from an older point while the other one has failed it over.
+    /// Returns the error for a VM that this site has rewound while the other site has also failed it over.
     fn failed_over_too(&self, vm: VmId, promotion: &Promotion) -> Refusal {
         let here = self.named();
         let command = match promotion.state {
@@ -76,7 +76,7 @@ impl State {
         )
     }
 
-    /// Whether the right to run went over with the promotion `id`, or was given up for it.
+    /// Fails unless this site has given up the right to run `vm` in favour of failover `id`.
     fn has_yielded(&self, vm: VmId, id: PromotionId, name: &str, from: &Fqdn) -> Result<(), Refusal> {
         if let Some(departure) = self.departures.get(&vm) {
             if departure.id == id && departure.state.released().is_some() {
@@ -107,7 +107,7 @@ impl State {
         }
     }
 
-    /// P: its record becomes a replica, held where the VM's disks are.
+    /// Converts the primary `vm` into a replica on the host that has its disks.
     pub(super) fn return_home(
         &mut self,
         entry: Entry,
@@ -116,7 +116,7 @@ impl State {
         back: Return,
         parent: Option<PromotionId>,
     ) -> Answer {
-        // Its answer was lost.
+        // A retry after a lost response.
         if let Some(replica) = self.replicas.get(&vm)
             && replica.primary == *from
             && self.lineage(vm) == Some(back.id)
@@ -146,7 +146,7 @@ impl State {
         Ok(Outcome::Epoch(Epoch(entry.position)))
     }
 
-    /// As [`State::return_blockers`], for a VM whose old copy no node has: nothing here can run, or has to give way.
+    /// Like [`State::return_blockers`], for a VM whose old copy is on no host and so need not be stopped.
     pub fn empty_return_blockers(
         &self,
         vm: VmId,
@@ -165,7 +165,7 @@ impl State {
         blockers
     }
 
-    /// P: its record becomes a replica that has nothing yet.
+    /// Converts the primary `vm`, whose disks are gone, into an empty replica on `holder`.
     pub(super) fn return_empty(
         &mut self,
         entry: Entry,
@@ -204,7 +204,7 @@ impl State {
         self.departures.take(&vm);
         self.site.gone.take(&vm);
         self.site.debts.take(&vm);
-        // Its old disks are barred as an old copy from now on.
+        // From now on, the disks are blocked from starting because they are an old copy.
         self.site.half_restored.take(&vm);
         self.site.inbound.take(&vm);
         self.record_leaving(vm, id);
@@ -214,7 +214,7 @@ impl State {
         Ok(())
     }
 
-    /// P: the holder has made a point of the disks that the VM had here.
+    /// Records that the holder has converted the VM's old disks into a recovery point.
     pub(super) fn returned(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.returns.get(&vm).is_none_or(|back| back.id != id) {
             return Ok(Outcome::Done);

@@ -1,12 +1,12 @@
-//! After a failover: the direction of a relationship is reversed, and of two branches one is chosen.
+//! Reverses replication after a failover, and resolves split brains.
 //!
-//! Two clusters each commit their half. The cluster where the VM runs commits first that it wants to reverse; then the other
-//! one makes its record a replica ([`FailoverStep::Return`]), which it does only once it has no right to run the VM; then the
-//! first one makes its own record a primary. Each step can be repeated, and names the promotion: a late message of an
-//! earlier cycle finds another one.
+//! A reversal takes three commits. The recovery site, where the VM runs, records its intent. The primary site converts
+//! its record to a replica ([`FailoverStep::Return`]), but only once it has no right to run the VM. Finally the
+//! recovery site becomes the primary. Each step is idempotent and names the promotion, so late messages from an earlier
+//! failover have no effect.
 //!
-//! A branch is recorded where the VM was, as a [`Rival`]. Which of two promotions are siblings says the parent that both
-//! name; clocks say nothing.
+//! The primary site records the other site's version (branch) as a [`Rival`]. Two versions conflict if they have the
+//! same parent promotion; timestamps are never compared.
 
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Since;
@@ -19,7 +19,7 @@ use super::site::SentAs;
 use super::{Entry, Phase, State};
 use crate::{codes, limits};
 
-/// What makes the other cluster's VM give way to the one that `from` runs; read at either.
+/// Returns advice, valid at either site, on resolving a split brain in favour of site `from`.
 pub fn keep_what_runs_at(from: &Fqdn) -> String {
     format!(
         "to keep the VM that is running at {from} and stop the other copy, run `landfall failover resolve VM \
@@ -27,7 +27,7 @@ pub fn keep_what_runs_at(from: &Fqdn) -> String {
     )
 }
 
-/// What helps where two clusters disagree about a VM.
+/// The advice shown when two sites disagree about a VM.
 pub(super) const COMPARE_STATUS: &str = "compare `landfall failover status VM` at both sites";
 
 pub(super) fn refused(code: &str, message: String, remedy: &str) -> Refusal {
@@ -35,12 +35,12 @@ pub(super) fn refused(code: &str, message: String, remedy: &str) -> Refusal {
 }
 
 impl State {
-    /// The promotion under which the primary of `vm` runs; `None` for a VM as it was first enabled.
+    /// Returns the failover from which the primary of `vm` descends, or `None` if it was never failed over.
     pub fn lineage(&self, vm: VmId) -> Option<PromotionId> {
         self.lineages.get(&vm).copied()
     }
 
-    /// What a primary says of itself when its replica is placed.
+    /// Sets or clears the lineage of `vm`.
     pub(super) fn set_lineage(&mut self, vm: VmId, lineage: Option<PromotionId>) {
         match lineage {
             Some(id) => self.lineages.put(vm, id),
@@ -48,7 +48,7 @@ impl State {
         }
     }
 
-    /// Forgets what belongs to a relationship that is over.
+    /// Deletes the lineage and split-brain records of `vm` when its replication ends or changes direction.
     pub(super) fn forget_lineage(&mut self, vm: VmId) {
         self.lineages.take(&vm);
         self.returns.take(&vm);
@@ -59,7 +59,7 @@ impl State {
         self.site.takeovers.take(&vm);
     }
 
-    /// Refuses what must not happen to a replica whose holder still makes it of the disks of the VM that ran there.
+    /// Fails while the old disks of `vm` are being converted into a replica.
     pub(super) fn refuse_returning(&self, vm: VmId) -> Result<(), Refusal> {
         match self.returns.contains(&vm) {
             false => Ok(()),
@@ -71,7 +71,7 @@ impl State {
         }
     }
 
-    /// Refuses what must not happen to a VM of which another cluster runs a branch.
+    /// Fails if `vm` is in a split brain.
     pub(super) fn refuse_branched(&self, vm: VmId) -> Result<(), Refusal> {
         match self.rivals.get(&vm) {
             None => Ok(()),
@@ -83,7 +83,7 @@ impl State {
         }
     }
 
-    /// R: the replication is to go the other way.
+    /// Begins reversing the replication of `vm`. Applied at the recovery site.
     pub(super) fn reverse(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if self.is_reversed(vm, id) {
             return Ok(Outcome::Done);
@@ -106,7 +106,7 @@ impl State {
         self.primaries.contains(&vm) && self.lineage(vm) == Some(id)
     }
 
-    /// R: the other cluster keeps a replica now; the VM is this cluster's.
+    /// Makes `vm` a primary at the recovery site, once the other site has created its replica.
     pub(super) fn reversed(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.is_reversed(vm, id) {
             return Ok(Outcome::Done);
@@ -118,14 +118,14 @@ impl State {
         let replica = self.require_replica(vm)?.clone();
         Self::room(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
         let to = self.destination(vm).unwrap_or(&replica.primary).clone();
-        // A site that the VM has left by an earlier failover keeps its replica under that one.
+        // If the VM left `to` in an earlier failover, that failover is the lineage of the replica at `to`.
         let earlier = self.old_copy_at(vm, &to).filter(|_| to != replica.primary).map(|old| old.back.id);
         self.retain_old_copy(vm, Some(&to));
         self.site.gone.take(&vm);
         let limit = self.sending(vm).and_then(|sending| sending.limit);
         let SentAs { mut excluded, regained, .. } = self.site.take_sent_as(vm);
         let regained = regained.0.filter(|(by, _)| *by == id).map(|(_, disks)| disks).unwrap_or_default();
-        // The destination may have a point with the disks that the VM has gained.
+        // The destination may already have a point with disks that were added since the failover.
         let present = self.sending(vm).map(|sending| sending.vm).filter(|spec| spec.disks != replica.vm.disks);
         let spec = present.unwrap_or_else(|| replica.vm.clone()).without(&regained);
         // The other site may have given a new disk the target of an excluded one.
@@ -145,7 +145,7 @@ impl State {
             starts_at: None,
             limit,
             excluded,
-            // They are new images: the node that sends them says what they are.
+            // The images are new, so their sender will report the formats.
             formats: Since::default(),
         };
         self.end_own_points(entry, vm);
@@ -162,8 +162,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// R: the other cluster is given up, and with it the replication: what was failed over is this cluster's own VM. Its
-    /// lineage stays, so that the other cluster, should it come back, places no replica beside it.
+    /// Ends the replication and keeps the failed-over `vm` at this site. The lineage remains, so that the other site
+    /// cannot place a replica of the VM here if it returns.
     pub(super) fn detach(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.is_detached(vm) && self.lineage(vm) == Some(id) {
             return Ok(Outcome::Done);
@@ -194,15 +194,15 @@ impl State {
         Self::room(detached, most, "VMs adopted from other sites")
     }
 
-    /// Whether `vm` came here by a failover and is replicated neither way any more.
+    /// Returns true if `vm` arrived by failover and is no longer replicated in either direction.
     pub fn is_detached(&self, vm: VmId) -> bool {
         self.vm(vm).phase() == Phase::Detached
     }
 
-    /// P: the other cluster runs a branch. Of the same parent, it is a divergence; any other one is not this VM's.
+    /// Records a split brain at the primary site. Fails unless the parent of `rival` is the VM's lineage.
     pub(super) fn learn_rival(&mut self, entry: Entry, vm: VmId, rival: &Rival) -> Answer {
         if let Some(known) = self.rivals.get(&vm).filter(|known| known.id == rival.id).cloned() {
-            // A claim repeats the record. A notice, which may have been on its way meanwhile, does not know its date.
+            // Only a claim repeats the recorded `since`, which distinguishes it from a delayed notification.
             if rival.since == known.since && self.may_claim_branch(vm, &rival.from) {
                 self.turn_to(entry, vm, &rival.from);
                 self.rivals.put(vm, Rival { from: rival.from.clone(), ..known });
@@ -211,7 +211,7 @@ impl State {
         }
         let primary = self.require_primary(vm)?;
         let is_third = self.may_have_branch(vm, &rival.from);
-        // Its cluster has dropped it for good: to give way to it would leave the VM without any branch.
+        // Reject a branch that its site has dropped: choosing it would leave the VM with no version.
         let dropped = self.dropped.get(&vm).is_some_and(|ids| ids.contains(&rival.id));
         let other = self.lineage(vm) != rival.parent || self.lineage(vm) == Some(rival.id);
         let stale = (primary.to != rival.from && !is_third) || other || dropped;
@@ -219,7 +219,7 @@ impl State {
             let message = format!("the two sites disagree about the failover history of {}", primary.vm.name);
             return Err(refused(codes::OTHER_PROMOTION, message, COMPARE_STATUS));
         }
-        // The choice is made with the site that runs it.
+        // The split brain must be resolved with the site that runs the branch.
         if is_third && self.level >= feature::THIRD_SITES {
             self.turn_to(entry, vm, &rival.from);
         } else if is_third {
@@ -239,7 +239,8 @@ impl State {
         })
     }
 
-    /// P: an operator has decided. To keep what is here is final, since the other side drops its branch for it.
+    /// Records at the primary site which version to keep. `Here` is final, because the other site then drops its
+    /// branch.
     pub(super) fn resolve(&mut self, vm: VmId, id: PromotionId, keep: Side) -> Answer {
         let rival = self.require_rival(vm, id)?;
         let is_overwritten = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
@@ -266,7 +267,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// P: the VM is off here and stays off: the right to run it is given up.
+    /// Records that the primary site has stopped `vm` and gives up the right to run it.
     pub(super) fn yielded(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if self.require_rival(vm, id)?.keep != Some(Side::There) {
             let message = format!("the split brain of VM {vm} has not been resolved in favour of the other site");
@@ -279,7 +280,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// P: the other cluster has dropped its branch: this one's goes on, and is compared with what is there.
+    /// Ends a split brain at the primary site after the other site has dropped its branch, and requests a resync.
     pub(super) fn merged(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.rivals.get(&vm).is_some_and(|rival| rival.id == id) {
             self.rivals.take(&vm);
@@ -289,7 +290,7 @@ impl State {
             dropped.push(id);
             dropped.drain(..dropped.len().saturating_sub(limits::DROPPED_BRANCHES));
             self.dropped.put(vm, dropped);
-            // After a round, the host knows what the disks hold.
+            // After a failback round the host knows the content of the disks, so no resync is needed.
             let has_round = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content.round().is_some());
             if let Some(primary) = self.primaries.edit(&vm).filter(|_| !has_round) {
                 primary.resync = Some(entry.position);
@@ -298,8 +299,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// R: its branch is dropped, and what it wrote kept under its name. By the other cluster's decision at any time; by
-    /// this one's as long as it does not wait for the other to keep a replica, which may have happened.
+    /// Abandons an unplanned failover at the recovery site; its writes are saved as a branch. During a reversal only
+    /// the other site may decide this, because it may already have become the replica site.
     pub(super) fn abandon(&mut self, vm: VmId, id: PromotionId, decided_there: bool) -> Answer {
         let Some(promotion) = self.promotions.get(&vm).filter(|promotion| promotion.id == id) else {
             return Ok(Outcome::Done);
@@ -324,22 +325,22 @@ impl State {
         self.set_promotion(vm, PromotionState::Abandoning)
     }
 
-    /// Whether the branch `id` of a replica here is over. The other cluster learned of it after it was committed, so
-    /// that one which is not there has been taken back: provided that this state is no older than the question.
+    /// Returns true if failover `id` of a local replica has ended. Peers learn of a failover only after its commit, so
+    /// a missing one was cancelled, provided that this state is at least as new as the request.
     pub fn is_over(&self, vm: VmId, id: PromotionId) -> bool {
         self.replicas.contains(&vm) && self.promotions.get(&vm).is_none_or(|promotion| promotion.id != id)
     }
 
-    /// The content with which a returned VM left, where the holder still has to make its disks a replica.
+    /// Returns the failover and point at which `vm` left, if its old disks have yet to be converted into a replica.
     pub fn to_take_in(&self, vm: VmId) -> Option<(PromotionId, PointName)> {
         self.returns.get(&vm).map(|back| (back.id, back.point))
     }
 
-    /// Why a promotion cannot be reversed yet.
+    /// Returns the reason `promotion` cannot be reversed yet, if any.
     pub fn not_final(promotion: &Promotion) -> Option<Refusal> {
         match promotion.state {
             PromotionState::Reversing | PromotionState::Completed => None,
-            // What was handed over belongs to no other cluster.
+            // After a planned failover, no other site has a claim to the VM.
             PromotionState::Running if promotion.order.is_some() => None,
             PromotionState::Running => Some(refused(
                 codes::NOT_COMPLETED,

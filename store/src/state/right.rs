@@ -1,10 +1,9 @@
-//! The right to run a VM where it is not known: after `cluster recover` the last that this cluster had committed may be
-//! lost.
+//! Determines which site may run each VM after `cluster recover`, which may have lost the latest commits.
 //!
-//! What runs goes on; nothing is started, taken or declined until the other cluster has answered ([`Right`]), or an
-//! operator has decided. The cluster that is asked first closes what it was offered in the caller's earlier
-//! incarnations: a release that it has not taken by then, it never takes. So an answer cannot be overtaken by an old
-//! message, and either cluster may be asked again.
+//! Running VMs continue, but no VM is started and no handover is answered until the other cluster reports its view
+//! ([`Right`]) or an operator decides. Before answering, that cluster permanently declines all open handovers from the
+//! caller's earlier incarnations. A delayed message therefore cannot invalidate the answer, and queries can be
+//! repeated.
 
 use landfall_proto::id::{Epoch, Fqdn, Position, VmId};
 use landfall_proto::model::{
@@ -17,26 +16,26 @@ use super::promotion::NewPromotion;
 use super::{Entry, State};
 use crate::codes;
 
-/// What an answer of the other cluster makes of an unknown right.
+/// The conclusion drawn from the other cluster's answer about the right to run a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Resolution {
-    /// The VM is this cluster's to run.
+    /// This cluster may run the VM.
     Ours,
-    /// The other cluster has taken it, by this departure.
+    /// The other cluster has taken over the VM in the given planned failover.
     Gone(PromotionId, Position, PointName),
-    /// The VM is the other cluster's to run.
+    /// The other cluster may run the VM.
     Theirs,
-    /// What was handed over to this cluster is here.
+    /// The planned failover to this cluster remains valid.
     Stands,
-    /// The other cluster has it as well: what runs here is a branch.
+    /// The other cluster also claims the VM, so the local version becomes a branch (split brain).
     Contested,
-    /// What ran here ran at a node that is given up, and the other cluster has it.
+    /// The local failover ran on a removed host, and the other cluster has the VM.
     Over,
-    /// The other cluster keeps the replica already.
+    /// The other cluster has already become the replica site.
     Reversed,
 }
 
-/// Whether a step takes, gives or uses the right to run.
+/// Returns true if `step` acquires, releases or relies on the right to run the VM.
 fn uses_the_right(step: &FailoverStep) -> bool {
     use FailoverStep::{Account, Branch, Decide, EndTest, Learn, Merged, Resolve, Returned, Test, Withdrawn, Yielded};
     !matches!(
@@ -56,12 +55,12 @@ fn uses_the_right(step: &FailoverStep) -> bool {
 }
 
 impl State {
-    /// Whether this cluster does not know if it has the right to run `vm`, so that no node may start it here.
+    /// Returns true if this cluster does not know whether it may run `vm`. No host may then start the VM.
     pub fn is_right_unknown(&self, vm: VmId) -> bool {
         self.vm(vm).is_right_unknown()
     }
 
-    /// Refuses what depends on the right to run where that is not known.
+    /// Fails if the right to run `vm` is unknown.
     pub fn refuse_unknown(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.is_right_unknown(vm) {
             return Ok(());
@@ -75,12 +74,12 @@ impl State {
         ))
     }
 
-    /// As [`State::refuse_unknown`], for a step that needs the right.
+    /// Like [`State::refuse_unknown`], but only if `step` depends on the right to run.
     pub(super) fn check_right(&self, vm: VmId, step: &FailoverStep) -> Result<(), Refusal> {
         if uses_the_right(step) { self.refuse_unknown(vm) } else { Ok(()) }
     }
 
-    /// What is committed here about the right to run `vm`, as the cluster `from` receives it.
+    /// Returns this cluster's view of the right to run `vm`, to be reported to cluster `from`.
     pub fn right_for(&self, vm: VmId, from: &Fqdn) -> Right {
         if self.is_right_unknown(vm) {
             return Right::Unknown;
@@ -105,7 +104,7 @@ impl State {
         }
     }
 
-    /// The other cluster, `from`, has begun its next incarnation at `before`, and asks.
+    /// Answers the recovered cluster `from`, after declining its open handovers up to position `before`.
     pub(super) fn account(&mut self, vm: VmId, before: Position, from: &Fqdn, contested: bool) -> Answer {
         if self.is_right_unknown(vm) || self.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
             return Ok(Outcome::Right(self.right_for(vm, from)));
@@ -136,7 +135,7 @@ impl State {
         let promotion = self.promotions.get(&vm);
         match (promotion.map(|promotion| (promotion.id, promotion.order.is_some())), right) {
             (None, Right::Kept { .. }) => Some(Resolution::Theirs),
-            // Its own points have what it wrote on the lost node, so a person chooses between that and the old copy.
+            // Local points contain the writes from the lost host, so an operator must choose a version.
             (Some(_), Right::Kept { .. }) if mark.lost_run && self.first_own_point(vm).is_some() => None,
             (Some(_), Right::Kept { .. }) if mark.lost_run => Some(Resolution::Over),
             (Some((_, true)), Right::Kept { .. }) => Some(Resolution::Contested),
@@ -153,7 +152,7 @@ impl State {
         self.resolution(vm, right).is_some()
     }
 
-    /// The other cluster has answered.
+    /// Applies the other cluster's answer about the right to run `vm`.
     pub(super) fn learn_right(&mut self, entry: Entry, vm: VmId, right: &Right) -> Answer {
         if *right == Right::NotTaken && !self.rivals.contains(&vm) {
             // The other site had handed the VM back already, so there is only one version.
@@ -161,14 +160,14 @@ impl State {
         }
         let Some(resolution) = self.resolution(vm, right) else { return Ok(Outcome::Done) };
         if let Right::Kept { at } = *right {
-            // That it was declined here may be among what was lost, and the offer may still be on its way.
+            // The commit that declined a handover may be lost, and the offer may still be in transit.
             self.never_take(vm, at)?;
         }
         let mark = self.unknown_rights.take(&vm);
         match resolution {
             Resolution::Ours => {
-                // A planned failover that was under way is over: what was released is never taken now. One that was begun
-                // since an operator decided is not meant.
+                // The other cluster will never accept an earlier release, so cancel the planned failover. Keep one that
+                // began after an operator's decision.
                 if mark.is_none_or(|mark| mark.decided.is_none()) {
                     self.departures.take(&vm);
                 }
@@ -188,16 +187,16 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The other cluster runs a branch: recorded immediately, so that the VM is not started here in between.
+    /// Records a split brain reported in `right` immediately, so that the VM cannot start here in the meantime.
     fn record_branch(&mut self, entry: Entry, vm: VmId, right: &Right) {
         let Right::Branch { id, parent, point } = *right else { return };
         let Some(from) = self.primaries.get(&vm).map(|primary| primary.to.clone()) else { return };
         let rival = Rival { id, parent, from, point, since: entry.at, keep: None, yielded: false };
-        // One of another parent is none of this VM's.
+        // Ignore the error: a branch with a different parent does not conflict with this VM.
         drop(self.learn_rival(entry, vm, &rival));
     }
 
-    /// What runs here has no right to: it is one of two branches, or over.
+    /// Revokes the local failover's right to run `vm`, and optionally sets its state.
     fn make_branch(&mut self, vm: VmId, state: Option<PromotionState>) {
         if let Some(promotion) = self.promotions.edit(&vm) {
             promotion.order = None;
@@ -205,7 +204,7 @@ impl State {
         }
     }
 
-    /// An operator decides, here.
+    /// Applies an operator's decision on which site may run `vm`.
     pub(super) fn decide_right(
         &mut self,
         entry: Entry,
@@ -250,7 +249,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Takes a right that the other cluster has released, from the newest content that is here.
+    /// Accepts the other cluster's release of `vm`, and fails over from the newest local point.
     fn take_over(
         &mut self,
         entry: Entry,
@@ -279,7 +278,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// What the replica's primary has released up to `order` is not taken, or not again.
+    /// Permanently declines the primary's handovers of `vm` up to position `order`.
     fn never_take(&mut self, vm: VmId, order: Position) -> Result<(), Refusal> {
         let from = self.require_replica(vm)?.primary.clone();
         self.room_for_floor(vm, &from)?;

@@ -1,7 +1,7 @@
-//! Site runs: beginning one, moving its VMs on, taking it back. What comes next is the owner's decision.
+//! Begins, advances and cancels site runs (failovers, moves, failbacks, drills and restores), as the leader directs.
 //!
-//! A step of a failover is committed in one entry with the VM's progress. So nothing starts or stops for a run that was
-//! cancelled, whatever an earlier owner still proposes.
+//! Each failover step is committed in the same entry as the VM's progress. A cancelled run therefore starts or stops no
+//! VM, even if a former leader still proposes it.
 
 use std::collections::BTreeSet;
 
@@ -19,21 +19,21 @@ use crate::{codes, limits};
 /// When a VM that was handed over to this cluster starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// As soon as it can.
+    /// As soon as possible.
     Now,
-    /// When its order comes.
+    /// When the run reaches the VM in the boot order.
     Later,
-    /// Not at all: it was off where it comes from.
+    /// Never, because the VM was off before the handover.
     Never,
 }
 
 impl SiteState {
-    /// The runs that have not ended: at most one for each peer, beside restores.
+    /// Returns the unfinished runs: any restores, and at most one other run per peer.
     pub fn active(&self) -> impl Iterator<Item = (u64, &SiteRun)> {
         self.runs.iter().filter(|(_, run)| run.ended_at.is_none()).map(|(number, run)| (*number, run))
     }
 
-    /// That run with `peer`. A restore concerns one VM, and must not stand in the way of a failover.
+    /// Returns the unfinished run with `peer`. Ignores restores, which must not block a site failover.
     fn active_with(&self, peer: &Fqdn) -> Option<(u64, &SiteRun)> {
         self.active().find(|(_, run)| run.peer == *peer && !run.goal.is_restore())
     }
@@ -44,12 +44,12 @@ impl SiteState {
         all.map(|(number, run)| (*number, run)).collect::<Vec<_>>().into_iter().rev()
     }
 
-    /// This site's half of the run `token` with `peer`.
+    /// Returns this site's record of the run `token` with `peer`.
     pub fn half(&self, peer: &Fqdn, token: PromotionId) -> Option<(u64, &SiteRun)> {
         self.runs_with(peer).find(|(_, run)| run.token == token)
     }
 
-    /// The run that still works on `vm`, and the VM's row in it.
+    /// Returns the run that is still processing `vm`, and the VM's row in that run.
     pub fn run_of(&self, vm: VmId) -> Option<(&SiteRun, &RunVm)> {
         self.active().find_map(|(_, run)| Some((run, run.row(vm).filter(|row| !row.progress.step.is_over())?)))
     }
@@ -59,18 +59,18 @@ impl SiteState {
         self.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failover && !run.cancelled)
     }
 
-    /// Whether a move brings `vm` here from a site that has no room for its replica, so that it stays failed over.
+    /// Returns true if a move brings `vm` here and leaves it failed over, as its old site lacks space for a replica.
     pub fn stays_failed_over(&self, vm: VmId) -> bool {
         self.run_of(vm).is_some_and(|(run, _)| run.arrives && run.goal == Goal::Move && run.options.keep)
     }
 
-    /// Whether the node that has shut `vm` down must wait for the other VMs of its run.
+    /// Returns true if `vm` must not be handed over until the other VMs of its run are ready.
     pub fn holds_release(&self, vm: VmId) -> bool {
         self.run_of(vm).is_some_and(|(run, row)| !run.arrives && row.progress.step < RunStep::Released)
     }
 }
 
-/// The departure by which `run` hands `vm` over. Both halves know it.
+/// Returns the ID of the planned failover of `vm` in `run`. Both sites derive the same ID.
 pub fn departure_in(run: &SiteRun, vm: VmId) -> PromotionId {
     PromotionId(run.token.0 ^ vm.0.as_u128())
 }
@@ -88,7 +88,7 @@ pub(super) fn overtaken(run: u64) -> Refusal {
 }
 
 impl State {
-    /// When the failed-over `vm` starts.
+    /// Returns when the failed-over `vm` should start.
     pub fn start_of(&self, vm: VmId) -> Start {
         let is_by = |run: &SiteRun| {
             self.promotions.get(&vm).is_some_and(|one| one.order.is_some() || one.id == departure_in(run, vm))
@@ -105,14 +105,14 @@ impl State {
         }
     }
 
-    /// Whether `vm` was off when a run handed it over. That may arrive after this site's half has ended.
+    /// Returns true if `vm` was off when a run handed it over. The handover may arrive after the local run ended.
     fn was_off(&self, vm: VmId) -> bool {
         let Some(promotion) = self.promotions.get(&vm) else { return false };
         let mut runs = self.site.runs.values().filter(|run| departure_in(run, vm) == promotion.id);
         runs.any(|run| run.row(vm).is_some_and(|row| row.progress.stays_off))
     }
 
-    /// A step that is not a run's. A VM that a run is to move cannot leave alone.
+    /// Applies a failover step outside a site run. Rejects a planned failover of a VM that a run is moving.
     pub(super) fn single_failover(&mut self, entry: Entry, vm: VmId, step: &FailoverStep) -> Answer {
         if !matches!(step, FailoverStep::Depart { .. }) || !self.site.holds_release(vm) {
             return self.failover(entry, vm, step);
@@ -122,7 +122,7 @@ impl State {
             .field("vm"))
     }
 
-    /// Why a run of this `goal` cannot begin with `peer`. A failover ends a drill, or a move that has not arrived.
+    /// Fails if another run with `peer` blocks `goal`. A failover supersedes a drill or an incoming move.
     pub fn refuse_run(&self, peer: &Fqdn, goal: Goal) -> Result<(), Refusal> {
         let mut restores = self.site.restores().filter(|(_, run, _)| goal == Goal::Move && run.peer == *peer);
         restores.try_for_each(|(.., row)| self.site.refuse_restoring(row.vm))?;
@@ -164,7 +164,7 @@ impl State {
         let is_failback = run.goal == Goal::Failback && self.level >= feature::MOVING_IN;
         let mut seen = BTreeSet::new();
         let is_foreign = |row: &&RunVm| {
-            // It may replicate to a third site meanwhile.
+            // A VM that fails back may currently replicate to a third site.
             let goes_home = is_failback && !run.arrives && self.has_vm_itself(row.vm);
             !seen.insert(row.vm) || (self.vm(row.vm).peer() != Some(&run.peer) && !goes_home)
         };
@@ -196,7 +196,7 @@ impl State {
         Ok(())
     }
 
-    /// Records the VMs that `run` brings home in rounds, or starts from their last round.
+    /// Records the VMs that `run` fails back in rounds, or starts from their last round.
     fn begin_rounds(&mut self, entry: Entry, run: &SiteRun) {
         let knows_rounds = self.level >= feature::ROUNDS;
         for row in run.vms.iter().filter(|row| knows_rounds && row.progress.step == RunStep::Waiting) {
@@ -209,12 +209,12 @@ impl State {
         }
     }
 
-    /// Forgets the oldest runs that have ended.
+    /// Deletes the oldest finished runs until `run` fits within the limits.
     fn make_room_for(&mut self, run: &SiteRun) {
         let rows = |state: &Self| state.site.runs.values().map(|old| old.vms.len()).sum::<usize>() + run.vms.len();
         let mut is_full = self.site.runs.len() >= limits::SITE_RUNS;
         while is_full || (self.level >= feature::LARGE_RUNS && rows(self) > limits::RUN_ROWS) {
-            // One peer's runs must not push another's out: they go first.
+            // A peer with many runs loses its own first, so that it cannot evict another peer's history.
             let own = || self.site.runs_with(&run.peer).map(|(_, old)| old.vms.len());
             let has_many =
                 own().count() > limits::SITE_RUNS / 4 || (!is_full && own().sum::<usize>() > limits::RUN_ROWS / 4);
@@ -233,8 +233,8 @@ impl State {
         }
     }
 
-    /// Takes the rows of a run that follow `before` others, and begins it once it has `all`. A request may have reached two
-    /// nodes, so rows can come twice.
+    /// Adds a batch of VM rows at offset `before`, and begins the run once it has `all` rows. Skips duplicates, because
+    /// a request may have reached two nodes.
     pub(super) fn begin_part(
         &mut self,
         entry: Entry,
@@ -306,7 +306,7 @@ impl State {
         Ok(())
     }
 
-    /// Begins the failover of a VM that is at this site already, in one entry with its progress.
+    /// Begins a rewind of `vm` and records its progress in the same entry.
     pub(super) fn go_back(
         &mut self,
         entry: Entry,
@@ -337,7 +337,7 @@ impl State {
         for row in run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Stopped) {
             row.progress = row.progress.at(RunStep::Released, entry.at);
             if self.outbound(row.vm).is_some() {
-                // By this home knows of the hand-back, however the row ends.
+                // This ID tells the home site about the hand-back, even if the row later fails.
                 row.progress.failover = Some(departure_in(&held, row.vm));
                 self.hand_back(entry, row.vm);
             }
@@ -346,7 +346,7 @@ impl State {
         Ok(())
     }
 
-    /// Why a move or a restore can no longer be cancelled.
+    /// Fails if `run` has progressed too far to be cancelled.
     pub fn refuse_released(&self, run: &SiteRun) -> Result<(), Refusal> {
         let has_left = |row: &RunVm| {
             let is_taken = self.promotions.get(&row.vm).is_some_and(|promotion| promotion.order.is_some());
@@ -391,7 +391,7 @@ impl State {
             return Ok(());
         }
         run.taking_part().try_for_each(|row| self.refuse_overwritten(row.vm))?;
-        // A failover is taken back VM by VM, also after its end.
+        // A failover is cancelled one VM at a time, even after its run has ended.
         let other = self.site.active_with(&run.peer).filter(|(other, _)| *other != number);
         if let Some((other, _)) = other {
             let remedy = "cancel that operation first with `landfall site cancel`";
@@ -408,10 +408,10 @@ impl State {
         Ok(())
     }
 
-    /// Ends a drill or a move where it is. VMs that were shut down for it and are not released start again.
+    /// Aborts a run. VMs that it shut down but has not handed over are started again.
     pub(super) fn give_run_up(&mut self, entry: Entry, number: u64, why: Option<&Refusal>) {
         let Some(run) = self.site.runs.edit(&number) else { return };
-        // A drill that only keeps its VMs running has its result.
+        // A finished drill that is only keeping its VMs running does not count as cancelled.
         run.cancelled = run.vms.iter().any(|row| !row.progress.step.is_over()) || why.is_some();
         run.fault = why.cloned().or(run.fault.take().filter(|_| !run.cancelled));
         for row in &mut run.vms {
@@ -427,7 +427,7 @@ impl State {
         self.end_run(entry, number);
     }
 
-    /// Ends a run, and with a drill its tests.
+    /// Ends a run, including the test failovers of a drill.
     pub(super) fn end_run(&mut self, entry: Entry, number: u64) {
         let Some(run) = self.site.runs.edit(&number) else { return };
         run.ended_at.get_or_insert(entry.at);

@@ -1,10 +1,11 @@
-//! Client sessions: a repeated request gets its first answer; one whose answer is no longer kept is refused, not
-//! executed.
+//! Client sessions, which ensure that a request is applied at most once.
 //!
-//! A session remembers its last answers by sequence, and the highest sequence that it has forgotten. Everything above
-//! that which it does not remember was never executed, so the requests of one client may be under way together, as many
-//! as answers are kept. When there are too many sessions the longest unused goes; a request of a session that is not
-//! known is therefore taken only with a sequence that a new session can begin with.
+//! A session caches its latest responses by sequence number, and stores the highest number that it has evicted. A retry
+//! gets the cached response, or is rejected if that was evicted. Any higher, uncached number is new, so a client may
+//! have as many concurrent requests as the cache holds.
+//!
+//! The least recently used session is evicted when the table is full. A request for an unknown session is therefore
+//! accepted only if its number is low enough to start a session.
 
 use std::collections::BTreeMap;
 
@@ -16,24 +17,24 @@ use landfall_proto::{Class, Code, Refusal};
 use super::State;
 use crate::limits;
 
-/// One client's requests.
+/// The cached responses of one client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Session {
-    /// The highest sequence whose answer was forgotten; this and lower ones are too old.
+    /// The highest sequence number evicted from the cache. Requests up to this number are rejected.
     pub forgotten: u64,
-    /// The answers kept, by sequence.
+    /// The cached responses, by sequence number.
     pub answers: BTreeMap<u64, Answer>,
     /// The last entry that used the session.
     pub used: Position,
 }
 
 impl State {
-    /// Whether `request` was applied, and its answer is still kept.
+    /// Returns true if the response to `request` is cached.
     pub fn remembers(&self, request: RequestId) -> bool {
         self.sessions.get(&request.session).is_some_and(|session| session.answers.contains_key(&request.sequence))
     }
 
-    /// The answer that `request` got before.
+    /// Returns the cached response to `request`, and marks its session as used.
     pub(super) fn answered(&mut self, request: RequestId, position: Position) -> Option<Answer> {
         if planted::is(Bug::RequestRunsTwice) {
             return None;
@@ -45,7 +46,7 @@ impl State {
         Some(answer)
     }
 
-    /// Refuses a request that may have been executed and forgotten.
+    /// Fails if `request` may have been executed and its response evicted.
     pub(super) fn check_session(&self, request: RequestId) -> Result<(), Refusal> {
         let fresh = match self.sessions.get(&request.session) {
             Some(session) => request.sequence > session.forgotten,
@@ -60,7 +61,7 @@ impl State {
             .remedy("check whether it took effect; if not, send it again in a new session"))
     }
 
-    /// Keeps the answer of an executed request.
+    /// Caches the response to an executed request.
     pub(super) fn remember(&mut self, request: RequestId, position: Position, answer: &Answer) {
         if !self.sessions.contains(&request.session) {
             if self.sessions.len() >= limits::SESSIONS {

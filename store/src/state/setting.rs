@@ -1,4 +1,4 @@
-//! The settings, their revision, and the changes that led to it.
+//! The committed settings and their revision history.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -15,27 +15,27 @@ use crate::codes;
 use crate::limits;
 use crate::settings::{self, Settings, Values};
 
-/// One revision.
+/// One entry in the settings history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsChange {
-    /// Its number.
+    /// The revision that the change created.
     pub revision: Revision,
-    /// When, by the clock of the node that took it.
+    /// The time of the change, by the proposing node's clock.
     pub at: UnixMillis,
-    /// Who asked.
+    /// The author of the change.
     pub by: String,
-    /// What changed: the values in effect before and after, `None` where there was none.
+    /// The effective `(old, new)` values by key. `None` means no value.
     pub changes: BTreeMap<String, (Option<String>, Option<String>)>,
 }
 
-/// The present settings. Every entry that is applied makes a copy of them, so that what is large in it is shared.
+/// The current settings. The state is cloned whenever entries are applied, so large fields are shared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SettingsState {
-    /// What differs from the defaults.
+    /// The values that differ from the defaults.
     pub(crate) values: Values,
-    /// What the values mean, resolved once: every entry may need it.
+    /// The typed form of `values`, cached because any command may need it.
     resolved: Arc<Settings>,
-    /// The entry that last changed them.
+    /// The position of the entry that last changed the settings.
     pub revision: Revision,
     /// The latest changes, oldest first.
     pub history: VecDeque<Arc<SettingsChange>>,
@@ -44,7 +44,7 @@ pub struct SettingsState {
 }
 
 impl SettingsState {
-    /// Takes in what the values mean, after they have changed.
+    /// Rebuilds the typed settings after `values` has changed.
     pub(super) fn resolve(&mut self) {
         self.resolved = Arc::new(Settings::resolve(&self.values));
     }

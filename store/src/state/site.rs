@@ -1,4 +1,4 @@
-//! The site as a whole: the rule that protects every VM, the plan, and the tables of runs and kept points.
+//! Declares the site-wide tables, such as the protection rule, boot plans and runs, and applies `SiteChange` commands.
 
 use std::collections::BTreeSet;
 
@@ -28,146 +28,146 @@ use super::volume_bars::VolumeBar;
 use super::{Debt, Entry, Fork, PlannedRestart, Running, State, Stay, Table};
 use crate::limits;
 
-// Each has the number of its rows in a snapshot, which never changes, and the first level that knows it.
+// Each table has a permanent tag for its snapshot rows, and the format level that introduced it.
 site_tables! {
-    /// The rule that every VM is replicated.
+    /// The protection rule, which replicates every VM automatically.
     0, level 4: pub protection: Option<Protection>,
-    /// VMs whose replication an operator has ended under that rule.
+    /// VMs exempt from the protection rule because an operator disabled their replication.
     1, level 4: pub exempt: Table<VmId, ()>,
-    /// The plans of replicated VMs, at both of their sites.
+    /// The boot plan of each replicated VM, stored at both sites.
     2, level 4: pub plans: Table<VmId, VmPlan>,
-    /// When each last booted in a drill.
+    /// When each VM last booted in a drill.
     3, level 4: pub proven: Table<VmId, Proven>,
     /// The names of each peer's VMs that have no replica.
     4, level 4: pub unprotected: Table<Fqdn, Vec<VmName>>,
-    /// How VMs were sent from here before they left.
+    /// The replication options that each VM had before it left this site.
     5, level 4: pub(super) sent_as: Table<VmId, SentAs>,
     /// The latest runs, by number.
     6, level 4: pub runs: Table<u64, SiteRun>,
     /// Kept points, by VM and sequence number.
     7, level 4: pub(super) kept: Table<(VmId, u64), KeptPoint>,
-    /// Of each replica: which point was its newest at some times of this site's clock, oldest first.
+    /// Periodic samples of each replica's newest point number, with the local time, oldest first.
     8, level 4: pub(super) arrivals: Table<VmId, Vec<(u64, UnixMillis)>>,
-    /// Replicas that stay only for their kept points, and when their primary ended them.
+    /// Replicas that remain only for their retained points, and when their primary disabled replication.
     9, level 4: pub ended: Table<VmId, UnixMillis>,
-    /// Of each VM: when each of its points here has arrived. From level 5 on it takes the place of `arrivals`.
+    /// The arrival time of each recovery point. Replaces `arrivals` from level 5.
     10, level 5: pub(super) dates: Table<VmId, Vec<(PointName, UnixMillis)>>,
-    /// The failovers that have recovered VMs from a suspect site, unless a run says so.
+    /// Failovers from a possibly compromised site, in addition to those recorded in `runs`.
     11, level 5: pub(super) recovered: Table<VmId, PromotionId>,
-    /// VMs that were at this site and go back to an older point, until they are primaries again.
+    /// VMs that are being rewound to an older point, until they are primaries again.
     12, level 5: pub(super) rewinds: Table<VmId, Rewinding>,
-    /// Where VMs have come from, if their replication does not tell.
+    /// The home site and old copies of each VM whose replication record does not imply them.
     13, level 5: pub(super) origins: Table<VmId, Origin>,
     /// The options of VMs whose replication has ended.
     14, level 5: pub(super) options: Table<VmId, FormerOptions>,
-    /// VMs that are gone from their own site, and since when.
+    /// VMs that no longer exist at their primary site, and since when.
     15, level 5: pub(super) gone: Table<VmId, UnixMillis>,
-    /// Primaries that their host forgets whenever they stop.
+    /// Transient primaries, which are undefined whenever they stop.
     16, level 5: pub transient: Table<VmId, ()>,
-    /// VMs that cannot be sent until a person mends them.
+    /// VMs that cannot be replicated until an operator fixes them.
     19, level 5: pub stuck: Table<VmId, ()>,
-    /// The old volumes that a failback writes, or has left half written.
+    /// Start blocks on the volumes that a failback or restore is writing, or has left half written.
     20, level 5: pub bars: Table<VmId, VolumeBar>,
-    /// How many VMs of each peer have no replica and are not exempt. A peer below level 5 does not say.
+    /// The number of each peer's VMs that are neither replicated nor exempt. Peers report it from level 5.
     17, level 5: pub unexempt: Table<Fqdn, u32>,
     /// For each peer, the first rows of a large run that has not begun yet.
     18, level 5: pub(super) beginning: RunsByPeer,
-    /// What the guests of replicated VMs have said of their networks at home.
+    /// The network configuration that each guest reported at its home site.
     21, level 5: pub guest_networks: Table<VmId, GuestNetwork>,
-    /// The gateways and name servers that rules of subnets name.
+    /// The gateways and DNS servers of each subnet mapping rule.
     22, level 5: pub rule_servers: Table<(Fqdn, Subnet), RuleServers>,
-    /// What has come of the steps of runs.
+    /// The results of hook scripts, by run number and event.
     23, level 5: pub(super) steps: Table<(u64, Moment), Vec<StepOutcome>>,
     /// The labelled points of each VM, oldest first.
     24, level 5: pub(super) labels: Table<VmId, Vec<Label>>,
-    /// The disks of each VM's points, from a point on.
+    /// The disk identities of each VM, keyed by the first point to which they apply.
     25, level 6: pub(super) disks: Table<(VmId, u64), Vec<KnownDisk>>,
     /// When each VM has run at this site, oldest first.
     26, level 6: pub(super) stays: Table<VmId, Vec<Stay>>,
-    /// The VMs that are owed a start.
+    /// VMs that Landfall has shut down and must start again.
     27, level 6: pub debts: Table<VmId, Debt>,
-    /// The VMs whose images a restore has begun to write, whatever has become of its run.
+    /// VMs whose images are half written by a restore or failback, even if its run has ended.
     28, level 6: pub half_restored: Table<VmId, ()>,
-    /// Whether each peer has rules of subnets for the VMs of this site. A peer below level 6 does not say.
+    /// Whether each peer has subnet mapping rules for this site's VMs. Peers report it from level 6.
     29, level 6: pub has_rules: Table<Fqdn, bool>,
     /// The latest fork of each replica that has been failed over.
     30, level 6: pub(super) forks: Table<VmId, Fork>,
-    /// The points that VMs have made in failovers that were cancelled, oldest first.
+    /// The ranges of points created during cancelled failovers, oldest first.
     31, level 6: pub(super) cancelled: Table<VmId, Vec<Cancelled>>,
-    /// The runs of failed-over VMs that have changed their host.
+    /// The current run of each failed-over VM that was restarted.
     32, level 6: pub(super) restarts: Table<VmId, Running>,
-    /// The failed-over VMs that are about to do so.
+    /// Planned moves of failed-over VMs to another host.
     33, level 6: pub(super) planned_restarts: Table<VmId, PlannedRestart>,
-    /// The records of failed-over VMs.
+    /// The replication records of failed-over VMs.
     34, level 7: pub(super) failed_over: Table<VmId, FailedOver>,
-    /// The runs that hosts have yet to end.
+    /// Instances of failed-over VMs that their hosts still have to stop.
     35, level 7: pub(super) ended_runs: Table<(VmId, NodeName), EndedRun>,
     /// The latest planned failover of each VM that was begun with `--overcommit`.
     36, level 7: pub overcommitted: Table<VmId, PromotionId>,
-    /// The failed-over VMs that a failback takes home in rounds.
+    /// Outgoing failbacks in rounds.
     37, level 7: pub(super) outbound: Table<VmId, Outbound>,
-    /// The failed-over VMs whose old copies a failback has overwritten, each with the branch that keeps that copy.
+    /// Failed-over VMs whose old copy a failback has overwritten, with the branch that preserves that copy.
     38, level 7: pub(super) overwritten: Table<VmId, PromotionId>,
-    /// The VMs whose disks here a failback writes in rounds.
+    /// Incoming failbacks in rounds.
     39, level 7: pub inbound: Table<VmId, Inbound>,
     /// The runs that may write in place, by their tokens.
     40, level 7: pub in_place: Table<PromotionId, ()>,
-    /// The pauses that end by themselves.
+    /// Replication pauses with an expiry time.
     41, level 7: pub(super) timed_pauses: Table<VmId, TimedPause>,
     /// The VMs that this site, their home, has started during a failback, and when.
     42, level 8: pub(super) takeovers: Table<VmId, UnixMillis>,
-    /// The failed-over VMs that their home has taken over: the run here that has learned of it, and the time of the takeover.
+    /// Failed-over VMs that their home site has also started, with the local run's ID and the takeover time.
     43, level 8: pub(super) taken_over: Table<VmId, (PromotionId, UnixMillis)>,
-    /// What an operator has allowed for the return of each VM that is away from this site, its home.
+    /// The consents that operators have given for each VM's return to this site, its home.
     44, level 8: pub(super) consents: Table<VmId, BTreeSet<Consent>>,
     /// The options of the runs that are under way, by their numbers.
     45, level 8: pub(super) choices: Table<u64, RunChoices>,
     /// When each VM of a run was asked to shut down, by the number of the run.
     46, level 8: pub(super) shutdowns: Table<(u64, VmId), UnixMillis>,
-    /// The failbacks that read a VM's own disks: the token of each, and the number of the holder's newest point.
+    /// Failbacks that read a VM's disks directly: the run's token and the holder's newest point number.
     47, level 8: pub(super) served_disks: Table<VmId, (PromotionId, u64)>,
-    /// The images that such a failback has left.
+    /// The images left behind by failbacks that read a VM's disks directly.
     48, level 8: pub(super) last_images: Table<VmId, LastImages>,
 }
 
-/// The options of a primary that its replica does not have.
+/// The options of a primary that a replica record cannot store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SentAs {
     pub(super) limit: Option<Bandwidth>,
     pub(super) excluded: Vec<DiskTarget>,
-    /// The failover by which the VM has come home to some of the excluded disks, and these.
+    /// The failover that brought the VM home, and the excluded disks that it reattached.
     pub(super) regained: Since<5, Option<(PromotionId, Vec<DiskTarget>)>>,
 }
 
 impl SiteState {
-    /// A VM's order and port.
+    /// Returns the boot order and readiness port of `vm`.
     pub fn boot(&self, vm: VmId) -> Boot {
         self.plans.get(&vm).map(|plan| plan.boot).unwrap_or_default()
     }
 
-    /// Whether the rule wants `vm` replicated.
+    /// Returns true if the protection rule applies to `vm`.
     pub fn protects(&self, vm: VmId) -> bool {
         self.protection.is_some() && !self.exempt.contains(&vm)
     }
 
-    /// An operator has ended the replication of `vm`: the rule leaves it alone.
+    /// Exempts `vm` from the protection rule.
     pub(super) fn exempt(&mut self, vm: VmId) {
         if self.exempt.len() < limits::PRIMARIES {
             self.exempt.put(vm, ());
         }
     }
 
-    /// The disks that `vm` had here but did not send, while it runs elsewhere.
+    /// Returns the disks that were excluded from replication when `vm` left this site.
     pub fn excluded(&self, vm: VmId) -> &[DiskTarget] {
         self.sent_as.get(&vm).map_or(&[], |options| &options.excluded)
     }
 
-    /// The options with which `vm` was sent from here before it left.
+    /// Removes and returns the replication options that `vm` had when it left this site.
     pub(super) fn take_sent_as(&mut self, vm: VmId) -> SentAs {
         self.sent_as.take(&vm).map(|options| SentAs::clone(&options)).unwrap_or_default()
     }
 
-    /// Forgets what belongs to the replication of `vm`, which has ended.
+    /// Deletes the rows of `vm` after its replication has ended.
     pub(super) fn forget(&mut self, vm: VmId) {
         self.drop_inbound(vm);
         self.plans.take(&vm);
@@ -271,7 +271,7 @@ impl State {
         Ok(())
     }
 
-    /// The tables, for a change that `peer` reports. Refused unless it is paired.
+    /// Returns the site tables for applying a report from `peer`. Fails if `peer` is not paired.
     fn site_of_peer(&mut self, peer: &Fqdn) -> Result<&mut SiteState, Refusal> {
         self.peers.get(peer).ok_or_else(|| Refusal::not_found("peer", peer.as_str()))?;
         Ok(&mut self.site)
@@ -310,7 +310,7 @@ impl State {
         }
     }
 
-    /// Remembers how `primary` is sent, for the day when it is sent from here again.
+    /// Saves the options of `primary`, to be restored when the VM returns.
     pub(super) fn retain_sent_as(&mut self, primary: &Primary) {
         let options =
             SentAs { limit: primary.limit.clone(), excluded: primary.excluded.clone(), regained: Since(None) };

@@ -1,11 +1,11 @@
-//! Makes a table's field, its row, its writing and its reading from one declaration, so that no snapshot forgets a table.
+//! A macro that generates each site table's field and snapshot encoding, so that no table is left out of snapshots.
 
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::SiteRun;
 
 use super::Table;
 
-/// What a snapshot holds as rows.
+/// A collection that is stored in a snapshot as a sequence of rows.
 pub(super) trait Rows {
     type Row;
 
@@ -37,7 +37,7 @@ impl<T: Clone> Rows for Option<T> {
     }
 }
 
-/// Runs that are stored without their key, because each names its peer.
+/// Runs by peer. Snapshots omit the key, because each run contains its peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RunsByPeer(pub Table<Fqdn, SiteRun>);
 
@@ -55,7 +55,7 @@ impl Rows for RunsByPeer {
 
 macro_rules! site_tables {
     ($($(#[$doc:meta])* $number:literal, level $level:literal: $visibility:vis $name:ident: $table:ty,)*) => {
-        /// What is committed about the site as a whole.
+        /// The site-wide tables of the committed state.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct SiteState {
             $($(#[$doc])* $visibility $name: $table,)*

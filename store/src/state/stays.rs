@@ -1,5 +1,7 @@
-//! The lineage of points. If a VM starts at the site of its points from an older one, the later ones are abandoned. That site
-//! then gets no points until the replica is forked, or until the VM has left.
+//! Tracks which recovery points a VM descends from.
+//!
+//! A *stay* is a period in which a VM runs at the site that stores its points. Starting from an older point abandons
+//! the later ones. No new points arrive until the replica is forked or the VM leaves.
 //!
 //! ```text
 //!   points   3   4   5   6                9   10
@@ -15,23 +17,23 @@ use serde::{Deserialize, Serialize};
 use super::{Entry, SiteState, State};
 use crate::limits;
 
-/// Stands for the newest point, where its number is not known.
+/// A placeholder for the newest point when its number is unknown.
 pub(super) const FROM_NEWEST: u64 = u64::MAX;
 
-/// A time for which a VM has run at this site without points.
+/// A period in which a VM ran at this site without creating recovery points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Stay {
-    /// The point that it has started from.
+    /// The point from which the VM started.
     pub from: u64,
-    /// When; 0 if it has always been here, or if that is not known.
+    /// The start time, or 0 if it is unknown or the VM has always run here.
     pub since: UnixMillis,
-    /// The first point that descends from what it wrote here. `None` until it has left.
+    /// The first point that descends from this stay, or `None` while the stay continues.
     pub next: Option<u64>,
 }
 
 impl Stay {
-    /// Whether the VM does not descend from the point of this number.
+    /// Returns true if this stay abandoned `point`, so that the VM does not descend from it.
     pub fn abandons(&self, point: u64) -> bool {
         point > self.from && self.next.is_none_or(|next| point < next)
     }
@@ -46,19 +48,19 @@ impl SiteState {
         let mut stays = self.stays_of(vm).to_vec();
         change(&mut stays);
         if stays.len() > limits::STAYS {
-            // No point before the forgotten one can be told from those that it has abandoned.
+            // Without the oldest stay, the ancestry of earlier points is unknown, so treat them all as abandoned.
             stays.remove(0);
             stays[0] = Stay { from: 0, since: UnixMillis(0), ..stays[0] };
         }
         if stays.is_empty() { drop(self.stays.take(&vm)) } else { self.stays.put(vm, stays) }
     }
 
-    /// Whether a stay of `vm` has not ended by the point of this number.
+    /// Returns true if the last stay of `vm` is open or ends after `point`.
     pub(super) fn has_stay_beyond(&self, vm: VmId, point: u64) -> bool {
         self.stays_of(vm).last().is_some_and(|stay| stay.next.is_none_or(|next| next > point))
     }
 
-    /// A primary sends `point`. Its site has the VM, and may have begun to count anew.
+    /// Ends all stays at `point`, which the primary has sent. The primary may have restarted its numbering.
     pub(super) fn resume_points(&mut self, vm: VmId, point: u64) {
         self.change_stays(vm, |stays| {
             stays.retain(|stay| stay.from < point);
@@ -66,26 +68,26 @@ impl SiteState {
         });
     }
 
-    /// The failover of `vm` is taken back, so its points go on as before.
+    /// Removes the open stay of `vm`, so that it no longer abandons any points.
     pub(super) fn cancel_stay(&mut self, vm: VmId) {
         self.change_stays(vm, |stays| _ = stays.pop_if(|stay| stay.next.is_none()));
     }
 }
 
 impl State {
-    /// The stay of `vm`, if it is at this site.
+    /// Returns the open stay of `vm`, if the VM is at this site.
     pub fn present_stay(&self, vm: VmId) -> Option<Stay> {
         let is_here = self.has_vm_itself(vm) || self.returns.contains(&vm) || !self.replicas.contains(&vm);
         self.site.stays_of(vm).last().copied().filter(|stay| stay.next.is_none() && is_here)
     }
 
-    /// The stays from which `vm` descends, newest first. One that lies in an abandoned lineage is not among them.
+    /// Returns the stays from which `vm` descends, newest first. Omits stays that were later abandoned.
     pub fn own_stays(&self, vm: VmId) -> Vec<Stay> {
         self.own_stays_at(vm, UnixMillis(u64::MAX))
     }
 
-    /// The same as it was at `time`. Only the VM's present time at this site is undone for that: a start in it may still
-    /// turn out to be from too early a point.
+    /// Returns the stays from which `vm` descended at `time`. Later stays are ignored only if they belong to the VM's
+    /// current period at this site, in which an operator may yet find that the chosen point was too old.
     pub fn own_stays_at(&self, vm: VmId, time: UnixMillis) -> Vec<Stay> {
         let first_own = self.first_own_point(vm).unwrap_or(u64::MAX);
         let counts = |stay: &Stay| stay.since <= time || stay.next.is_some_and(|next| next < first_own);
@@ -98,7 +100,7 @@ impl State {
         own
     }
 
-    /// When `vm` was set back, if it has run here at `time` and was then started from a point before that.
+    /// Returns when `vm` was rolled back, if it ran here at `time` and then restarted from an earlier point.
     pub fn given_up_at(&self, vm: VmId, time: UnixMillis) -> Option<UnixMillis> {
         self.site.stays_of(vm).windows(2).find_map(|pair| {
             let [stay, after] = pair else { return None };
@@ -107,7 +109,7 @@ impl State {
         })
     }
 
-    /// `vm` starts here from the point `from`.
+    /// Records that `vm` starts at this site from point `from`.
     pub(super) fn begin_stay(&mut self, entry: Entry, vm: VmId, from: u64) {
         if self.level >= feature::STAYS {
             self.forget_unreplicated_points();
@@ -127,7 +129,7 @@ impl State {
         self.site.record_disks(entry, vm, taken.point, stay.from, disks);
     }
 
-    /// The point `from` of `vm` is listed once more as `number`, and the points between them are abandoned.
+    /// Records a fork that relists point `from` as `number`, abandoning the points in between.
     pub(super) fn fork_stay(&mut self, entry: Entry, vm: VmId, from: u64, number: u64) {
         let since = self.present_stay(vm).map(|stay| stay.since);
         // A fork from the newest point skips one number, and so abandons no point.
@@ -139,7 +141,7 @@ impl State {
         self.inherit_disks(entry, vm, from, number);
     }
 
-    /// The point `number` has the same disks as the point `from`.
+    /// Records that point `number` has the same disks as point `from`.
     pub(super) fn inherit_disks(&mut self, entry: Entry, vm: VmId, from: u64, number: u64) {
         if let Some(row) = self.site.disks_at(vm, from).filter(|row| !row.disks.is_empty()) {
             let same = |disk: &KnownDisk| SeenDisk { target: disk.target.clone(), image: disk.image, keeps_data: true };
@@ -148,7 +150,7 @@ impl State {
         }
     }
 
-    /// The holder has made a point of the disks that `vm` had here until the failover `id`.
+    /// Ends the stay of `vm` after the holder has imported the disks left by failover `id` as a recovery point.
     pub(super) fn taken_in(&mut self, entry: Entry, vm: VmId, id: PromotionId, taken: &TakenIn) -> Answer {
         if self.returns.get(&vm).is_some_and(|back| back.id == id) {
             self.end_stay(entry, vm, taken);
@@ -156,10 +158,10 @@ impl State {
         self.returned(entry, vm, id)
     }
 
-    /// What `vm` has written since its failover has become `point`, from which it goes on here.
+    /// Ends the current stay at `point`, which contains the VM's writes, and begins a new stay from that point.
     pub(super) fn continue_stay(&mut self, entry: Entry, vm: VmId, point: u64) {
         let Some(stay) = self.present_stay(vm) else { return };
-        // A VM moves in only with the disks that it has started with.
+        // A VM moves to its original images only if its set of disks is unchanged.
         let known = self.site.disks_at(vm, stay.from).map_or(&[][..], |row| row.disks);
         let disks = known.iter().map(|disk| SeenDisk { target: disk.target.clone(), image: None, keeps_data: true });
         let taken = TakenIn { point, is_abandoned: false, disks: disks.collect() };

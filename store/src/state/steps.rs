@@ -1,4 +1,4 @@
-//! What has come of the operator's steps in the latest runs.
+//! Stores the results of hook scripts ("steps") for recent site runs. A `Moment` is the event that triggers them.
 
 use landfall_proto::model::{Moment, StepOutcome};
 
@@ -6,17 +6,17 @@ use super::{SiteState, State};
 use crate::limits;
 
 impl SiteState {
-    /// What has come of the steps of a run, in the order of its moments.
+    /// Returns the hook script results of `run`, ordered by event.
     pub fn steps_of(&self, run: u64) -> impl Iterator<Item = (Moment, &[StepOutcome])> {
         self.steps.range((run, Moment::Begin)..=(run, Moment::End)).map(|((_, moment), all)| (*moment, &all[..]))
     }
 
-    /// Whether the steps of a run have run at `moment`.
+    /// Returns true if the hook scripts of `run` have run for `moment`.
     pub fn has_stepped(&self, run: u64, moment: Moment) -> bool {
         self.steps.contains(&(run, moment))
     }
 
-    /// Whether a run has steps that have begun, and not ended.
+    /// Returns true if the `Begin` hooks of `run` have run and its `End` hooks have not.
     pub fn awaits_steps(&self, run: u64) -> bool {
         self.has_stepped(run, Moment::Begin) && !self.has_stepped(run, Moment::End)
     }
@@ -28,7 +28,7 @@ impl SiteState {
 }
 
 impl State {
-    /// The first outcome counts. A failure becomes the fault of its VM, or of the run.
+    /// Records the hook results for `moment`, ignoring repeats. A failed script becomes the error of its VM or run.
     pub(super) fn record_steps(&mut self, number: u64, moment: Moment, outcomes: &[StepOutcome]) {
         if !self.site.runs.contains(&number) || self.site.has_stepped(number, moment) {
             return;

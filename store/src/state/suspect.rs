@@ -1,5 +1,7 @@
-//! A site from which a VM was recovered with `--force` or from an older point may be compromised. It cannot stop,
-//! replace or take that VM. The suspicion ends when an operator here hands the VM over, or ends its failover.
+//! Protects recovered VMs from a *suspect* site, one that may be compromised.
+//!
+//! A site is suspect if a VM was failed over from it with `--force` or from an older point. It cannot stop, replace or
+//! take that VM until a local operator hands the VM over or ends the failover.
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Answer, FailoverStep, Goal, Outcome, PromotionId, Right, Side, SiteRun};
@@ -9,7 +11,7 @@ use landfall_proto::{Class, Refusal};
 use super::{Entry, State};
 use crate::codes;
 
-/// The code with which a suspect site is refused.
+/// The error code for a request from a suspect site.
 pub const ONLY_FROM_AWAY: &str = codes::ONLY_FROM_AWAY;
 
 /// The VMs that `run` has recovered from a suspect site, with their failovers.
@@ -19,20 +21,20 @@ fn recovered_by(run: &SiteRun) -> impl Iterator<Item = (VmId, PromotionId)> {
 }
 
 impl State {
-    /// The failover under which `vm` is at this site.
+    /// Returns the ID of the failover that brought `vm` to this site.
     fn here_under(&self, vm: VmId) -> Option<PromotionId> {
         let vm = self.vm(vm);
         vm.promotion.map(|promotion| promotion.id).or(vm.primary.and(vm.lineage))
     }
 
-    /// Whether `vm` is here since it was recovered from a site that may be compromised.
+    /// Returns true if `vm` was failed over to this site from a site that may be compromised.
     pub fn is_recovered(&self, vm: VmId) -> bool {
         let Some(id) = self.here_under(vm).filter(|_| !planted::is(Bug::SuspectSiteObeyed)) else { return false };
         self.site.recovered.get(&vm) == Some(&id)
             || self.site.runs.values().flat_map(recovered_by).any(|one| one == (vm, id))
     }
 
-    /// Refuses the other site if `vm` was recovered from it. `command` does here what that site wants.
+    /// Rejects the peer's request if `vm` was recovered from it. The error suggests running `command` here instead.
     pub fn refuse_suspect(&self, vm: VmId, command: &str) -> Result<(), Refusal> {
         let record = self.vm(vm);
         let Some((spec, peer)) = record.spec().zip(record.peer()).filter(|_| self.is_recovered(vm)) else {
@@ -46,19 +48,19 @@ impl State {
         Err(Refusal::new(Class::Refused, ONLY_FROM_AWAY, message).remedy(format!("run `landfall {command}` at {here}")))
     }
 
-    /// Refuses the other site's choice of its own branch, if that site is suspect.
+    /// Rejects a suspect site's attempt to resolve a split brain in its own favour.
     pub fn refuse_suspect_choice(&self, vm: VmId) -> Result<(), Refusal> {
         self.refuse_suspect(vm, &format!("failover resolve {vm} --keep there"))
     }
 
-    /// Refuses a step that a suspect site asks for and that would end the VM here. The other steps that a site can ask
-    /// for need a decision of this one first.
+    /// Fails if a suspect site requests a step that would stop `vm` here. All other steps that a peer can request
+    /// already require a local decision.
     pub fn check_obeyed(&self, vm: VmId, step: &FailoverStep) -> Result<(), Refusal> {
         let record = self.vm(vm);
         let ends_it = match step {
             FailoverStep::Abandon { .. } => true,
             FailoverStep::Resolve { keep, .. } => record.rival.is_none_or(|rival| rival.keep != Some(*keep)),
-            // After `cluster recover`, it claims to have been handed the VM.
+            // After `cluster recover`, the peer could falsely claim that the VM was handed to it.
             FailoverStep::Learn { right: Right::Taken { .. } } => {
                 record.departure.is_none() && record.unknown_right.is_some_and(|mark| mark.decided.is_none())
             }
@@ -67,15 +69,15 @@ impl State {
         if ends_it { self.refuse_suspect_choice(vm) } else { Ok(()) }
     }
 
-    /// Whether no node may start the primary of `vm`. A suspect site's branch bars that only until an operator has
-    /// chosen this one, because that site may never drop it.
+    /// Returns true if no host may start the primary `vm`. A suspect site may never drop its branch, so that branch
+    /// blocks the start only until an operator chooses the local version.
     pub fn is_locked(&self, vm: VmId) -> bool {
         let record = self.vm(vm);
         let is_disputed = record.is_right_unknown() || (record.rival.is_some() && !self.overrules(vm));
         record.departure.is_some() || is_disputed || self.site.is_locked_for_restore(vm)
     }
 
-    /// Whether an operator has chosen this site's `vm` over a branch of a site that is suspect, or that has failed before.
+    /// Returns true if an operator chose the local `vm` over the branch of a suspect site, or after a takeover.
     pub(super) fn overrules(&self, vm: VmId) -> bool {
         self.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::Here))
             && (self.is_recovered(vm) || self.site.takeovers.contains(&vm))
@@ -89,13 +91,14 @@ impl State {
         Ok(outcome)
     }
 
-    /// The run leaves its table, but its VMs stay guarded.
+    /// Keeps protecting the VMs that `run` recovered, after the run is pruned from the history.
     pub(super) fn retain_recovered(&mut self, run: &SiteRun) {
         let standing: Vec<_> = recovered_by(run).filter(|(vm, id)| self.here_under(*vm) == Some(*id)).collect();
         standing.into_iter().for_each(|(vm, id)| self.site.recovered.put(vm, id));
     }
 
-    /// The other site refuses for good to drop the branch `id`, so no earlier request can still take effect there.
+    /// Withdraws the choice to keep the local version, after the other site has permanently refused to drop branch
+    /// `id`. This is safe because no earlier request can still take effect at that site.
     pub(super) fn reopen(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if !self.is_recovered(vm)
             && let Some(rival) = self.rivals.edit(&vm).filter(|rival| rival.id == id)

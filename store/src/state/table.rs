@@ -1,10 +1,10 @@
-//! An ordered table whose copies are cheap: a copy shares every row with its original until one of them changes.
+//! An ordered copy-on-write map. A clone shares each row with the original until the row is modified.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Rows by key.
+/// An ordered map that is cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table<K, V> {
     rows: Arc<BTreeMap<K, Arc<V>>>,
@@ -17,18 +17,18 @@ impl<K, V> Default for Table<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> Table<K, V> {
-    /// The row of `key`.
+    /// Returns the row for `key`.
     pub fn get(&self, key: &K) -> Option<&V> {
         self.rows.get(key).map(|row| &**row)
     }
 
-    /// Whether `other` is a copy of this, and neither has changed since.
+    /// Returns true if `other` is a clone of this table and neither has been modified since.
     pub fn is_shared(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.rows, &other.rows)
     }
 
-    /// The keys whose rows are new, gone or changed since `before`, a copy of an earlier time. Compares no row itself:
-    /// that is what makes it cheap for thousands of them.
+    /// Returns the keys that were added, removed or modified since the earlier clone `before`. Compares rows by
+    /// pointer, so it is fast on large tables.
     pub fn changed_since(&self, before: &Self) -> BTreeSet<K> {
         let mut changed = BTreeSet::new();
         if self.is_shared(before) {
@@ -50,7 +50,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         }
     }
 
-    /// The row of `key`, to keep.
+    /// Returns a shared pointer to the row for `key`.
     pub fn share(&self, key: &K) -> Option<Arc<V>> {
         self.rows.get(key).cloned()
     }
@@ -60,22 +60,22 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         self.rows.contains_key(key)
     }
 
-    /// How many rows there are.
+    /// Returns the number of rows.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether there is none.
+    /// Returns true if the table has no rows.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// Every row, by key.
+    /// Iterates over the keys and rows, in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.rows.iter().map(|(key, row)| (key, &**row))
     }
 
-    /// The rows whose keys are in `keys`, by key.
+    /// Iterates over the rows in the range `keys`, in key order.
     pub fn range(&self, keys: std::ops::RangeInclusive<K>) -> impl DoubleEndedIterator<Item = (&K, &V)> {
         self.rows.range(keys).map(|(key, row)| (key, &**row))
     }
@@ -95,12 +95,12 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         Arc::make_mut(&mut self.rows).insert(key, Arc::new(row));
     }
 
-    /// Removes the row of `key`.
+    /// Removes and returns the row for `key`.
     pub(crate) fn take(&mut self, key: &K) -> Option<Arc<V>> {
         if self.contains(key) { Arc::make_mut(&mut self.rows).remove(key) } else { None }
     }
 
-    /// The row of `key`, to change.
+    /// Returns the row for `key` mutably, cloning it first if it is shared.
     pub(crate) fn edit(&mut self, key: &K) -> Option<&mut V> {
         if !self.contains(key) {
             return None;

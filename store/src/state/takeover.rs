@@ -1,7 +1,7 @@
-//! A takeover: home starts a VM during its failback, because the other site has become unreachable.
+//! Takeovers: the home site starts a VM during its failback because the other site has become unreachable.
 //!
-//! Operators have then started two versions, and either may be in production: perhaps only the link failed. So nothing but
-//! `failover resolve` chooses between them. Neither version is stopped, and the other site does not start its own again.
+//! If only the link failed, two versions now exist and either may be in production. Only `failover resolve` chooses
+//! between them. Neither version is stopped, but the other site does not restart its version.
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Goal, PromotionId, Side, SiteRun};
@@ -13,12 +13,12 @@ use super::forks::moved_on;
 use super::run::departure_in;
 use crate::codes;
 
-/// When this site, the home of `vm`, took it over. `None` once it has given that version up, or the other version has ended.
+/// Returns when this site, the home of `vm`, took it over, or `None` once either version has been given up.
 pub fn takeover_here(state: &State, vm: VmId) -> Option<UnixMillis> {
     if state.level >= feature::TAKEOVERS {
         return state.site.takeovers.get(&vm).copied();
     }
-    // While a host runs an older version, the only record is the run that started the VM from a round of its rival.
+    // Below this level, infer the takeover from the run that started the VM from a failback round.
     let rival = state.rivals.get(&vm).filter(|rival| !rival.yielded)?;
     let (_, run) = state.site.runs_with(&rival.from).find(|(_, run)| run.taking_part().any(|row| row.vm == vm))?;
     let progress = &run.row(vm)?.progress;
@@ -31,7 +31,7 @@ pub fn takeovers(state: &State) -> impl Iterator<Item = VmId> {
     state.site.takeovers.keys().copied()
 }
 
-/// When the home of the failed-over `vm` took it over, as that site says.
+/// Returns when the home site took over the failed-over `vm`, as reported by that site.
 pub fn takeover_at_home(state: &State, vm: VmId) -> Option<UnixMillis> {
     let (run, at) = *state.site.taken_over.get(&vm)?;
     (state.running(vm)?.id == run).then_some(at)
@@ -46,7 +46,7 @@ pub fn awaits_choice(state: &State, vm: VmId) -> bool {
             && takeover_at_home(state, vm).is_some())
 }
 
-/// Whether a takeover bars the failed-over `vm` from starting. The claim of a suspect home bars nothing (R17).
+/// Returns true if a takeover blocks the failed-over `vm` from starting. A suspect site's claim is ignored (R17).
 pub fn is_barred_by_takeover(state: &State, vm: VmId) -> bool {
     takeover_at_home(state, vm).is_some() && !state.is_recovered(vm)
 }
@@ -62,7 +62,8 @@ pub fn may_be_taken_over(state: &State, vm: VmId) -> bool {
         || state.site.runs.values().any(is_its_failback)
 }
 
-/// Refuses to treat this site's version of `vm` as an old copy after a takeover, unless an operator has chosen the other one.
+/// Fails if this site took `vm` over, so that its disks are not an old copy, unless an operator chose the other
+/// version.
 pub fn refuse_takeover(state: &State, vm: VmId) -> Result<(), Refusal> {
     let is_given_up = state.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::There));
     let taken_over = takeover_here(state, vm).filter(|_| !is_given_up && !planted::is(Bug::TakeoverIsOldCopy));

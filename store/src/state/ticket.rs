@@ -1,4 +1,4 @@
-//! Join tokens and pairing codes: each can be used by one key only.
+//! Tickets: join tokens and pairing codes. Each can be redeemed by only one key.
 
 use landfall_proto::id::{Fingerprint, UnixMillis};
 use landfall_proto::model::{Answer, Outcome, Ticket, TicketKind};
@@ -9,7 +9,7 @@ use super::{Entry, State};
 use crate::codes;
 use crate::limits;
 
-/// What the commands that take tickets want of one.
+/// The operation for which a ticket is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Join,
@@ -60,7 +60,7 @@ impl State {
         }
     }
 
-    /// The ticket `id`, provided that `key` may use it for `purpose` now.
+    /// Returns ticket `id`. Fails unless `key` may use it for `purpose` now.
     pub(super) fn usable_ticket(
         &self,
         entry: Entry,

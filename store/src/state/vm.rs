@@ -1,4 +1,4 @@
-//! What a VM's description must be before anything is committed about it.
+//! Validates a VM's specification and replication options before they are committed.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use landfall_proto::model::{AddressList, Launch, VmSpec};
 
 use crate::limits;
 
-/// Refuses more excluded disks than a VM can have, and one that is replicated all the same.
+/// Fails if too many disks are excluded, or if an excluded disk is also replicated.
 pub(super) fn check_excluded(vm: &VmSpec, excluded: &[DiskTarget]) -> Result<(), Refusal> {
     let replicated = excluded.iter().find(|target| vm.disks.iter().any(|disk| disk.target == **target));
     if let Some(target) = replicated.or_else(|| excluded.get(limits::DISKS)) {
@@ -21,7 +21,7 @@ pub(super) fn check_excluded(vm: &VmSpec, excluded: &[DiskTarget]) -> Result<(),
     Ok(())
 }
 
-/// Refuses a description that no cluster could register.
+/// Validates the disks, adapters and launch command of `vm`.
 pub(super) fn check_vm(vm: &VmSpec) -> Result<(), Refusal> {
     let count = vm.disks.len();
     if !(1..=limits::DISKS).contains(&count) {
@@ -69,7 +69,7 @@ pub(super) fn check_vm(vm: &VmSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses a number of recovery points that no chain can keep.
+/// Fails if `points` exceeds the limit on older recovery points.
 pub(super) fn check_points(points: u8) -> Result<(), Refusal> {
     if points <= limits::RECOVERY_POINTS {
         return Ok(());

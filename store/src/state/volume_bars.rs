@@ -1,4 +1,5 @@
-//! Volumes that a failback or a restore writes at one node, and from which no other node may start a VM meanwhile.
+//! Start blocks ("bars") on shared volumes: while one host writes them for a failback or restore, no other host may
+//! start a VM from them.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +11,21 @@ use serde::{Deserialize, Serialize};
 use super::State;
 use crate::limits;
 
-/// The bar on the old volumes of one VM.
+/// A start block on the old volumes of one VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct VolumeBar {
-    /// The node that writes them.
+    /// The host that writes the volumes.
     pub by: MemberId,
-    /// The failover by which the VM has left them, or the token of its restore.
+    /// The failover by which the VM left the volumes, or the token of its restore.
     pub left_by: PromotionId,
-    /// The volumes.
+    /// The blocked volumes.
     pub volumes: Vec<LaunchImage>,
-    /// The other nodes that have answered, each with its reason if it cannot bar them.
+    /// The responses of the other hosts: `None` if the host has blocked the volumes, or else its error.
     pub answers: BTreeMap<MemberId, Option<Refusal>>,
 }
 
-/// The most bytes of the paths of a bar, and of one reason: a row with every node's answer fits into a snapshot's value.
+/// The maximum total bytes of a bar's paths. With `REASON_MAX`, this keeps a row small enough for a snapshot.
 const PATHS_MAX: usize = 4 << 10;
 const REASON_MAX: usize = 128;
 
@@ -45,7 +46,7 @@ impl State {
             return Err(Refusal::invalid("volumes", &volumes.len().to_string(), "give the VM's volumes shorter paths"));
         }
         let known = self.site.bars.get(&vm).filter(|known| known.left_by == left_by && known.volumes == volumes);
-        // A node that could not bar them is asked again.
+        // Discard failed responses, so that those hosts are asked again.
         let mut answers = known.map(|known| known.answers.clone()).unwrap_or_default();
         answers.retain(|_, objection| objection.is_none());
         self.site.bars.put(vm, VolumeBar { by, left_by, volumes: volumes.to_vec(), answers });
