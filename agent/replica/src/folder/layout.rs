@@ -8,126 +8,126 @@ use landfall_proto::id::DiskTarget;
 
 use crate::image::qcow2::Inspected;
 
-/// The most files that a folder is expected to have: 25 points of 256 disks, two files each, and a few more.
+/// Maximum expected number of files in a folder: two for each of 256 disks in 25 points, plus a margin.
 pub const FILES_MAX: usize = 16_384;
 
-/// The file that says what is listed.
+/// The file that lists the recovery points.
 pub const MANIFEST: &str = "manifest";
-/// The file that says what the parts above the newest point have made.
+/// The file that describes the parts (batches) applied on top of the newest point.
 pub(super) const PARTS: &str = "parts";
-/// The file whose lock says who has the replica open.
+/// The lock file held by the process that has the replica open.
 pub const LOCK: &str = "lock";
-/// A change set that is being staged, or is staged.
+/// The log of a change set that is being staged or is fully staged.
 pub const STAGED: &str = "staged.log";
-/// A change set that is being applied.
+/// The log of a change set that is being applied.
 pub const APPLYING: &str = "applying.log";
-/// While this empty file is beside [`APPLYING`], the listed point's bases are being overwritten.
+/// An empty marker file. Together with [`APPLYING`], it means that the base images are being overwritten in place.
 pub const REWRITING: &str = "rewriting";
-/// What is known of the files, beside what they say.
+/// The verification results and file stamps.
 pub const PROOFS: &str = "proofs";
-/// How far all files are read back.
+/// The progress of the background scrub.
 pub const SWEEP: &str = "sweep";
-/// Every log whose change set may have been acknowledged once it is there whole.
+/// The logs whose change set may have been acknowledged if the log is complete.
 pub const LOGS: [&str; 2] = [STAGED, APPLYING];
 
-/// Counts steps of long work, so that another thread can tell a busy folder from one that hangs. Clones share it.
+/// A progress counter that lets another thread tell a busy folder from a hung one. Clones share the count.
 #[derive(Clone, Debug, Default)]
 pub struct Pulse(Arc<AtomicU64>);
 
 impl Pulse {
-    /// Counts a step.
+    /// Records one step of progress.
     pub fn beat(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The steps so far.
+    /// Returns the number of steps so far.
     pub fn beats(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// A replica's folder.
+/// Builds the paths of the files in a replica's folder.
 #[derive(Clone, Debug)]
 pub struct Layout {
     folder: PathBuf,
-    /// The work on it.
+    /// The progress counter for work on this folder.
     pub(super) pulse: Pulse,
     pub(super) inspected: Inspected,
 }
 
 impl Layout {
-    /// The folder at `folder`.
+    /// Creates the layout of the replica in `folder`.
     pub fn new(folder: &Path) -> Self {
         Self { folder: folder.to_owned(), pulse: Pulse::default(), inspected: Inspected::default() }
     }
 
-    /// The folder itself.
+    /// Returns the folder's path.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// A file in it.
+    /// Returns the path of the file `name` in the folder.
     pub fn path(&self, name: &str) -> PathBuf {
         self.folder.join(name)
     }
 
-    /// The block hashes of the newest content of a disk.
+    /// Returns the path of a disk's index: the block hashes of its newest content.
     pub fn index(&self, target: &DiskTarget) -> PathBuf {
         self.path(&index_name(target))
     }
 
-    /// The first content of a disk while it is under construction.
+    /// Returns the path of a disk's image during initial replication.
     pub fn filling(&self, target: &DiskTarget) -> PathBuf {
         self.path(&filling_name(target))
     }
 }
 
-/// The name of a disk's file at a point.
+/// Returns the file name of a disk's image at a point.
 pub fn point_name(target: &DiskTarget, sequence: u64) -> String {
     format!("{target}-{sequence:020}.qcow2")
 }
 
-/// The name of the leaf hashes of a disk at a point.
+/// Returns the file name of a disk's leaf hashes at a point.
 pub fn leaves_name(target: &DiskTarget, sequence: u64) -> String {
     format!("{target}-{sequence:020}.leaves")
 }
 
-/// The name of leaf hashes that no point needs, over which the next ones of the disk are written.
+/// Returns the name of a disk's unused leaf hash file, which the next point recycles.
 pub(super) fn spare_name(target: &DiskTarget) -> String {
     format!("{target}.spare.leaves")
 }
 
-/// The disk whose leaf hashes have this name.
+/// Parses the disk target from the name of a leaf hash file.
 pub(super) fn disk_of_leaves(name: &str) -> Option<DiskTarget> {
     let (target, sequence) = name.strip_suffix(".leaves")?.rsplit_once('-')?;
     sequence.parse::<u64>().ok().and(target.parse().ok())
 }
 
-/// The name of a disk's index.
+/// Returns the file name of a disk's index.
 pub fn index_name(target: &DiskTarget) -> String {
     format!("{target}.index")
 }
 
-/// The name of a disk's first content under construction.
+/// Returns the file name of a disk's image during initial replication.
 pub fn filling_name(target: &DiskTarget) -> String {
     format!("{target}.filling.qcow2")
 }
 
-/// Whether `name` is one that [`point_name`] makes.
+/// Returns true if `name` has the format of [`point_name`].
 pub fn is_point_name(name: &str) -> bool {
     name.strip_suffix(".qcow2").and_then(|rest| rest.rsplit_once('-')).is_some_and(|(target, digits)| {
         !target.is_empty() && digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit())
     })
 }
 
-/// Whether `name` stays in its folder: what a manifest or a peer names is checked with this before it is opened.
+/// Returns true if `name` cannot escape its folder. Every name from a manifest or peer is checked before use.
 pub fn is_plain(name: &str) -> bool {
     (1..=255).contains(&name.len())
         && !name.starts_with('.')
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
-/// Whether a file of this name is ours to remove when nothing refers to it.
+/// Returns true if the store may delete a file with this name once nothing refers to it.
 pub fn is_ours(name: &str) -> bool {
     [".qcow2", ".leaves", ".index", crate::image::durable::TEMPORARY].iter().any(|end| name.ends_with(end))
 }

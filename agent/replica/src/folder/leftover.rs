@@ -1,7 +1,7 @@
-//! Removing a replica's folder so that it is there whole or not at all, and clearing away what was cut off.
+//! Removes a replica's folder atomically, and cleans up after interrupted removals and copies.
 //!
-//! The folder gets a name beside its own that nothing else looks at, in one durable step; then it is emptied. A crash
-//! between leaves only that name, which [`clear`] finds. The same holds for copies that broke off. Everything blocks.
+//! The folder is first durably renamed to a hidden sibling name, then deleted. A crash in between leaves only that
+//! hidden folder, which [`clear`] finds. All functions perform blocking I/O.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
@@ -15,31 +15,33 @@ use super::manifest::Manifest;
 use super::pins::FolderLock;
 use crate::image::durable::{self, fault, unless_gone};
 
-/// The end of the name of a folder that is being removed.
+/// Name suffix of a folder that is being removed.
 pub const REMOVED: &str = ".removed";
-/// The end of the name of a folder that a copy is made in.
+/// Name suffix of a folder into which a copy is being imported.
 pub const IMPORT: &str = ".import";
-/// Bytes in a block of `stat`.
+/// The block size in which `stat` counts, in bytes.
 const STAT_BLOCK: u64 = 512;
 
-/// The name beside the replica's `folder` with that end.
+/// Returns the path of the hidden sibling of the replica `folder` with the given `suffix`.
 pub(super) fn beside(folder: &Path, vm: VmId, end: &str) -> PathBuf {
     durable::folder_of(folder).join(format!(".{vm}{end}"))
 }
 
-/// What the files in `folder` list; `None` where there is no sound manifest of that VM: then they prove nothing.
+/// Returns the manifest in `folder`, or `None` if there is no valid manifest of `vm`.
 pub fn manifest_of(folder: &Path, vm: VmId) -> Option<Manifest> {
     Manifest::load(&folder.join(MANIFEST)).ok().flatten().filter(|manifest| manifest.vm == vm)
 }
 
-/// Takes the replica in `folder` out of its place, provided that it is what was `judged`: a copy may have taken that
-/// place meanwhile. The folder to [`remove`]; `None` where it is another replica now. Refused while it is open.
+/// Renames the replica `folder` for deletion and returns the new path, to be passed to [`remove`].
+///
+/// Returns `None` if its manifest is no longer `expected`, for example because a copy replaced it. Fails while the
+/// replica is open.
 pub fn set_aside(folder: &Path, vm: VmId, judged: &Manifest) -> Result<Option<PathBuf>, Refusal> {
     if manifest_of(folder, vm).as_ref() != Some(judged) {
         return Ok(None);
     }
     let _lock = FolderLock::take(&Layout::new(folder))?;
-    // Whoever puts a copy in this place has the lock meanwhile.
+    // Check again under the lock, which an import holds while it replaces the folder.
     if manifest_of(folder, vm).as_ref() != Some(judged) {
         return Ok(None);
     }
@@ -50,8 +52,7 @@ pub fn set_aside(folder: &Path, vm: VmId, judged: &Manifest) -> Result<Option<Pa
     Ok(Some(aside))
 }
 
-/// Removes a folder with its files, and returns the bytes that were freed. No error where there is none, or where
-/// somebody else removes it at the same time.
+/// Deletes a folder and returns the bytes freed. Tolerates a missing folder and concurrent deletion.
 pub fn remove(folder: &Path) -> Result<u64, Refusal> {
     let Some(entries) = unless_gone("list", folder, fs::read_dir(folder))? else { return Ok(0) };
     let mut freed = 0;
@@ -67,8 +68,7 @@ pub fn remove(folder: &Path) -> Result<u64, Refusal> {
     Ok(freed)
 }
 
-/// Removes every folder at a storage location whose name is a VM's with that end; the bytes that were freed. No error
-/// where the location is not there.
+/// Deletes every folder named `.<vm><suffix>` in `location`, if that exists, and returns the bytes freed.
 pub fn clear(location: &Path, end: &str) -> Result<u64, Refusal> {
     let Some(entries) = unless_gone("list", location, fs::read_dir(location))? else { return Ok(0) };
     let mut freed = 0;

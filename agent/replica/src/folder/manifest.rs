@@ -1,7 +1,7 @@
-//! What a replica's folder holds: exactly what stands here is listed.
+//! The manifest of a replica folder. A recovery point is *listed* if and only if it is in the manifest.
 //!
-//! The file is one line with a version and the BLAKE3 of the rest, then JSON that people can read. It is replaced at
-//! once and durably; a damaged one is refused, never guessed.
+//! The file is a header line, with the format version and the BLAKE3 hash of the rest, followed by readable JSON. It is
+//! replaced atomically and durably. A damaged manifest is rejected, never reconstructed.
 
 use std::path::Path;
 
@@ -18,68 +18,68 @@ use crate::codes;
 use crate::image::durable::{self, fault};
 use crate::image::tree::{self, MAX_DISKS, content_root};
 
-/// The most older points beside the newest, Hyper-V's own bound.
+/// Maximum number of older points kept in addition to the newest. Hyper-V has the same limit.
 pub const RECOVERY_POINTS_MAX: u8 = 24;
-/// The most listed points: pins may hold a few beyond what retention keeps.
+/// Maximum number of listed points, including those that are held beyond retention.
 pub const POINTS_MAX: usize = 60;
 const TITLE: &str = "landfall-replica 1 ";
 
-/// What a replica's folder holds.
+/// The recovery points and replication state of a replica folder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
     /// The VM.
     pub vm: VmId,
-    /// The highest assignment epoch that was seen here.
+    /// The highest assignment epoch that this replica has seen.
     pub epoch: Epoch,
-    /// The highest sender epoch that was seen of each primary cluster, the present one's last.
+    /// The highest sender epoch seen from each primary cluster. The current primary is last.
     pub senders: Vec<SenderSeen>,
-    /// Older points to keep beside the newest.
+    /// The number of older points to keep in addition to the newest.
     pub recovery_points: u8,
-    /// Disks whose first content is under construction.
+    /// The disks whose initial replication is in progress.
     pub filling: Vec<DiskSpec>,
     /// The listed points, oldest first.
     pub points: Vec<PointEntry>,
     /// Points that are known to be on other nodes, oldest first.
     pub elsewhere: Vec<Point>,
-    /// Whether the newest point's content was found not to be what it should: the next change set must be compared.
+    /// Whether the newest point failed verification, so that the next change set must be a resync.
     pub doubted: bool,
 }
 
-/// The most primary clusters whose senders are remembered: a VM has one, another after each site was made anew or
-/// moved.
+/// Maximum number of primary clusters remembered. A VM gets a new one whenever it moves or its site is recreated.
 const SENDERS_MAX: usize = 8;
 
-/// The newest sender of one primary cluster. A sender epoch is a position in that cluster's log, and says nothing
-/// beside another's.
+/// The newest sender seen from one primary cluster.
+///
+/// A sender epoch is a position in that cluster's log, so epochs of different clusters are not comparable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SenderSeen {
-    /// The cluster, by its CA: a cluster that was made anew has another one, whatever it is called.
+    /// The fingerprint of the cluster's CA. A recreated cluster has a new CA even if its name is the same.
     #[serde(with = "hex")]
     pub cluster: Fingerprint,
-    /// The highest sender epoch that was seen of it.
+    /// The highest sender epoch seen from the cluster.
     pub epoch: SenderEpoch,
 }
 
-/// A listed point.
+/// A recovery point in the manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PointEntry {
-    /// Its sequence number.
+    /// The point's sequence number.
     pub sequence: u64,
-    /// The content root over its disks.
+    /// The root hash over all disks.
     #[serde(with = "hex")]
     pub root: Root,
-    /// The sender's wall clock at the instant.
+    /// The sender's wall-clock time when it captured the disks.
     pub taken_at: UnixMillis,
-    /// What the instant was.
+    /// The consistency level of the captured disks.
     pub consistency: Consistency,
-    /// Bytes of changed content that made it, with those of the change sets before it that were no points to stay.
+    /// The bytes changed by this point, including those of preceding points that were unlisted for lack of `stays`.
     pub bytes: u64,
-    /// Whether it stays, as long as retention keeps it, once there is a newer one.
+    /// Whether retention keeps the point once a newer one exists.
     pub stays: bool,
-    /// Its disks, in the order of the VM's.
+    /// The point's disks, in the VM's order.
     pub disks: Vec<DiskEntry>,
 }
 
@@ -89,34 +89,34 @@ pub struct PointEntry {
 pub struct DiskEntry {
     /// The disk.
     pub target: DiskTarget,
-    /// Its size in bytes.
+    /// The disk's size in bytes.
     pub bytes: u64,
-    /// Its root.
+    /// The root hash of the disk's content.
     #[serde(with = "hex")]
     pub root: Root,
-    /// The qcow2 file that shows it; a disk that did not change shares the file of the point before.
+    /// The topmost qcow2 file of the disk's chain. An unchanged disk shares the previous point's file.
     pub file: String,
-    /// The file of its leaf hashes.
+    /// The file with the disk's leaf hashes.
     pub leaves: String,
 }
 
 impl PointEntry {
-    /// Its identity.
+    /// Returns the point's sequence number and root hash.
     pub fn tip(&self) -> Tip {
         Tip { sequence: self.sequence, root: self.root }
     }
 
-    /// Its entry of one disk.
+    /// Returns the entry of the disk `target`.
     pub fn disk(&self, target: &DiskTarget) -> Option<&DiskEntry> {
         self.disks.iter().find(|disk| disk.target == *target)
     }
 
-    /// Its disks with their roots, as a change set lists them.
+    /// Returns the disks and their root hashes, in the form that a change set uses.
     pub fn specs(&self) -> Vec<(DiskSpec, Root)> {
         self.disks.iter().map(|disk| (DiskSpec { target: disk.target.clone(), bytes: disk.bytes }, disk.root)).collect()
     }
 
-    /// The point as it is listed; which nodes have it is for the caller to say.
+    /// Converts the entry to its protocol form. The caller must fill in which nodes have copies.
     pub fn point(&self) -> Point {
         Point {
             sequence: self.sequence,
@@ -133,10 +133,10 @@ impl PointEntry {
 }
 
 impl Manifest {
-    /// The longest manifest that is read: 60 points of 256 disks take less.
+    /// Maximum accepted size of a manifest, enough for 60 points of 256 disks.
     pub const BYTES_MAX: u64 = 16 << 20;
 
-    /// A manifest that lists nothing.
+    /// Creates a manifest without points.
     pub fn empty(vm: VmId) -> Self {
         Self {
             vm,
@@ -150,36 +150,36 @@ impl Manifest {
         }
     }
 
-    /// The highest sender epoch that was seen of a primary cluster; the lowest where it never sent here.
+    /// Returns the highest sender epoch seen from `cluster`, or the lowest epoch if it has never sent here.
     pub fn seen_of(&self, cluster: &Fingerprint) -> SenderEpoch {
         let seen = self.senders.iter().find(|seen| seen.cluster == *cluster);
         seen.map_or_else(SenderEpoch::default, |seen| seen.epoch)
     }
 
-    /// Takes in who sends now.
+    /// Records `cluster` and `epoch` as the current sender.
     pub fn see(&mut self, cluster: Fingerprint, epoch: SenderEpoch) {
         self.senders.retain(|seen| seen.cluster != cluster);
         self.senders.push(SenderSeen { cluster, epoch });
         self.senders.drain(..self.senders.len().saturating_sub(SENDERS_MAX));
     }
 
-    /// The newest listed point.
+    /// Returns the newest listed point.
     pub fn newest(&self) -> Option<&PointEntry> {
         self.points.last()
     }
 
-    /// The disk of `entry` at the newest point before `point` that shows it out of another file.
+    /// Returns the disk of `entry` in the newest point before `point` that stores the disk in a different file.
     pub fn below(&self, point: &PointEntry, entry: &DiskEntry) -> Option<&DiskEntry> {
         let older = self.points.iter().rev().filter(|older| older.sequence < point.sequence);
         older.filter_map(|older| older.disk(&entry.target)).find(|below| below.file != entry.file)
     }
 
-    /// The point with this sequence number, where it is listed.
+    /// Returns the point with this sequence number, if it is listed.
     pub fn point(&self, sequence: u64) -> Option<&PointEntry> {
         self.points.iter().find(|point| point.sequence == sequence)
     }
 
-    /// Reads the manifest at `path`; `None` where there is none. Blocks.
+    /// Reads the manifest at `path`, or returns `None` if there is none. Performs blocking I/O.
     pub fn load(path: &Path) -> Result<Option<Self>, Refusal> {
         let Some(file) = durable::open_if_there(path)? else { return Ok(None) };
         let length = file.metadata().map_err(|error| fault("inspect", path, &error))?.len();
@@ -190,7 +190,7 @@ impl Manifest {
         Self::decode(&bytes, path).map(Some)
     }
 
-    /// Reads a manifest out of `bytes`; `path` is for messages.
+    /// Parses and validates a manifest. `path` is used only in error messages.
     pub fn decode(bytes: &[u8], path: &Path) -> Result<Self, Refusal> {
         let text = std::str::from_utf8(bytes).map_err(|_| bad(path, "is not text"))?;
         let (title, body) = text.split_once('\n').ok_or_else(|| bad(path, "has no header line"))?;
@@ -203,14 +203,14 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// The bytes of its file.
+    /// Serializes the manifest in its file format.
     pub fn encode(&self) -> Result<Vec<u8>, Refusal> {
         let failed = |error: serde_json::Error| Refusal::new(Class::Failed, codes::BAD_MANIFEST, error.to_string());
         let body = serde_json::to_string_pretty(self).map_err(failed)?;
         Ok(format!("{TITLE}{}\n{body}", blake3::hash(body.as_bytes()).to_hex()).into_bytes())
     }
 
-    /// Replaces the file at `path`, durably and at once. Blocks.
+    /// Replaces the file at `path` atomically and durably. Performs blocking I/O.
     pub fn save(&self, path: &Path) -> Result<(), Refusal> {
         durable::replace(path, &self.encode()?)
     }
@@ -248,7 +248,7 @@ impl Manifest {
     }
 }
 
-/// The refusal for a manifest that cannot be used.
+/// Returns the error for an unusable manifest.
 pub fn bad(path: &Path, why: &str) -> Refusal {
     let shown = quoted(&path.to_string_lossy());
     Refusal::new(Class::Failed, codes::BAD_MANIFEST, format!("the manifest {shown} {why}")).field("path").remedy(
@@ -258,7 +258,7 @@ pub fn bad(path: &Path, why: &str) -> Refusal {
 }
 
 pub(super) mod hex {
-    //! 32 bytes as text.
+    //! Serializes 32-byte hashes as hexadecimal strings.
 
     use std::fmt::Display;
 

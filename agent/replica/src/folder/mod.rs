@@ -1,46 +1,46 @@
-//! A replica's files on the node that holds it: landing change sets in recovery points, and getting them out again.
+//! The storage of a replica on its host: applies change sets as recovery points, and reads points back.
 //!
-//! One folder belongs to one replica:
+//! Each replica has one folder:
 //!
 //! ```text
-//!   manifest                        what is listed, exactly; replaced at once
+//!   manifest                        the listed recovery points; replaced atomically
 //!   lock                            held by the process that has the replica open
-//!   vda-00000000000000000007.qcow2  the content of vda at point 7: the oldest listed one is a base with all its tables
-//!                                   preallocated, each later one an overlay, written once and never opened for writing
-//!   vda-00000000000000000007.leaves its 64 KiB leaf hashes
-//!   vda.spare.leaves                those of a point that has gone: the next point's are written over them
+//!   vda-00000000000000000007.qcow2  disk vda at point 7: a base image with preallocated tables for the oldest point,
+//!                                   and a write-once overlay for each later point
+//!   vda-00000000000000000007.leaves the hash of each leaf (64 KiB) of that disk
+//!   vda.spare.leaves                the leaf hash file of a removed point, recycled for the next point
 //!   vda.index                       the block hashes of the newest content
-//!   vda.filling.qcow2               first content under construction: no point yet
-//!   parts                           the files of the parts above the newest point, which are no point yet
-//!   proofs                          when each point was last read back, what was damaged, how the files looked last
-//!   sweep                           since when every byte was read back, and where that reading goes on
-//!   run-<id>/                       what a failed-over or tested VM writes (`run`)
-//!   branch-<id>/                    what was a run, and stays (`branch`)
-//!   old-images                      what is known of the images that the VM had here before it left (`old_images`)
-//!   <point>.ticks, <point>.logs/    the change sets that have followed a point (`trail`)
-//!   staged.log                      a change set that is being staged or is staged
-//!   applying.log                    one that is being applied
-//!   rewriting                       says that it is applied to the bases themselves
+//!   vda.filling.qcow2               the image during initial replication, before there is a point
+//!   parts                           the parts (batches of a large transfer) applied on top of the newest point
+//!   proofs                          verification results and file stamps
+//!   sweep                           the progress of the background scrub
+//!   run-<id>/                       the writable images of a failed-over VM (`run`); `test-<id>/` for a test
+//!   branch-<id>/                    a saved version of the VM's disks (`branch`)
+//!   old-images                      the record of the images that the VM left on this host (`old_images`)
+//!   <point>.ticks, <point>.logs/    the rewind journal: the change sets that followed a point (`trail`)
+//!   staged.log                      a change set that is being staged or is fully staged
+//!   applying.log                    a change set that is being applied
+//!   rewriting                       marks that the change set is being applied to the base images in place
 //! ```
 //!
-//! A change set goes through [`ReplicaStore::begin`], [`append`](ReplicaStore::append) and
-//! [`finish`](ReplicaStore::finish), after which it is staged and durable, and then [`commit`](ReplicaStore::commit),
-//! which applies and lists it. Between the two the caller waits for the other nodes. A commit that a crash cut off is
-//! completed by [`ReplicaStore::open`]; what was only staged stays staged, for the caller to commit or drop: whether
-//! it was acknowledged is not known here.
+//! [`ReplicaStore::begin`], [`append`](ReplicaStore::append) and [`finish`](ReplicaStore::finish) stage a change set
+//! durably. The caller then waits for the other nodes and calls [`commit`](ReplicaStore::commit), which applies the
+//! change set and lists its point. [`ReplicaStore::open`] completes a commit that a crash interrupted. A change set
+//! that was only staged is left for the caller to commit or drop, because the store cannot know whether it was
+//! acknowledged.
 //!
-//! | folder | what it is for |
+//! | module | purpose |
 //! |---|---|
-//! | `receiving` | change sets, first copies and seeds become points |
-//! | `chains` | the qcow2 files of the points, and merging them |
-//! | `reading` | points and their differences are read out |
-//! | `trail` | the change sets that are kept for a rewind |
-//! | `copying` | the folder goes to another node |
-//! | `damage` | reading back, and repairing |
+//! | `receiving` | turns change sets, initial replications and seeds into points |
+//! | `chains` | the qcow2 files of the points, retention and merging |
+//! | `reading` | exports and compares points |
+//! | `trail` | the rewind journal |
+//! | `copying` | copies the folder to another node |
+//! | `damage` | verification and repair |
 //! | `failovers` | runs, forks, branches, and the record of a VM's own images |
 //!
-//! Everything here blocks on disk IO and nothing needs a runtime. A [`ReplicaStore`] is used by one caller at a time;
-//! [`PinnedPoint`] and [`CopySource`] read beside it, from any thread.
+//! All functions perform blocking I/O, and none needs an async runtime. A [`ReplicaStore`] serves one caller at a time.
+//! [`PinnedPoint`] and [`CopySource`] can read concurrently from any thread.
 
 mod chains;
 mod copying;

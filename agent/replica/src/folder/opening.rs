@@ -1,4 +1,4 @@
-//! What is checked of a replica's folder before its store is opened.
+//! Creates and checks a replica's folder before its store is opened.
 
 use std::fs;
 use std::io;
@@ -13,8 +13,9 @@ use super::manifest::{self, Manifest};
 use crate::codes;
 use crate::image::durable::fault;
 
-/// Makes the folder of a replica where it is missing; until its store is opened a power cut may take it away again. The
-/// storage location that it lies in is never made: one that is missing is not mounted.
+/// Creates a replica's folder if it is missing. The folder is durable only once its store has been opened.
+///
+/// Never creates the parent storage location, because a missing location is probably not mounted.
 pub fn make_folder(folder: &Path) -> Result<(), Refusal> {
     match fs::create_dir(folder) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(fault("create", folder, &error)),
@@ -22,13 +23,15 @@ pub fn make_folder(folder: &Path) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses a folder that holds nothing that can have been acknowledged, though something was: its file system is not
-/// mounted, or it was removed, and an empty replica in its place would cost every point. Nothing is created.
+/// Checks the folder of a replica that has acknowledged data, and fails if it has neither points nor logs.
+///
+/// The file system is then unmounted or the folder was deleted, and starting an empty replica would lose every point.
+/// Creates nothing.
 pub fn check_acknowledged(folder: &Path) -> Result<(), Refusal> {
     let layout = Layout::new(folder);
     let listed = match Manifest::load(&layout.path(MANIFEST))? {
         Some(manifest) => !manifest.points.is_empty(),
-        // Files of points without a manifest are another fault, which opening names.
+        // Point files without a manifest are a different error, which opening the store reports.
         None => folder.is_dir() && list(&layout)?.iter().any(|name| is_point_name(name)),
     };
     if listed || LOGS.iter().any(|log| layout.path(log).exists()) {
@@ -47,7 +50,7 @@ pub(super) fn load_manifest(layout: &Layout, vm: VmId) -> Result<Manifest, Refus
     match Manifest::load(&path)? {
         Some(manifest) if manifest.vm == vm => Ok(manifest),
         Some(manifest) => Err(manifest::bad(&path, &format!("belongs to VM {}, not {vm}", manifest.vm))),
-        // Points without a manifest are somebody's data: nothing here may take them for leftovers.
+        // Point files without a manifest still contain guest data, and must not be deleted as leftovers.
         None if list(layout)?.iter().any(|name| is_point_name(name)) => {
             Err(manifest::bad(&path, "is missing, although the directory contains recovery point files"))
         }
@@ -55,7 +58,7 @@ pub(super) fn load_manifest(layout: &Layout, vm: VmId) -> Result<Manifest, Refus
     }
 }
 
-/// The plain names of the files in a folder.
+/// Returns the file names in a replica's folder.
 pub(super) fn list(layout: &Layout) -> Result<Vec<String>, Refusal> {
     let failed = |error: io::Error| fault("list", layout.folder(), &error);
     let mut names = Vec::new();

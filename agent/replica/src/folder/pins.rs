@@ -1,5 +1,5 @@
-//! Who holds a replica: the process that has it open, the readers' pins on points, and the lock between opening a chain
-//! and renaming in it.
+//! Locks and pins of a replica: the per-process folder lock, the pins that keep recovery points listed while they are
+//! in use, and the lock that prevents renames while a chain is being opened.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,7 +19,7 @@ use super::layout::{LOCK, Layout, Pulse};
 use crate::codes;
 use crate::image::durable::fault;
 
-/// The lock of the one process that has a replica open; the kernel ends it with the process.
+/// The exclusive lock of the process that has a replica open. The kernel releases it when the process exits.
 #[derive(Debug)]
 pub(super) struct FolderLock(File);
 
@@ -47,56 +47,59 @@ impl FolderLock {
 
 impl Drop for FolderLock {
     fn drop(&mut self) {
-        // Said explicitly: a child that is just being forked has a copy of the file until it executes its program, and
-        // closing ours would leave the lock to it. Nothing can be done where it fails; the kernel ends it later.
+        // Unlock explicitly: a freshly forked child shares the descriptor until it calls exec, so closing ours would
+        // not release the lock. If unlocking fails, the kernel releases the lock later.
         let _ = flock(&self.0, FlockOperation::Unlock);
     }
 }
 
-/// What somebody may come to read, who has not begun to: a failover is committed before its point is pinned, and a
-/// crash in between must not let the point go.
+/// The policy and callbacks that a store gets from its caller, chiefly which points must remain listed.
+///
+/// Pins alone are not enough: a failover is committed before its point is pinned, and a crash in between must not let
+/// the point expire.
 pub trait Wants: std::fmt::Debug + Send + Sync {
-    /// Why the point `sequence` has to stay listed, as far as its folder does not show that.
+    /// Returns the reasons to keep the point `sequence` that are not recorded in the replica's folder.
     fn holds(&self, _sequence: u64) -> Vec<Hold> {
         Vec::new()
     }
 
-    /// For how long the logs of change sets are kept. `None` if that is not known: a trail then goes on, and none begins.
+    /// Returns how long the rewind journal keeps change sets. With `None` (unknown), an existing journal continues but
+    /// no new journal starts.
     fn rewind(&self) -> Option<Duration> {
         None
     }
 
-    /// The level that every program speaks which may come to read the files.
+    /// Returns the format level supported by every program that may read the files.
     fn level(&self) -> Level {
         Level::OWN
     }
 
-    /// Where the progress of long work is wanted.
+    /// Returns the counter to which long operations report progress.
     fn pulse(&self) -> Pulse {
         Pulse::default()
     }
 
-    /// How many bytes are merged at a time. With `None`, each commit does all that is due.
+    /// Returns the bytes to merge per time slice. With `None`, each commit runs all merges that are due.
     fn slice_bytes(&self) -> Option<u64> {
         None
     }
 
-    /// Asks for calls of [`ReplicaStore::merge_some`](super::ReplicaStore::merge_some), until nothing is left.
+    /// Asks the caller to run [`ReplicaStore::merge_some`](super::ReplicaStore::merge_some) until no work remains.
     fn merge_later(&self) {}
 
-    /// The room that is left to failed-over VMs on a file system of `total` bytes.
+    /// Returns the disk space to leave free for failed-over VMs on a file system of `total` bytes.
     fn failover_reserve(&self, _total: u64) -> u64 {
         0
     }
 }
 
-/// Nobody wants anything.
+/// The default store policy, which holds no points.
 #[derive(Clone, Copy, Debug)]
 pub struct Nothing;
 
 impl Wants for Nothing {}
 
-/// What a store and its readers share.
+/// The state shared between a store and its readers.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) layout: Layout,
@@ -111,17 +114,17 @@ struct Held {
     pins: BTreeMap<u64, u32>,
     /// How many branches are based on each point.
     bases: BTreeMap<u64, u32>,
-    /// The points that the legs of the trail begin with.
+    /// The base point of each segment of the rewind journal.
     trail_bases: Vec<u64>,
-    /// Whether a tick is being made.
+    /// Whether a rewind point is being replayed.
     is_replaying: bool,
-    /// How many readers copy the files themselves.
+    /// The number of replica copies that are reading the raw files.
     copies: u32,
-    /// How many readers want nothing new to come.
+    /// The number of readers that have frozen the replica against new points.
     freezes: u32,
-    /// How often that was ended over their heads: an earlier wish counts no more.
+    /// The number of forced thaws. Each thaw cancels all earlier freezes.
     thaws: u64,
-    /// How often a file was replaced although it may be listed for a copy.
+    /// The number of times that a file was replaced while a copy may have listed it.
     replacements: u64,
 }
 
@@ -132,21 +135,21 @@ impl Shared {
     }
 
     fn held(&self) -> MutexGuard<'_, Held> {
-        // The counts are changed in single steps: a panic elsewhere leaves them true.
+        // Each count is updated in a single step, so the counts remain valid after a panic elsewhere.
         self.held.lock()
     }
 
-    /// Keeps the names of chains as they are while one is opened.
+    /// Prevents renames of chain files while the caller opens a chain.
     pub(super) fn opening(&self) -> RwLockReadGuard<'_, ()> {
         self.names.read()
     }
 
-    /// Waits until no chain is being opened, and keeps others from it while names change.
+    /// Waits until no chain is being opened, and blocks new opens while the caller renames files.
     pub(super) fn renaming(&self) -> RwLockWriteGuard<'_, ()> {
         self.names.write()
     }
 
-    /// Why a point stays listed, beside retention.
+    /// Returns the reasons, other than retention, why a point must remain listed.
     pub(super) fn holds(&self, sequence: u64) -> Vec<Hold> {
         let mut holds = self.wants.holds(sequence);
         holds.retain(|hold| !(hold.reason.is_use() && planted::is(Bug::WantedPointGoes)));
@@ -157,27 +160,27 @@ impl Shared {
         holds
     }
 
-    /// Whether a point stays listed.
+    /// Returns true if any hold keeps the point listed.
     pub(super) fn is_pinned(&self, sequence: u64) -> bool {
         !self.holds(sequence).is_empty()
     }
 
-    /// Whether the files of a point stay as they are: somebody reads it, or will.
+    /// Returns true if the point is being read or is about to be, so its files must not be replaced.
     pub(super) fn is_read(&self, sequence: u64) -> bool {
         self.holds(sequence).iter().any(|hold| hold.reason.is_use())
     }
 
-    /// Whether somebody reads a point now.
+    /// Returns true if a reader currently pins the point.
     pub(super) fn is_open(&self, sequence: u64) -> bool {
         self.held().pins.contains_key(&sequence) && !planted::is(Bug::PinIgnored)
     }
 
-    /// Whether a point stays beside those that retention keeps.
+    /// Returns true if the point has a long-term hold, which keeps it in addition to the retention count.
     pub(super) fn is_retained(&self, sequence: u64) -> bool {
         self.holds(sequence).iter().any(|hold| !hold.reason.is_use())
     }
 
-    /// Whether a point stays for this `reason`.
+    /// Returns true if the store's policy holds the point for a reason that matches `reason`.
     pub(super) fn is_held_for(&self, sequence: u64, reason: impl Fn(HoldReason) -> bool) -> bool {
         self.wants.holds(sequence).iter().any(|hold| reason(hold.reason))
     }
@@ -214,27 +217,27 @@ impl Shared {
         self.held().is_replaying
     }
 
-    /// Whether a branch is based on a point.
+    /// Returns true if a branch is based on the point.
     pub(super) fn is_base(&self, sequence: u64) -> bool {
         self.held().bases.contains_key(&sequence)
     }
 
-    /// Whether sparse leaf hashes and overwritten bases are understood by every program that may come to read them.
+    /// Returns true if every possible reader supports sparse leaf hash files and in-place rewrites of bases.
     pub(super) fn has_new_forms(&self) -> bool {
         self.wants.level() >= feature::THIN_REPLICAS
     }
 
-    /// Whether every program that may come to read the files merges a chain rightly in which a point skips older ones.
+    /// Returns true if every possible reader can merge a chain in which a point skips the files of older points.
     pub(super) fn may_skip_points(&self) -> bool {
         self.wants.level() >= feature::SKIPPED_POINTS
     }
 
-    /// Whether every copy takes parts.
+    /// Returns true if every copy of the replica supports transfers in parts (batches).
     pub(super) fn has_parts(&self) -> bool {
         self.wants.level() >= feature::PARTS
     }
 
-    /// Ends the copies under way: a file that they have listed is about to be replaced.
+    /// Makes all copies in progress fail, because a file that they have listed is about to be replaced.
     pub(super) fn outdate_listings(&self) {
         self.held().replacements += 1;
     }
@@ -251,19 +254,19 @@ impl Shared {
         self.held().freezes > 0
     }
 
-    /// Lets new points come again, whoever wanted none.
+    /// Cancels all freezes, so that the replica accepts new points again.
     pub(super) fn thaw(&self) {
         let mut held = self.held();
         (held.freezes, held.thaws) = (0, held.thaws + 1);
     }
 }
 
-/// Keeps points from being de-listed, and with `freeze` new ones from coming, until it is dropped.
+/// A guard that keeps points listed and, with `freeze`, blocks new points.
 #[derive(Debug)]
 pub(super) struct Pin {
     shared: Arc<Shared>,
     sequences: Vec<u64>,
-    /// Nothing new comes, as long as so many thaws there have been.
+    /// For a freezing pin, the thaw count at its creation. The freeze lasts until that count changes.
     freeze: Option<u64>,
     is_copy: bool,
 }
@@ -280,7 +283,7 @@ impl Pin {
         Self { shared: Arc::clone(shared), sequences, freeze, is_copy: false }
     }
 
-    /// The same for a reader of the files themselves: not even a hidden byte of a base changes.
+    /// Creates a pin for a replica copy. It also suspends merges, so that no byte of a base image changes.
     pub(super) fn for_copy(shared: &Arc<Shared>, sequences: Vec<u64>, freeze: bool) -> Self {
         let mut pin = Self::new(shared, sequences, freeze);
         shared.held().copies += 1;
@@ -296,7 +299,7 @@ impl Pin {
         self.sequences.contains(&sequence)
     }
 
-    /// Whether nothing new has come since this was made, and nothing comes.
+    /// Returns true if this pin froze the replica and no thaw has happened since.
     pub(super) fn still_freezes(&self) -> bool {
         self.freeze == Some(self.shared.held().thaws)
     }
@@ -320,7 +323,7 @@ impl Drop for Pin {
     }
 }
 
-/// Retains the point that a branch is based on, until it is dropped.
+/// A guard that keeps the base point of a branch listed.
 #[derive(Debug)]
 pub(super) struct Retained(Arc<Shared>, u64);
 
@@ -339,7 +342,7 @@ impl Drop for Retained {
     }
 }
 
-/// Keeps the files of a tick that is being made from being taken for leftovers, until it is dropped.
+/// A guard that protects the files of a rewind point from cleanup while it is being replayed.
 #[derive(Debug)]
 pub(super) struct Replaying(Arc<Shared>);
 

@@ -1,4 +1,4 @@
-//! A replica's folder, open: who may change it, what it stands at, and how it comes back after a crash.
+//! `ReplicaStore`, an open replica folder: its state, the admission of senders, and crash recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -35,92 +35,89 @@ use crate::image::durable::{self, fault};
 use crate::image::index::HashIndex;
 use crate::image::tree;
 
-/// Who sends, as the holder believes: data of lower ones is refused (R3), senders of one cluster with one another.
-/// Which cluster may send at all is the committed state's business.
+/// The epochs that identify a replication session. Data from lower epochs is rejected (R3). Sender epochs are compared
+/// only within one cluster; the committed state decides which cluster may send at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Epochs {
-    /// The assignment of the holder.
+    /// The epoch at which the holder (replica host) was assigned.
     pub assignment: Epoch,
-    /// The primary cluster, by its CA.
+    /// The fingerprint of the primary cluster's CA.
     pub cluster: Fingerprint,
-    /// The sender's own, in that cluster.
+    /// The sender's epoch within the primary cluster.
     pub sender: SenderEpoch,
 }
 
-/// Where a replica stands, for a Welcome.
+/// The state of a replica, as reported to a sender in the `Welcome` message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaState {
-    /// The newest listed point, or the last part above it; `None` also if its content is in doubt and must be compared.
+    /// The newest point, or the latest part on top of it. `None` if there is neither, or if a resync is needed.
     pub newest: Option<Tip>,
-    /// A change set that is staged, in part or whole.
+    /// The change set that is partly or fully staged.
     pub staged: Option<Staged>,
-    /// Whether it is staged whole and durable: it may have been acknowledged.
+    /// Whether the change set is fully and durably staged, and so may have been acknowledged.
     pub staged_whole: bool,
-    /// Whether there is content to compare with, though nothing that a change set could name as its base.
+    /// Whether there is content to resync against, although none that a change set can use as its base.
     pub comparable: bool,
 }
 
-/// First content under construction, open.
+/// The open image and index of a disk during initial replication.
 #[derive(Debug)]
 pub(super) struct Filling {
     pub(super) base: Base,
     pub(super) index: HashIndex,
 }
 
-/// A replica's folder, open for one caller at a time. Every method blocks.
+/// An open replica folder, used by one caller at a time. Methods perform blocking I/O.
 #[derive(Debug)]
 pub struct ReplicaStore {
     pub(super) shared: Arc<Shared>,
     pub(super) manifest: Manifest,
     pub(super) parts: Option<Parts>,
-    /// The disks of the session that was admitted last.
+    /// The disks of the most recently admitted session.
     pub(super) announced: Vec<DiskSpec>,
     pub(super) staging: Option<Staging>,
-    /// A change set whose commit has begun; nothing else is taken until it is complete.
+    /// The change set being committed. No other is accepted until the commit completes.
     pub(super) applying: Option<ChangeSet>,
-    /// The digest of what is staged whole, if this process has staged it.
+    /// The digest of the fully staged change set, if this process staged it.
     pub(super) digest: Option<Digest>,
-    /// When the change set under way began to arrive.
+    /// When the current change set started to arrive.
     pub(super) dated: Option<(Tip, UnixMillis)>,
-    /// Whether the listed point's bases may be overwritten in part.
+    /// Whether an in-place rewrite has started, so the listed point's bases may be partly overwritten.
     pub(super) rewriting: bool,
     pub(super) filling: BTreeMap<DiskTarget, Filling>,
-    /// What disks were called at the newest point that have another name now.
+    /// Maps the current name of each renamed disk to its name at the newest point.
     pub(super) moved: BTreeMap<DiskTarget, DiskTarget>,
-    /// Disks whose index was checked against their content, or kept with it, since this store was opened.
+    /// The disks whose index has been verified against their content since the store was opened.
     pub(super) trusted: BTreeSet<DiskTarget>,
     /// Failovers and tests that have images here.
     pub(super) runs: Runs,
-    /// What was written by failovers that gave way to another branch.
+    /// The saved versions of the VM's disks in this folder.
     pub(super) branches: Branches,
     pub(super) disks_at_once: usize,
-    /// Whether content came from beside the sessions: those that were admitted before know nothing of it.
+    /// Whether the content was changed outside a session, which invalidates the admitted session.
     pub(super) overtaken: bool,
     pub(super) proofs: Proofs,
     pub(super) sweep: Sweep,
     pub(super) merging: Merging,
-    /// The files of points that a VM has as its images.
+    /// The point files that a VM is using as its disk images.
     pub(super) overwritten: BTreeSet<String>,
-    /// Why the newest content is in doubt, where this store found it so.
+    /// Why the newest point is doubted, if this store detected the mismatch.
     pub(super) doubt: Option<String>,
     fault: Option<Refusal>,
     _lock: FolderLock,
 }
 
 impl ReplicaStore {
-    /// Opens the replica of `vm` in `folder`, which is made where it is missing, and completes what a crash cut off: a
-    /// commit that had begun, and the retention after it. What was only staged stays staged.
-    ///
-    /// A commit that cannot be completed (a full disk) does not keep the listed points from being read: see
-    /// [`ReplicaStore::fault`].
+    /// Opens or creates the replica of `vm` in `folder`, and completes any interrupted commit and retention. Staged
+    /// data remains staged. If the commit fails, as on a full disk, the store still opens: see [`ReplicaStore::fault`].
     pub fn open(folder: &Path, vm: VmId) -> Result<Self, Refusal> {
         Self::open_wanted(folder, vm, Arc::new(Nothing))
     }
 
-    /// As [`ReplicaStore::open`], where points that `wants` names stay listed.
+    /// Like [`ReplicaStore::open`], but keeps the points that `wants` holds.
     pub fn open_wanted(folder: &Path, vm: VmId, wants: Arc<dyn Wants>) -> Result<Self, Refusal> {
         make_folder(folder)?;
-        // Before anything in it is acknowledged, whoever made it.
+        // The folder must be durable before any data is acknowledged, even if the caller created it.
         durable::sync_folder(durable::folder_of(folder))?;
         let layout = Layout::new(folder);
         let lock = FolderLock::take(&layout)?;
@@ -155,8 +152,7 @@ impl ReplicaStore {
         Ok(store)
     }
 
-    /// As [`ReplicaStore::open_wanted`], for a replica of which this node has acknowledged something: see
-    /// [`check_acknowledged`].
+    /// Like [`ReplicaStore::open_wanted`], for a replica that has acknowledged data. See [`check_acknowledged`].
     pub fn open_acknowledged(folder: &Path, vm: VmId, wants: Arc<dyn Wants>) -> Result<Self, Refusal> {
         check_acknowledged(folder)?;
         Self::open_wanted(folder, vm, wants)
@@ -169,19 +165,19 @@ impl ReplicaStore {
                 durable::remove(&layout.path(&name))?;
             }
         }
-        // Before anything is de-listed: a run may need what is too old for everything else.
+        // Load runs before retention: a run may need a point that has otherwise expired.
         self.runs = run::find(&self.shared)?;
         self.branches = branch::find(&self.shared)?;
         self.reconcile_trail();
         self.recover_rewrite()?;
         self.load_parts();
-        // Before anything is built upon what somebody may have changed meanwhile.
+        // Check for external changes before applying anything on top of the files.
         if let Err(refusal) = self.check_untouched() {
             self.fault = Some(refusal);
         }
         let applying = layout.path(APPLYING);
         if applying.exists() {
-            // It was complete and synced before it got this name: what cannot be read now is damage, not a crash.
+            // The log was complete and synced before it was renamed, so a read error means damage, not a crash.
             match ChangeSetReader::open(&applying).map(|reader| reader.change_set().cloned()) {
                 Ok(Some(set)) => self.applying = Some(set),
                 Ok(None) => self.fault = Some(manifest::bad(&applying, "does not identify its recovery point")),
@@ -207,7 +203,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// The fault that prevents new change sets, if there is one. A successful [`ReplicaStore::commit`] clears it.
+    /// Returns the error that prevents new change sets, if any. A successful [`ReplicaStore::commit`] clears it.
     pub fn fault(&self) -> Option<&Refusal> {
         self.fault.as_ref()
     }
@@ -216,7 +212,7 @@ impl ReplicaStore {
         self.fault = fault;
     }
 
-    /// How many disks of one change set are written at a time; one where nothing else was said.
+    /// Sets how many disks of a change set are written in parallel. The default is one.
     pub fn set_disks_at_once(&mut self, count: usize) {
         self.disks_at_once = count;
     }
@@ -229,24 +225,24 @@ impl ReplicaStore {
         self.manifest.save(&self.layout().path(MANIFEST))
     }
 
-    /// Changes which points are listed, durably or not at all.
+    /// Applies `change` to the list of points and saves the manifest. Rolls back if saving fails.
     pub(super) fn change_points(&mut self, change: impl FnOnce(&mut Vec<PointEntry>)) -> Result<(), Refusal> {
         let before = self.manifest.points.clone();
         change(&mut self.manifest.points);
         self.save().inspect_err(|_| self.manifest.points = before)
     }
 
-    /// What the folder lists.
+    /// Returns the manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// The folder.
+    /// Returns the path of the replica's folder.
     pub fn folder(&self) -> &Path {
         self.layout().folder()
     }
 
-    /// Listed points and those known to be on nodes that do not answer, oldest first.
+    /// Returns the listed points and those known to be on unreachable nodes, oldest first.
     pub fn points(&self) -> Vec<Point> {
         let mut points = self.manifest.elsewhere.clone();
         points.extend(self.manifest.points.iter().map(|point| self.shown(point)));
@@ -254,14 +250,14 @@ impl ReplicaStore {
         points
     }
 
-    /// A listed point with what is known of it.
+    /// Converts a manifest entry to its protocol form, including its verification state.
     fn shown(&self, point: &PointEntry) -> Point {
         let proof = self.proofs.of(point);
         let state = if self.is_damaged(point) { PointState::Damaged } else { PointState::Listed };
         Point { state, verified_at: proof.and_then(|proof| proof.verified_at), ..point.point() }
     }
 
-    /// The state of the replica: its newest point, and what is staged.
+    /// Returns the replica's newest point and staging state.
     pub fn state(&self) -> ReplicaState {
         let newest = self.top().filter(|_| !self.is_top_doubted()).map(PointEntry::tip);
         let staged = self.staging.as_ref().map(Staging::staged);
@@ -278,8 +274,8 @@ impl ReplicaStore {
         self.manifest.filling.iter().any(|disk| self.layout().filling(&disk.target).exists())
     }
 
-    /// Admits a session: refuses epochs below the highest seen, remembers higher ones durably, takes the disks of a
-    /// replica that has no point yet, and notes which of the `known` points are not here.
+    /// Admits a replication session unless its epochs are outdated. Durably records the epochs, the `disks` if the
+    /// replica has no point yet, and the `known` points that are newer than any here.
     pub fn admit(&mut self, epochs: &Epochs, disks: &[DiskSpec], known: &[Point]) -> Result<ReplicaState, Refusal> {
         tree::check_disks(disks)?;
         self.check_epochs(epochs)?;
@@ -305,7 +301,7 @@ impl ReplicaStore {
         Ok(self.state())
     }
 
-    /// Refuses what an older assignment or an older sender sends.
+    /// Fails if the assignment or sender epoch is older than the highest seen.
     pub(super) fn check_epochs(&self, epochs: &Epochs) -> Result<(), Refusal> {
         let stale = |code, field, what: &str, found: String, seen: String| {
             let message = format!("the request is out of date because the {what} {found} is older than {seen}");
@@ -325,7 +321,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// As `check_epochs`, for a session that was admitted: a newer one ends it.
+    /// Fails unless `epochs` belong to the currently admitted session.
     pub fn check_session(&self, epochs: &Epochs) -> Result<(), Refusal> {
         self.check_epochs(epochs)?;
         let sender = SenderSeen { cluster: epochs.cluster, epoch: epochs.sender };
@@ -352,8 +348,7 @@ impl ReplicaStore {
         self.trim_elsewhere();
     }
 
-    /// Keeps a point of another node in the list for as long as retention would have kept it here: until enough newer
-    /// ones are known, wherever they are. Older ones that this node has do not count against it.
+    /// Drops points of other nodes once retention would have expired them here, counting newer points on any node.
     pub(super) fn trim_elsewhere(&mut self) {
         let keep = usize::from(self.manifest.recovery_points) + 1;
         let here = self.manifest.points.iter().map(|point| point.sequence);
@@ -362,7 +357,7 @@ impl ReplicaStore {
         self.manifest.elsewhere.retain(|point| newer_than(point.sequence) < keep);
     }
 
-    /// Sets how many older points are kept beside the newest, and de-lists what is too many.
+    /// Sets how many older points are kept in addition to the newest, and unlists any excess.
     pub fn set_recovery_points(&mut self, count: u8) -> Result<(), Refusal> {
         if count > RECOVERY_POINTS_MAX {
             return Err(Refusal::invalid(
@@ -385,7 +380,7 @@ impl ReplicaStore {
         self.retain()
     }
 
-    /// Keeps a point from being de-listed, to read it: the newest, or the one with that sequence number.
+    /// Pins the point `sequence`, or the newest if `None`, so that it remains listed while it is read.
     pub fn pin(&self, sequence: Option<u64>) -> Result<PinnedPoint, Refusal> {
         self.check_whole()?;
         let entry = match sequence {
@@ -401,7 +396,7 @@ impl ReplicaStore {
         Ok(PinnedPoint::new(pin, self.manifest.vm, entry.clone()))
     }
 
-    /// Removes the replica and all its points. Refused while anything reads it.
+    /// Deletes the replica and all its points. Fails while any point is in use.
     pub fn destroy(self) -> Result<(), Refusal> {
         self.refuse_overwritten()?;
         if self.shared.has_pins() || self.branches.values().any(Option::is_some) {
@@ -413,14 +408,14 @@ impl ReplicaStore {
             .remedy("stop the export, copy or test that is using the recovery point, or wait for it to finish"));
         }
         let folder = self.layout().folder().to_owned();
-        // The manifest goes first: from then on nothing here is listed.
+        // Remove the manifest first, so that no partly deleted point remains listed.
         durable::remove(&self.layout().path(MANIFEST))?;
         durable::sync_folder(&folder)?;
         fs::remove_dir_all(&folder).map_err(|error| fault("remove", &folder, &error))?;
         durable::sync_folder(durable::folder_of(&folder))
     }
 
-    /// Refuses what a reader that froze the replica would not have, a change set that began before it as well.
+    /// Fails if a reader has frozen the replica. This also stops a change set that started before the freeze.
     pub(super) fn check_frozen(&self) -> Result<(), Refusal> {
         if self.shared.is_frozen() {
             return Err(Refusal::new(Class::Unreachable, codes::FROZEN, "the replica is being moved to another host")
@@ -429,11 +424,11 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Refuses to take anything new: where a reader froze the replica, or it cannot hold another point.
+    /// Fails if the replica cannot accept new data: it is frozen, has an unapplied log or cannot hold another point.
     pub(super) fn check_open(&mut self) -> Result<(), Refusal> {
         let applying = self.layout().path(APPLYING);
         if self.applying.is_none() && applying.exists() {
-            // It may have been acknowledged: nothing may take its place.
+            // The unapplied log may have been acknowledged, so nothing may replace it.
             return Err(self
                 .fault
                 .clone()
@@ -448,7 +443,7 @@ impl ReplicaStore {
             )
             .remedy("stop the exports, copies and test failovers that are using old recovery points"));
         }
-        // A chain that cannot be followed takes no overlay: better said before anything is sent.
+        // A broken chain cannot take an overlay. Report that before any data is sent.
         self.check_depth().inspect_err(|refusal| self.suspect_files(refusal))
     }
 }

@@ -1,4 +1,4 @@
-//! A primary for tests: disks in memory, scanned and sent as the real one's are.
+//! A fake primary for tests, whose in-memory disks are scanned and sent like real ones.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use crate::image::{
 };
 use landfall_kit::content::{StepClock, random_bytes};
 
-/// The VM of all tests.
+/// The VM id used by all tests.
 pub(crate) const VM: VmId = VmId(uuid::Uuid::from_u128(0x6f1c_2a52));
 
 pub(crate) fn epochs() -> Epochs {
@@ -28,13 +28,13 @@ pub(crate) fn epochs() -> Epochs {
     Epochs { assignment: Epoch::from_number(7), cluster, sender: SenderEpoch::from_number(3) }
 }
 
-/// The disks of a VM, and what was sent of them.
+/// A VM's disks, and their content at every point that was sent.
 pub(crate) struct Primary {
     pub(crate) disks: Vec<(DiskTarget, Vec<u8>)>,
-    /// The content at each point that was made.
+    /// The disk contents at each point, by sequence number.
     pub(crate) history: BTreeMap<u64, Vec<(DiskTarget, Vec<u8>)>>,
     pub(crate) sequence: u64,
-    /// Every so many change sets one stays as a point.
+    /// Every nth change set has `stays` set.
     pub(crate) every: u64,
     random: StdRng,
     scratch: PathBuf,
@@ -62,7 +62,7 @@ impl Primary {
         self.disks.iter().map(|(target, data)| DiskSpec { target: target.clone(), bytes: data.len() as u64 }).collect()
     }
 
-    /// Some writes: scattered small ones, a long one, and zeroes.
+    /// Makes random writes to each disk: mostly small, some long, some of zeroes.
     pub(crate) fn write(&mut self) {
         for (_, data) in &mut self.disks {
             for _ in 0..self.random.random_range(0..8) {
@@ -86,14 +86,14 @@ impl Primary {
         (HashIndex::open(&path).unwrap().unwrap(), report.root)
     }
 
-    /// The next change set against point `base` (by sequence), and its extents.
+    /// Returns the next change set, based on `base`, and its extents.
     pub(crate) fn next_set(&mut self, base: Option<Tip>) -> (ChangeSet, Vec<Extent>) {
         let set = self.set_with(base);
         let extents = self.extents_of(&set);
         (set, extents)
     }
 
-    /// The next part on the way to the point of `closing`, and its extents.
+    /// Returns the next part of the transfer that ends with `closing`, and its extents.
     pub(crate) fn next_part(&self, closing: &ChangeSet) -> (ChangeSet, Vec<Extent>) {
         let mut part = closing.clone();
         part.tip.sequence = next_number(closing.tip.sequence, closing.base);
@@ -105,7 +105,7 @@ impl Primary {
         (part, extents)
     }
 
-    /// The content of a point. A part has that of its point, but for some blocks.
+    /// Returns the disk contents at `tip`. A part differs from its final point in a few blocks.
     fn content_at(&self, tip: Tip) -> Vec<(DiskTarget, Vec<u8>)> {
         let mut disks = self.history[&tip.point_number()].clone();
         for (_, data) in disks.iter_mut().filter(|_| tip.is_part()) {
@@ -114,7 +114,7 @@ impl Primary {
         disks
     }
 
-    /// What leads from the base of `set` to its tip.
+    /// Returns the extents that turn the base of `set` into its tip.
     pub(crate) fn extents_of(&self, set: &ChangeSet) -> Vec<Extent> {
         let mut extents = Vec::new();
         for (at, (target, data)) in self.content_at(set.tip).iter().enumerate() {
@@ -133,7 +133,7 @@ impl Primary {
         extents
     }
 
-    /// The change set that makes the present content the next point.
+    /// Records the current content as the next point and returns its change set.
     pub(crate) fn set_with(&mut self, base: Option<Tip>) -> ChangeSet {
         self.sequence += 1;
         self.history.insert(self.sequence, self.disks.clone());
@@ -155,7 +155,7 @@ impl Primary {
         }
     }
 
-    /// Compares with what the store has, and returns the extents that it lacks.
+    /// Resyncs against `store` and returns the extents that it lacks.
     pub(crate) fn compared(&self, store: &mut ReplicaStore) -> Vec<Extent> {
         let mut extents = Vec::new();
         for (at, (target, data)) in self.disks.iter().enumerate() {
@@ -175,7 +175,7 @@ impl Primary {
         extents
     }
 
-    /// Makes the present content a point: first content by comparing, later ones on the newest point.
+    /// Replicates the current content as a point: incrementally if the store has a base, otherwise by a resync.
     pub(crate) fn replicate(&mut self, store: &mut ReplicaStore) -> Result<Point, Refusal> {
         let state = store.admit(&epochs(), &self.specs(), &[])?;
         let (set, extents) = match state.newest {
@@ -208,7 +208,7 @@ pub(crate) fn exported(store: &ReplicaStore, sequence: u64) -> Result<Vec<Vec<u8
     Ok(report.files.iter().map(|file| std::fs::read(file).unwrap()).collect())
 }
 
-/// Every listed point restores byte for byte.
+/// Asserts that every listed point restores byte for byte.
 pub(crate) fn check_points(store: &ReplicaStore, history: &BTreeMap<u64, Vec<(DiskTarget, Vec<u8>)>>) {
     for point in &store.manifest().points {
         let expected: Vec<&Vec<u8>> = history[&point.sequence].iter().map(|(_, data)| data).collect();
@@ -221,7 +221,7 @@ pub(crate) fn listed(store: &ReplicaStore) -> Vec<u64> {
     store.manifest().points.iter().map(|point| point.sequence).collect()
 }
 
-/// A primary with disks of `sizes`, and its replica with so many `points`.
+/// Creates a primary with disks of `sizes`, and replicates `points` points to a new store.
 pub(crate) fn setup(sizes: &[usize], points: u64) -> (tempfile::TempDir, Primary, ReplicaStore) {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), sizes, 3);

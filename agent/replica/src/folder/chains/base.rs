@@ -1,7 +1,7 @@
-//! The base of a chain: a qcow2 file whose tables are all preallocated.
+//! The base image of a backing chain: a qcow2 file whose cluster tables are all preallocated.
 //!
-//! It is written past the image library, at the places where the tables say that the clusters are, so that no table is
-//! ever written twice. A disk that grows gets new ones (`growth`). Everything blocks.
+//! Writes bypass the image library and go directly to the file offsets in those tables, so no table is ever rewritten.
+//! When a disk grows, `growth` adds new tables. All functions perform blocking I/O.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +18,7 @@ use crate::image::durable::{self, WriteBack, fault};
 use crate::image::source::{Readable, Stretch};
 use crate::image::{extent, holes, qcow2};
 
-/// A base, open for reading or changing its data clusters.
+/// A base image, opened for reading and writing its data clusters.
 #[derive(Debug)]
 pub struct Base {
     file: File,
@@ -29,7 +29,7 @@ pub struct Base {
 }
 
 impl Base {
-    /// Opens the base of a disk of `bytes`; refuses one whose tables are not all there.
+    /// Opens the base image of a disk of size `bytes`. Fails if a cluster table is missing.
     pub fn open(path: &Path, bytes: u64) -> Result<Self, Refusal> {
         let layer = qcow2::inspect(path)?;
         if layer.backing.is_some() || layer.bytes != image_bytes(bytes) {
@@ -43,7 +43,7 @@ impl Base {
         Ok(Self { file, path: path.to_owned(), bytes, tables, write_back: WriteBack::default() })
     }
 
-    /// Where the bytes from `offset` of the disk on are in the file, and how many of them, at most `max`.
+    /// Maps the disk `offset` to a file offset and the contiguous length from there, at most `max`.
     fn part(&self, offset: u64, max: u64) -> Result<(u64, u64), Refusal> {
         match self.tables.find(offset, max)? {
             (Place::Here(host), length) if offset < self.tables.layer.bytes => {
@@ -53,7 +53,7 @@ impl Base {
         }
     }
 
-    /// Calls `each` with the parts of a range: offset in the file, offset in the range, length.
+    /// Calls `visit` with the file offset, offset within the range and length of each contiguous run of a disk range.
     fn parts(
         &self,
         action: &str,
@@ -80,7 +80,7 @@ impl Base {
         })
     }
 
-    /// Zeroes `length` bytes from `offset` of the disk, giving the room back where the file system can.
+    /// Zeroes `length` bytes at the disk `offset`, freeing the space if the file system supports holes.
     pub fn zero(&self, offset: u64, length: u64) -> Result<(), Refusal> {
         self.parts("write", offset, length, |host, _, length| {
             durable::step("zero base")?;
@@ -88,7 +88,7 @@ impl Base {
         })
     }
 
-    /// Writes a checked extent.
+    /// Writes an extent that the caller has validated.
     pub fn apply(&self, extent: &Extent) -> Result<(), Refusal> {
         match &extent.content {
             Content::Data(data, _) => self.write(extent.offset, data),
@@ -96,7 +96,7 @@ impl Base {
         }
     }
 
-    /// Has the file system set room aside for the data of a checked extent. The content stays as it is.
+    /// Preallocates disk space for the data of a validated extent, without changing the image's content.
     pub(in crate::folder) fn reserve(&self, extent: &Extent) -> Result<(), Refusal> {
         self.parts("reserve disk space for", extent.offset, extent::data_length(extent), |host, _, length| {
             durable::step("reserve base")?;
@@ -104,7 +104,7 @@ impl Base {
         })
     }
 
-    /// Bytes of the disk that the file system keeps for it: what was never written, or zeroed, takes no room.
+    /// Returns the bytes of guest data allocated in the file. Unwritten and zeroed ranges take no space.
     pub fn stored_bytes(&self) -> Result<u64, Refusal> {
         let (mut stored, mut at) = (0, 0);
         while at < self.bytes {
@@ -115,7 +115,7 @@ impl Base {
         Ok(stored)
     }
 
-    /// Syncs what was written.
+    /// Syncs the image to disk and evicts the written data from the page cache.
     pub fn sync(&self) -> Result<(), Refusal> {
         durable::sync(&self.file, &self.path).map(|()| self.write_back.uncache(&self.file))
     }

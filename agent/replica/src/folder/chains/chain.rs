@@ -1,9 +1,8 @@
-//! The qcow2 files of a replica: the only place that writes any.
+//! Creates, opens and merges the qcow2 files of a replica's backing chains.
 //!
-//! A base ([`base`](super::base)) has all its tables preallocated, so that whatever is written into it later changes
-//! data clusters only. So a merge that was killed can be repeated, and no table of a base is ever written twice. An
-//! overlay is written once, under a temporary name, and never opened for writing again. Backing names are plain, so
-//! that the folder can be moved. Everything blocks.
+//! A [`base`](super::base) image has all its tables preallocated, so later writes change only data clusters and an
+//! interrupted merge can be repeated. An overlay is written once, under a temporary name, and is read-only afterwards.
+//! Backing file names have no directory component, so the folder can be moved. All functions perform blocking I/O.
 
 use std::fs::File;
 use std::ops::Range;
@@ -31,15 +30,15 @@ use crate::image::source::{Layers, Readable, Stretch};
 use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
 use crate::image::wait::wait;
 
-/// qcow2 counts in sectors: a disk that ends within one is padded with zeroes.
+/// qcow2 sizes are whole sectors. A disk that ends in the middle of a sector is padded with zeroes.
 const SECTOR_BYTES: u64 = 512;
-/// What the first-level table of an overlay takes at most: each reader of a chain holds that of every layer in memory.
+/// Maximum size of an overlay's L1 table. Each reader of a chain keeps the L1 tables of all layers in memory.
 const TABLE_MOST: u64 = 256 << 10;
 
-/// The clusters that a base should have at most: 2 MiB of tables.
+/// Preferred maximum number of clusters in a base image, which corresponds to 2 MiB of tables.
 const BASE_CLUSTERS: u64 = 1 << 18;
 
-/// How much of a base the image library creates. It takes many times longer for each cluster than growing does.
+/// Maximum size at which the image library creates a base. `growth` adds the rest, many times faster.
 const CREATED_BYTES: u64 = 2 << 30;
 
 type Imago = imago::file::File;
@@ -53,30 +52,34 @@ pub(in crate::folder) fn damaged(path: &Path, why: &str) -> Refusal {
         )
 }
 
-/// Whether a refusal says that a file of a chain is damaged: its tables, or what it is based on.
+/// Returns true if the error reports a chain file with damaged tables or an invalid backing file.
 pub(in crate::folder) fn is_damage(refusal: &Refusal) -> bool {
     matches!(Code::of(refusal), Some(Code::Damaged | Code::BadImage))
 }
 
-/// The size of the image of a disk of `bytes`.
+/// Returns the virtual size of the image for a disk of size `bytes`.
 pub(super) fn image_bytes(bytes: u64) -> u64 {
     bytes.next_multiple_of(SECTOR_BYTES)
 }
 
-/// The clusters of an overlay for a disk of `bytes`: a block where its first-level table then is small enough, which is
-/// so up to 64 GiB, else twice as large until it is. In a larger cluster what is below has to be copied around each
-/// block that changed, again whenever the overlay is folded or merged.
+/// Returns the cluster size of an overlay for a disk of size `bytes`.
+///
+/// This is one block for disks up to 64 GiB. Beyond that, the size doubles until the L1 table is small enough. Larger
+/// clusters are costly: the backing data around each changed block must be copied, and copied again by every fold or
+/// merge.
 pub(in crate::folder) fn overlay_cluster(bytes: u64) -> u64 {
     let mut cluster = BLOCK_BYTES;
-    // An entry of eight bytes for each table of as many clusters as fit one.
+    // The L1 table has an 8-byte entry per L2 table, and each L2 table maps `cluster / 8` clusters.
     while bytes.div_ceil(cluster * cluster / 8) * 8 > TABLE_MOST {
         cluster *= 2;
     }
     cluster
 }
 
-/// The clusters of a base for a disk of `bytes`. Nothing is ever copied around a block there, so they grow with the disk
-/// up to qcow2's largest: the tables of 2 TiB then take 10 MiB instead of 320.
+/// Returns the cluster size of a base image for a disk of size `bytes`.
+///
+/// A base has no copy-on-write cost, so its clusters grow with the disk, up to the qcow2 maximum. The tables of a 2 TiB
+/// disk then take 10 MiB instead of 320 MiB.
 fn base_cluster(bytes: u64) -> u64 {
     (bytes / BASE_CLUSTERS).next_power_of_two().clamp(LEAF_BYTES, 2 << 20)
 }
@@ -93,7 +96,7 @@ fn sync_path(path: &Path) -> Result<(), Refusal> {
     durable::sync(&file, path).map(|()| durable::uncache_if_large(&file))
 }
 
-/// Creates a base of zeroes for a disk of `bytes` at `path`, with all its tables, synced.
+/// Creates and syncs a zero-filled base image at `path`, with all tables for a disk of size `bytes`.
 pub fn create_base(path: &Path, bytes: u64) -> Result<(), Refusal> {
     let temporary = durable::temporary(path);
     let file = create_file(&temporary)?;
@@ -110,8 +113,9 @@ pub fn create_base(path: &Path, bytes: u64) -> Result<(), Refusal> {
     durable::sync_folder(durable::folder_of(path))
 }
 
-/// Creates an empty overlay at `path` over the file `backing` of a replica, for somebody else to write; `up` leads from
-/// its folder to the replica's. Synced; the folder is for the caller to sync.
+/// Creates and syncs an empty overlay at `path`, backed by the replica file `backing`, for another program to write.
+///
+/// `up` is the relative path from the overlay's folder to the replica folder. The caller must sync the folder.
 pub fn create_writable(layout: &Layout, backing: &str, up: &str, path: &Path, bytes: u64) -> Result<(), Refusal> {
     chain(layout, backing)?;
     let file = create_file(path)?;
@@ -122,19 +126,19 @@ pub fn create_writable(layout: &Layout, backing: &str, up: &str, path: &Path, by
     sync_path(path)
 }
 
-/// An overlay being written: it has its name only once it is complete.
+/// An overlay that is being written. The file has a temporary name until it is complete.
 pub struct Overlay {
     image: FormatAccess<Imago>,
     path: PathBuf,
     pub(in crate::folder) cluster_bytes: u64,
-    /// What it is based on, if its clusters are larger than a block.
+    /// The backing chain, opened only if clusters are larger than a block.
     below: Option<Layers>,
-    /// The clusters that it has itself.
+    /// The clusters already allocated in this overlay.
     own: Mutex<RoaringBitmap>,
 }
 
 impl Overlay {
-    /// Begins the overlay `name` over `backing`, for a disk of `bytes`.
+    /// Creates the overlay `name` on top of `backing`, for a disk of size `bytes`.
     pub fn create(layout: &Layout, name: &str, backing: &str, bytes: u64) -> Result<Self, Refusal> {
         let path = layout.path(name);
         chain(layout, backing)?;
@@ -152,8 +156,9 @@ impl Overlay {
         Ok(Self { image: FormatAccess::new(image), path, cluster_bytes, below, own: Mutex::default() })
     }
 
-    /// Copies the clusters from below of which `range` covers only a part. The image library would do that too, but it reads
-    /// and holds whole tables of the base for it: 2 MiB for a lone block.
+    /// Copies the clusters that `range` covers only partly from the backing chain.
+    ///
+    /// The image library could do this, but would load and cache whole tables of the base: 2 MiB for a single block.
     fn copy_around(&self, range: Range<u64>) -> Result<(), Refusal> {
         let Some(below) = &self.below else { return Ok(()) };
         let number = |offset: u64| (offset / self.cluster_bytes) as u32;
@@ -170,7 +175,7 @@ impl Overlay {
         Ok(())
     }
 
-    /// Writes a checked extent.
+    /// Writes an extent that the caller has validated.
     pub fn apply(&self, extent: &Extent) -> Result<(), Refusal> {
         match &extent.content {
             Content::Data(data, _) => self.write(extent.offset, data),
@@ -190,7 +195,7 @@ impl Overlay {
             .map_err(|error| fault("write", &durable::temporary(&self.path), &error))
     }
 
-    /// Zeroes `length` bytes from `offset` of the disk, to the end of their last sector.
+    /// Zeroes `length` bytes at the disk `offset`, rounding the end up to a sector boundary.
     pub fn zero(&self, offset: u64, length: u64) -> Result<(), Refusal> {
         let end = (offset + length).next_multiple_of(SECTOR_BYTES);
         self.copy_around(offset..end)?;
@@ -199,18 +204,18 @@ impl Overlay {
             .map_err(|error| fault("write", &durable::temporary(&self.path), &error))
     }
 
-    /// Syncs the data that is written so far, so that completing it has little left to do.
+    /// Syncs the data written so far, so that the final sync is short.
     pub(super) fn sync(&self) -> Result<(), Refusal> {
         sync_path(&durable::temporary(&self.path))
     }
 
-    /// Completes it: synced, read-only, and named. The folder is for the caller to sync.
+    /// Syncs the overlay, makes it read-only and gives it its final name. The caller must sync the folder.
     pub fn finish(self) -> Result<(), Refusal> {
         let path = self.path.clone();
         durable::rename(&self.complete()?, &path)
     }
 
-    /// As [`Overlay::finish`], but leaves it to the caller to rename the file that is returned.
+    /// Like [`Overlay::finish`], but returns the temporary path and leaves the rename to the caller.
     pub fn complete(self) -> Result<PathBuf, Refusal> {
         let temporary = durable::temporary(&self.path);
         wait(Box::pin(self.image.flush())).map_err(|error| fault("write", &temporary, &error))?;
@@ -221,7 +226,7 @@ impl Overlay {
     }
 }
 
-/// The names of the files of a chain, the top one first. Refuses one that leaves the folder.
+/// Returns the file names in the backing chain of `name`, topmost first. Fails if the chain leaves the folder.
 pub fn chain(layout: &Layout, name: &str) -> Result<Vec<String>, Refusal> {
     let mut names = vec![name.to_owned()];
     loop {
@@ -235,14 +240,14 @@ pub fn chain(layout: &Layout, name: &str) -> Result<Vec<String>, Refusal> {
     }
 }
 
-/// A disk of a point, open for reading.
+/// One disk of a recovery point, opened for reading.
 pub struct PointDisk {
     layers: Layers,
     bytes: u64,
 }
 
 impl PointDisk {
-    /// Opens the chain under `name` as a disk of `bytes`. The caller keeps its names from changing meanwhile.
+    /// Opens the chain of `name` as a disk of size `bytes`. The caller must prevent concurrent renames of its files.
     pub fn open(layout: &Layout, name: &str, bytes: u64) -> Result<Self, Refusal> {
         let path = layout.path(name);
         chain(layout, name)?;
@@ -268,21 +273,22 @@ impl Readable for PointDisk {
     }
 }
 
-/// Which parts of a disk an overlay has itself, asked for in order.
+/// Finds the disk ranges that are allocated in an overlay itself rather than in its backing files.
 pub struct OwnClusters {
     image: Clusters,
-    /// Up to where the overlay was looked at, and whether the run that ends there is its own.
+    /// The end offset of the last run examined, and whether the overlay allocates that run.
     seen: (u64, bool),
 }
 
 impl OwnClusters {
-    /// Looks at the overlay at `path`, without what it is based on.
+    /// Opens the overlay at `path` without its backing files.
     pub fn open(path: &Path) -> Result<Self, Refusal> {
         Ok(Self { image: Clusters::open(qcow2::inspect(path)?)?, seen: (0, false) })
     }
 
-    /// Whether what is at `at` is in the overlay itself, and up to where the next bytes are the same. Past the end of
-    /// its disk, which a later overlay may have grown, it has nothing.
+    /// Returns whether the overlay allocates offset `at`, and the offset at which that run ends.
+    ///
+    /// Offsets beyond the overlay's size count as unallocated, since a later overlay may have grown the disk.
     pub fn run_at(&self, at: u64) -> Result<(bool, u64), Refusal> {
         let size = self.image.layer.bytes;
         if at >= size {
@@ -292,7 +298,7 @@ impl OwnClusters {
         Ok((place != Place::Below, at + length))
     }
 
-    /// Whether any of `range` is in the overlay itself, in whatever order it is asked.
+    /// Returns true if the overlay allocates any part of `range`. Ranges may be queried in any order.
     pub fn has_any(&self, range: &Range<u64>) -> Result<bool, Refusal> {
         let (mut at, mut found) = (range.start, false);
         while !found && at < range.end {
@@ -301,7 +307,7 @@ impl OwnClusters {
         Ok(found)
     }
 
-    /// Whether any of `range` is in the overlay itself. Ranges come in order.
+    /// Returns true if the overlay allocates any part of `range`. Ranges must be queried in ascending order.
     pub fn touch(&mut self, range: &Range<u64>) -> Result<bool, Refusal> {
         let (mut until, mut own) = if self.seen.0 < range.start { (range.start, false) } else { self.seen };
         let mut found = own && until > range.start;
@@ -317,8 +323,9 @@ impl OwnClusters {
     }
 }
 
-/// Brings the clusters of the overlay `overlay` into its base `base`, synced, so that the base shows what the overlay
-/// does. Returns the file that is to take the overlay's name. Repeating it after a crash gives the same.
+/// Copies the clusters of `overlay` into `base` and syncs it, so that both have the same content.
+///
+/// Returns the file that the caller must rename to `overlay`. Safe to repeat after a crash.
 pub fn merge(layout: &Layout, base: &str, overlay: &str) -> Result<PathBuf, Refusal> {
     let mut job = Job::merge(layout, base, overlay)?;
     loop {
@@ -330,8 +337,10 @@ pub fn merge(layout: &Layout, base: &str, overlay: &str) -> Result<PathBuf, Refu
     }
 }
 
-/// The files that only one of the chains under `one` and `other` has. Wherever none of them has a cluster, both chains
-/// show the same bytes of the same file. `None` if the chains share no file, or one of those is not of a disk of `bytes`.
+/// Returns the files that belong to only one of the chains of `first` and `other`.
+///
+/// The chains are identical wherever none of these files has a cluster. Returns `None` if the chains share no file, or
+/// if an unshared file is not an image of a disk of size `bytes`.
 pub(in crate::folder) fn apart(
     layout: &Layout,
     one: &str,

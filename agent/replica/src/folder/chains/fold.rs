@@ -1,8 +1,8 @@
-//! Making one overlay of several that follow each other.
+//! Folds several consecutive overlays into a single overlay.
 //!
-//! The new overlay shows what the topmost of them did. It is written under a temporary name, synced, and takes that
-//! one's name, so that whatever stands on it goes on to; nothing that exists is ever written into, and a crash leaves
-//! the old files or the new one.
+//! The new overlay has the same content as the topmost input. It is written under a temporary name, synced and renamed
+//! over that input, so overlays further up the chain remain valid. No existing file is modified, so a crash leaves
+//! either the old files or the new one.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -18,15 +18,15 @@ use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 use crate::image::source::{Layers, Readable};
 
-/// What one copy between files takes.
+/// Maximum size of a single copy between files.
 const COPY_BYTES: u64 = 1 << 20;
-/// What a write costs at least: a hard disk seeks for it.
+/// Minimum budget charged for a write, since a hard disk has to seek.
 const WRITE_COST: u64 = 128 << 10;
-/// What a look into the tables costs.
+/// Budget charged for one lookup in the cluster tables.
 const LOOK_COST: u64 = 256;
 
 impl ReplicaStore {
-    /// Refuses where nothing can be built upon the newest point: a chain that cannot be followed, or is too deep.
+    /// Fails if no overlay can be added to the newest point because a chain is broken or too deep.
     pub(in crate::folder) fn check_depth(&self) -> Result<(), Refusal> {
         for disk in self.top().iter().flat_map(|point| &point.disks) {
             let depth = chain::chain(self.layout(), &disk.file)?.len();
@@ -42,7 +42,8 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Writes one overlay of `layers` over `below`, and returns its temporary name. A refusal of `progress` leaves no file.
+    /// Folds `layers` into a new overlay on top of `below` and returns its temporary path. On any error, including one
+    /// from `progress`, the file is removed.
     pub(in crate::folder) fn draft_fold(
         &self,
         layers: &[String],
@@ -51,11 +52,11 @@ impl ReplicaStore {
     ) -> Result<PathBuf, Refusal> {
         let layout = self.layout();
         let folded = write_folded(layout, layers, below, None, progress).and_then(Overlay::complete);
-        // On a full storage, the part that was written would take the last room.
+        // On full storage, the partial file would use up the remaining space.
         folded.inspect_err(|_| _ = durable::remove(&durable::temporary(&layout.path(&layers[0]))))
     }
 
-    /// Gives the file `draft` the name of `layer`.
+    /// Durably renames `draft` over the file `layer`.
     pub(in crate::folder) fn replace_layer(&self, layer: &str, draft: &Path) -> Result<(), Refusal> {
         let _names = self.shared.renaming();
         durable::rename(draft, &self.layout().path(layer))?;
@@ -63,9 +64,9 @@ impl ReplicaStore {
     }
 }
 
-/// Content that takes the place of what a layer has.
+/// Replacement data for a range of a layer.
 pub(in crate::folder) struct Patch {
-    /// Where in the disk: the start of a leaf.
+    /// Offset in the disk, aligned to a leaf (64 KiB).
     pub(in crate::folder) offset: u64,
     pub(in crate::folder) data: Vec<u8>,
 }
@@ -76,8 +77,10 @@ impl Patch {
     }
 }
 
-/// Begins an overlay over `below` that shows what `layers` do, with `patch` in place of what it covers, which is not
-/// read and need not be theirs: tables that are damaged may have lost it.
+/// Writes the content of `layers` into a new overlay on top of `below`, which the caller must complete.
+///
+/// `patch` replaces the range that it covers. That range is not read and need not be allocated in `layers`, since
+/// damaged tables may have lost it.
 pub(in crate::folder) fn write_folded(
     layout: &Layout,
     layers: &[String],
@@ -102,7 +105,7 @@ pub(in crate::folder) fn write_folded(
     Ok(overlay)
 }
 
-/// How much work is left of a slice, in bytes that could be copied in the same time.
+/// The work remaining in a time slice, measured in bytes that could be copied in the same time.
 #[derive(Debug)]
 pub(super) struct Budget(pub(super) u64);
 
@@ -112,30 +115,30 @@ impl Budget {
     }
 }
 
-/// A part of a disk that is copied.
+/// The content of a disk range that is being copied.
 pub(super) enum Copied<'a> {
     Data(&'a [u8]),
     Zeroes(u64),
 }
 
-/// A way through all that some layers have themselves, which can be interrupted anywhere.
+/// A resumable cursor over the disk ranges that a set of layers allocates.
 pub(super) struct Walk {
     view: Layers,
     own: Vec<OwnClusters>,
     pulse: Pulse,
-    /// Where in the disk it goes on.
+    /// The disk offset at which to continue.
     pub(super) at: u64,
     pub(super) end: u64,
 }
 
-/// A run of the disk that the layers have themselves.
+/// A contiguous disk range that is allocated in one of the layers.
 pub(super) struct OwnRun {
     pub(super) range: Range<u64>,
     pub(super) is_zero: bool,
 }
 
 impl Walk {
-    /// Opens `layers`, which follow each other with the topmost first.
+    /// Opens `layers`, which must be consecutive and ordered topmost first.
     pub(super) fn open(layout: &Layout, layers: &[String]) -> Result<Self, Refusal> {
         let view = Layers::open(&layout.path(&layers[0]))?;
         let own = layers.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<_, _>>()?;
@@ -146,7 +149,7 @@ impl Walk {
         self.at >= self.end
     }
 
-    /// The next run, unless the disk or `budget` ends before it.
+    /// Returns the next allocated run, or `None` at the end of the disk or of `budget`.
     pub(super) fn next_run(&mut self, budget: &mut Budget) -> Result<Option<OwnRun>, Refusal> {
         while !self.is_over() && budget.0 > 0 {
             let start = self.at;
@@ -168,7 +171,7 @@ impl Walk {
         Ok(None)
     }
 
-    /// Hands runs to `write`, each with its offset, until the disk or `budget` ends.
+    /// Passes each allocated run and its offset to `write`, until the end of the disk or of `budget`.
     pub(super) fn copy(
         &mut self,
         budget: &mut Budget,

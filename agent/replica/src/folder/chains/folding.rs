@@ -1,50 +1,49 @@
-//! Which overlays of a chain become one, and when: plain functions of their sizes.
+//! Decides from their sizes which overlays of a chain to fold (combine into one overlay). Performs no I/O.
 //!
-//! Folding keeps a chain short and frees superseded blocks, but writes data again. So a file is folded only into one that
-//! is much larger, and each byte is written a few times however long the chain lives.
+//! Folding shortens a chain and frees superseded blocks, but rewrites data. A file is therefore folded only into a much
+//! larger result, so each byte is written only a few times however long the chain lives.
 
 use std::ops::Range;
 
 use crate::folder::manifest::POINTS_MAX;
 
-/// Overlays that are folded at a time, at least: fewer would be written again and again.
+/// Minimum number of overlays per fold. Smaller folds would rewrite the same data too often.
 const FOLD_LEAST: usize = 4;
-/// Overlays between two points, at most: past it the newest are folded whatever their sizes, so that a chain stays
-/// short.
+/// Maximum number of overlays between two points. Above this, the newest are folded regardless of size.
 const FOLD_MOST: usize = 16;
-/// How many are folded then.
+/// Number of overlays to fold when there are too many between two points.
 const FOLD_ANYHOW: usize = 8;
-/// From this size on, an overlay waits until it is a small share of what is folded.
+/// An overlay of at least this size is folded only once it is a small fraction of the fold's input.
 const LARGE_BYTES: u64 = 64 << 20;
-/// One in so many is that share. A thousand equal overlays are then written three times.
+/// Minimum ratio of a fold's input to a large overlay in it. A thousand equal overlays are then written three times.
 const LARGE_SHARE: u64 = 6;
-/// With more files than this, replication is about to stop, and any fold is better.
+/// Above this chain length, replication is about to stop, so any fold is better than none.
 const FILES_URGENT: usize = POINTS_MAX - 8;
 
 /// One overlay of a chain.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Layer {
     pub(super) bytes: u64,
-    /// A point or another chain needs the file as it is, so it stays even if a file above takes in its data.
+    /// A point or another chain refers to the file, so it remains even if its data is folded into a file above.
     pub(super) is_needed: bool,
-    /// The file may not be replaced now.
+    /// The file must not be replaced at the moment.
     pub(super) is_fixed: bool,
-    /// Another merge or fold works on it.
+    /// Another merge or fold is using the file.
     pub(super) is_busy: bool,
-    /// What may be written to make one file of it and the unneeded ones below.
+    /// The bytes that may be written to fold this file with the unneeded files below it.
     pub(super) allowance: u64,
 }
 
-/// The overlays of a chain, the topmost first, and what bounds their folds.
+/// The overlays of a chain, topmost first, and the disk space limits for folding them.
 #[derive(Debug)]
 pub(super) struct Stack {
     pub(super) layers: Vec<Layer>,
     pub(super) disk_bytes: u64,
-    /// The room for a fold, which then frees at least as much.
+    /// Space available to a fold that afterwards frees at least as much.
     pub(super) room: u64,
-    /// What a fold may take that is not urgent. The rest is for change sets and guests.
+    /// Space available to a fold that is not urgent. The rest is left for change sets and guests.
     pub(super) spare_room: u64,
-    /// The room for a fold across needed files, which keeps it.
+    /// Space available to a fold across needed files, which does not free that space again.
     pub(super) lasting_room: u64,
 }
 
@@ -57,12 +56,12 @@ impl Stack {
         self.layers[window.clone()].iter().map(|layer| layer.bytes).max().unwrap_or(0)
     }
 
-    /// The size of an overlay that has the whole disk, with its tables.
+    /// Returns the size of an overlay that covers the whole disk, including its tables.
     fn full_bytes(&self) -> u64 {
         self.disk_bytes + self.disk_bytes / 64 + (1 << 20)
     }
 
-    /// The most that folding `window` writes.
+    /// Returns the maximum number of bytes that folding `window` writes.
     pub(super) fn cost(&self, window: &Range<usize>) -> u64 {
         self.total(window).min(self.full_bytes())
     }
@@ -71,7 +70,7 @@ impl Stack {
         self.layers[window.start + 1..window.end].iter().any(|layer| layer.is_needed)
     }
 
-    /// All that can be folded.
+    /// Returns every range of layers that can be folded now.
     fn windows(&self) -> impl Iterator<Item = Range<usize>> {
         let tops = (0..self.layers.len()).filter(|top| !self.layers[*top].is_fixed);
         let from = |top: usize| {
@@ -82,7 +81,7 @@ impl Stack {
         tops.flat_map(from).filter(move |window| self.cost(window) <= room(window))
     }
 
-    /// The longest fold that is worth its cost.
+    /// Returns the longest range of layers that is worth the cost of folding.
     pub(super) fn due(&self) -> Option<Range<usize>> {
         let is_due = |window: &Range<usize>| {
             let total = self.total(window);
@@ -98,18 +97,19 @@ impl Stack {
         self.windows().filter(|window| !self.crosses_needed(window)).filter(is_due).max_by_key(Range::len)
     }
 
-    /// How many small overlays from `top` on become one, if that is the first below a needed file.
+    /// Returns how many small overlays to fold starting at `top`, which must be directly below a needed file.
     fn small_ones_due(&self, top: usize) -> Option<usize> {
         self.layers[..top].last().filter(|above| above.is_needed)?;
         let is_small = |layer: &&Layer| !layer.is_needed && !layer.is_busy && layer.bytes < LARGE_BYTES;
         fold(&self.layers[top..].iter().take_while(is_small).map(|layer| layer.bytes).collect::<Vec<_>>())
     }
 
-    /// The cheapest fold for a chain that has too many `files`. It must not mainly write one file again: that would
-    /// repeat with each new overlay.
+    /// Returns the cheapest fold for a chain with too many `files`.
+    ///
+    /// Unless the fold is urgent, no single file may dominate it: that file would be rewritten for each new overlay.
     pub(super) fn shortening(&self, files: usize) -> Option<Range<usize>> {
         let is_even = |window: &Range<usize>| 5 * self.largest(window) <= 3 * self.total(window);
-        // Room that stays taken weighs more than a write.
+        // Space that remains in use costs more than the write alone.
         let price = |window: &Range<usize>| self.cost(window) * if self.crosses_needed(window) { 2 } else { 1 };
         let even = self.windows().filter(|window| is_even(window) && self.cost(window) <= self.spare_room);
         let best = even.min_by_key(|window| (window.len() < FOLD_LEAST, price(window)));
@@ -117,9 +117,10 @@ impl Stack {
     }
 }
 
-/// How many of the newest overlays between two points become one, given the size of each, the newest first. An older
-/// one joins when it is not larger by half than the newer ones together: so each byte moves into an overlay that is
-/// larger by two thirds at least whenever it is written again, or another was written in its place.
+/// Returns how many of the newest overlays between two points to fold, given their `sizes`, newest first.
+///
+/// An older overlay is included if it is at most 1.5 times as large as the newer ones together. Each time a byte is
+/// rewritten, its overlay therefore grows by at least two thirds, unless data has been superseded.
 fn fold(sizes: &[u64]) -> Option<usize> {
     let (mut count, mut together) = (0, 0_u64);
     for size in sizes {

@@ -1,8 +1,8 @@
-//! Gives a base the tables for a disk that has grown, without moving its data. Everything blocks.
+//! Grows a base image by adding cluster tables, without moving its data. All functions perform blocking I/O.
 //!
-//! New tables and the sparse new clusters go behind all that the file uses. Once they are synced, one write within the
-//! header's first sector switches to them. So a crash leaves the old base or the new one, and a reader that has the old
-//! tables open is not disturbed. Source of the layout: QEMU's docs/interop/qcow2.txt.
+//! The new tables and sparse clusters are appended after the used part of the file. Once they are synced, a single
+//! write to the header's first sector activates them. A crash therefore leaves either the old base or the new one, and
+//! readers of the old tables are unaffected. The format is specified in QEMU's docs/interop/qcow2.txt.
 
 use std::fs::File;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use super::chain::damaged;
 use crate::image::durable::{self, fault};
 use crate::image::qcow2::{self, OFFSET_BITS, be32, be64};
 
-/// Where the header has the fields that change.
+/// Offsets of the header fields that change.
 const SIZE: usize = 24;
 const FIRST_ENTRIES: usize = 36;
 const FIRST_OFFSET: usize = 40;
@@ -24,16 +24,16 @@ const COUNTS_CLUSTERS: usize = 56;
 const COUNTS_ORDER: usize = 96;
 const HEADER_BYTES: usize = 104;
 
-/// Marks an entry whose cluster has no other reference.
+/// Flags a table entry whose cluster has a reference count of one.
 const COPIED: u64 = 1 << 63;
 
-/// The most that growing a base with clusters of `cluster` bytes to a disk of `bytes` writes.
+/// Returns the maximum bytes written when a base with cluster size `cluster` grows to size `bytes`.
 pub(super) fn table_bytes(cluster: u64, bytes: u64) -> u64 {
-    // An entry and a reference count for each cluster, and five kinds of tables that end within one.
+    // A table entry and a reference count per cluster, plus a partial cluster for each of five kinds of table.
     bytes / cluster * 11 + 5 * cluster
 }
 
-/// Makes the writable base at `path` one of `bytes`, synced. What it gains is zero.
+/// Grows the writable base image at `path` to size `bytes` and syncs it. The added range reads as zeroes.
 pub(super) fn grow(path: &Path, bytes: u64) -> Result<(), Refusal> {
     let layer = qcow2::inspect(path)?;
     let file = File::options().read(true).write(true).open(path).map_err(|error| fault("open", path, &error))?;
@@ -42,7 +42,7 @@ pub(super) fn grow(path: &Path, bytes: u64) -> Result<(), Refusal> {
     let mut first = qcow2::first_table(&file, &layer)?;
     let mut base = Growing { file, path, header, cluster: layer.cluster_bytes, used: Vec::new(), end: 0 };
     let unfinished = base.read_tables(&mut first, layer.bytes.div_ceil(layer.cluster_bytes))?;
-    // An attempt that a crash cut off has left its tables where zeroes belong.
+    // Truncate first: an interrupted attempt may have left tables where zeroes belong.
     base.set_length()?;
     base.write_tables(first, unfinished, bytes.div_ceil(layer.cluster_bytes))?;
     base.write_counts()?;
@@ -58,9 +58,9 @@ struct Growing<'a> {
     path: &'a Path,
     header: [u8; HEADER_BYTES],
     cluster: u64,
-    /// The parts of the file that the grown base refers to.
+    /// The file ranges that the grown base refers to.
     used: Vec<Range<u64>>,
-    /// The end of all that the old or the grown base refers to.
+    /// The file offset past everything that the old or the grown base refers to.
     end: u64,
 }
 
@@ -69,8 +69,8 @@ impl Growing<'_> {
         self.cluster / 8
     }
 
-    /// Records what stays of a base of so many `clusters`. A last table that is not full is taken out of `first`, and
-    /// its entries are returned.
+    /// Records which file ranges of a base with `clusters` clusters remain in use. If the last L2 table is not full,
+    /// removes it from `l1_table` and returns its entries.
     fn read_tables(&mut self, first: &mut Vec<u64>, clusters: u64) -> Result<Vec<u64>, Refusal> {
         let length = self.file.metadata().map_err(|error| fault("inspect", self.path, &error))?.len();
         let counts_at = be64(&self.header, COUNTS_OFFSET);
@@ -85,7 +85,7 @@ impl Growing<'_> {
         for (start, table) in (0..clusters).step_by(self.per_table() as usize).zip(first.iter()) {
             let entries = qcow2::words(&self.file, self.path, *table, 8 * self.per_table().min(clusters - start))?;
             for at in entries.iter().map(|entry| entry & OFFSET_BITS) {
-                // A longer file would show zeroes for data that is lost.
+                // Extending a truncated file would turn lost data into zeroes.
                 if *table == 0 || at == 0 || at >= length {
                     return Err(damaged(self.path, "is missing a data cluster"));
                 }
@@ -100,7 +100,7 @@ impl Growing<'_> {
         Ok(unfinished)
     }
 
-    /// Adds tables to those in `first` until they have so many `clusters`. The next one begins with `entries`.
+    /// Adds L2 tables to `l1_table` until `clusters` clusters are mapped. The first new table starts with `entries`.
     fn write_tables(&mut self, mut first: Vec<u64>, mut entries: Vec<u64>, clusters: u64) -> Result<(), Refusal> {
         for start in (first.len() as u64 * self.per_table()..clusters).step_by(self.per_table() as usize) {
             while (entries.len() as u64) < self.per_table().min(clusters - start) {
@@ -120,11 +120,11 @@ impl Growing<'_> {
         self.write(at, &table).map(|()| at)
     }
 
-    /// Writes all reference counts anew, with 16 bits each.
+    /// Rebuilds all reference counts, 16 bits each.
     fn write_counts(&mut self) -> Result<(), Refusal> {
         let cluster = self.cluster;
         let reach = cluster / 2 * cluster;
-        // The blocks of counts and their table are counted too.
+        // The refcount blocks and the refcount table need reference counts too.
         let mut blocks = 1_u64;
         while self.end + blocks * cluster + (8 * blocks).next_multiple_of(cluster) > blocks * reach {
             blocks += 1;

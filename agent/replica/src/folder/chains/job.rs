@@ -1,7 +1,7 @@
-//! One merge or fold, which can be put aside or given up after any slice. Everything blocks.
+//! A single merge or fold, which can be paused or abandoned after any time slice. Performs blocking I/O.
 //!
-//! No point notices an unfinished job. A fold writes a file of its own. A merge writes only those parts of a base that its
-//! overlay hides.
+//! An unfinished job does not affect any recovery point. A fold writes to a separate file, and a merge writes only the
+//! ranges of the base that the overlay hides.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -17,13 +17,13 @@ use crate::image::room::{self, Reservation};
 use crate::image::source::Readable;
 use crate::image::{FileStamp, durable, qcow2};
 
-/// Files that are becoming one.
+/// A merge or fold in progress.
 pub(super) struct Job {
-    /// The overlays that are read, the topmost first. The result takes that one's name.
+    /// The input overlays, topmost first. The result takes the name of the topmost.
     pub(super) layers: Vec<String>,
-    /// The file right below them.
+    /// The backing file of the lowest input overlay.
     pub(super) below: String,
-    /// Their sizes together.
+    /// The total size of the input overlays.
     pub(super) bytes: u64,
     stamps: Vec<FileStamp>,
     layout: Layout,
@@ -31,41 +31,42 @@ pub(super) struct Job {
     target: Target,
     holes: Holes,
     room: Reservation,
-    /// The room that the rest of the job takes.
+    /// The disk space that the rest of the job needs.
     needed: u64,
 }
 
 enum Target {
-    /// The base, before it is opened.
+    /// The base of a merge, not yet opened.
     Closed,
-    /// The base, while the holes are counted that the merge will fill: the whole overlay would not fit a second time.
+    /// The base of a merge, while the job counts the holes that it will fill, to avoid reserving the overlay's full
+    /// size.
     Measured(Base),
     Base(Base),
     /// The new overlay of a fold, until it is complete.
     Draft(Option<Box<Overlay>>),
 }
 
-/// How a slice has ended.
+/// The result of one time slice of a job.
 pub(super) enum Outcome {
     Unfinished,
     NoRoom(Refusal),
-    /// This file is synced, and is to take the name of the topmost layer.
+    /// The job is done. This file is synced and must be renamed over the topmost layer.
     Complete(PathBuf),
 }
 
 fn stamps(layout: &Layout, layers: &[String]) -> Result<Vec<FileStamp>, Refusal> {
-    // libvirt changes the label of each file below a VM, and so its ctime.
+    // Ignore ctime: libvirt changes it by relabeling every file in a VM's backing chain.
     let stamps = layers.iter().filter_map(|name| FileStamp::of(&layout.path(name)).transpose());
     stamps.map(|stamp| Ok(FileStamp { ctime_nanos: 0, ..stamp? })).collect()
 }
 
 impl Job {
-    /// Begins to bring `overlay` into its `base`.
+    /// Creates a job that merges `overlay` into its `base`.
     pub(super) fn merge(layout: &Layout, base: &str, overlay: &str) -> Result<Self, Refusal> {
         Self::new(layout, &[overlay.to_owned()], base, Target::Closed)
     }
 
-    /// Begins one overlay of `layers` over `below`, which takes `needed` bytes.
+    /// Creates a job that folds `layers` into one overlay on top of `below`, using `needed` bytes of disk space.
     pub(super) fn fold(layout: &Layout, layers: &[String], below: &str, needed: u64) -> Result<Self, Refusal> {
         let mut job = Self::new(layout, layers, below, Target::Draft(None))?;
         job.target = Target::Draft(Some(Box::new(Overlay::create(layout, &layers[0], below, job.walk.end)?)));
@@ -93,14 +94,14 @@ impl Job {
         !matches!(self.target, Target::Draft(_))
     }
 
-    /// Whether its layers are still the files that it has opened.
+    /// Returns true if no input overlay has changed since the job opened it.
     pub(super) fn is_current(&self) -> bool {
         stamps(&self.layout, &self.layers).is_ok_and(|now| now == self.stamps)
     }
 
-    /// Works for one slice at most. After an error the job is of no more use.
+    /// Runs the job for at most one time slice. After an error, the job must be dropped.
     pub(super) fn advance(&mut self, budget: &mut Budget) -> Result<Outcome, Refusal> {
-        // Asked anew for each slice: a guest takes room without reserving it.
+        // Reserve again for each slice, because guests use disk space without reserving it.
         if let Err(refusal) = self.reserve()? {
             self.room.written(u64::MAX);
             return Ok(Outcome::NoRoom(refusal));
@@ -138,7 +139,7 @@ impl Job {
         Ok(complete.map_or(Outcome::Unfinished, Outcome::Complete))
     }
 
-    /// Reserves what its next step needs. The inner refusal says that the room is not there.
+    /// Reserves disk space for the next step. The inner error means that there is not enough space.
     fn reserve(&mut self) -> Result<Result<(), Refusal>, Refusal> {
         let bytes = match self.target {
             Target::Closed => {
@@ -157,7 +158,7 @@ impl Job {
         durable::set_read_only(path, false)?;
         let base = if has_grown { growth::grow(path, bytes) } else { Ok(()) }.and_then(|()| Base::open(path, bytes));
         durable::set_read_only(path, true)?;
-        // Reserving all of a large overlay would keep room from change sets that the merge may never use.
+        // Reserving a large overlay's full size would deny change sets space that the merge may never use.
         let is_plenty = self.bytes < room::available(self.layout.folder())? / 16;
         self.needed = if is_plenty { self.bytes } else { 0 };
         self.target = if is_plenty { Target::Base(base?) } else { Target::Measured(base?) };
@@ -180,16 +181,16 @@ impl Job {
     }
 }
 
-/// Finds the holes of a base, in the order of its disk.
+/// Finds the holes of a base image, in ascending order of disk offset.
 #[derive(Default)]
 struct Holes {
-    /// The end of the run that was found last. Asking again would have the kernel go through all of it again.
+    /// The end of the last run found. Cached because each query makes the kernel scan the whole run.
     until: u64,
     is_hole: bool,
 }
 
 impl Holes {
-    /// The bytes of `range` for which `base` takes no room yet.
+    /// Returns how many bytes of `range` are not yet allocated in `base`.
     fn within(&mut self, base: &Base, mut range: Range<u64>) -> Result<u64, Refusal> {
         let mut holes = 0;
         while !range.is_empty() {
@@ -208,7 +209,7 @@ impl Drop for Job {
     fn drop(&mut self) {
         let draft = durable::temporary(&self.layout.path(&self.layers[0]));
         if !self.is_merge() && draft.exists() {
-            // What cannot be removed now goes when the folder is opened.
+            // If this fails, the file is removed the next time the folder is opened.
             _ = durable::remove(&draft);
         }
     }

@@ -1,8 +1,8 @@
-//! Carries out merges and folds in slices, so that nobody waits long for the store.
+//! Runs merges and folds in time slices, so that they never hold the store for long.
 //!
-//! A commit does what fits one slice. The rest is left to [`ReplicaStore::merge_some`], if the store's
-//! [`Wants`](crate::folder::pins::Wants) promises to call that. The smallest job goes first: new overlays do not pile up
-//! behind a merge that takes hours.
+//! A commit does the work that fits into one slice. It leaves the rest to [`ReplicaStore::merge_some`] if the store's
+//! [`Wants`](crate::folder::pins::Wants) promises to call that method. The smallest job runs first, so new overlays do
+//! not pile up behind a merge that takes hours.
 
 use std::collections::BTreeSet;
 
@@ -14,52 +14,52 @@ use super::planning::{Purpose, Survey};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 
-/// The most jobs under way in one replica. Each has the files of a chain open.
+/// Maximum number of concurrent jobs per replica. Each job keeps the files of a chain open.
 const JOBS_MAX: usize = 8;
-/// What is folded at most before a failover that is short of room: some seconds of a hard disk.
+/// Maximum bytes folded to free space before a failover: a few seconds of work for a hard disk.
 const BEFORE_FAILOVER_BYTES: u64 = 512 << 20;
 
-/// What is left of the merges and folds of a replica.
+/// The state of a replica's remaining merges and folds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Merges {
-    /// Nothing.
+    /// No work remains.
     Done,
-    /// Some can go on immediately.
+    /// At least one job can continue immediately.
     Unfinished,
-    /// They wait for a reader, a commit or the start of a VM.
+    /// The jobs are waiting for a reader, a commit or the start of a VM.
     Waiting,
-    /// One waits for room.
+    /// A merge is waiting for disk space.
     NoRoom(Refusal),
 }
 
-/// The merges and folds under way.
+/// The merges and folds in progress.
 #[derive(Debug, Default)]
 pub(in crate::folder) struct Merging {
     pub(super) jobs: Vec<Job>,
-    /// The files of points that were removed to free room. They are folded whatever that costs.
+    /// The files of points that were removed to free space. These files are folded regardless of cost.
     pub(super) removed: BTreeSet<String>,
 }
 
 impl Merging {
-    /// Gives all up, before somebody else writes their files. They begin again later.
+    /// Abandons all jobs, so that the caller can write to their files. The jobs restart later.
     pub(in crate::folder) fn abandon(&mut self) {
         self.jobs.clear();
     }
 
-    /// Whether a fold holds room that it will give back.
+    /// Returns true if a fold is in progress, and so is temporarily using disk space.
     pub(in crate::folder) fn is_folding(&self) -> bool {
         self.jobs.iter().any(|job| !job.is_merge())
     }
 
-    /// The names of the files that are being written.
+    /// Returns the names of the temporary files that the jobs may be writing.
     pub(super) fn drafts(&self) -> impl Iterator<Item = String> {
         self.jobs.iter().map(|job| format!("{}{}", job.layers[0], durable::TEMPORARY))
     }
 }
 
 impl ReplicaStore {
-    /// Works on merges and folds for one slice, and for more while `goes_on` says so.
+    /// Runs merges and folds for one time slice, and for further slices while `should_continue` returns true.
     pub fn merge_some(&mut self, goes_on: &dyn Fn() -> bool) -> Result<Merges, Refusal> {
         if self.applying.is_some() || !self.overwritten.is_empty() {
             return Ok(Merges::Waiting);
@@ -72,9 +72,9 @@ impl ReplicaStore {
         self.record_stamps().and(left)
     }
 
-    /// Does the merges and folds that fit one slice, and asks for the others to be done later.
+    /// Runs the merges and folds that fit into one time slice, and schedules the rest for later.
     pub(super) fn merge_small(&mut self) -> Result<(), Refusal> {
-        // Without new stamps, a base that is merged in part would count as changed by another program.
+        // Without new file stamps, a partly merged base would appear to have been modified by another program.
         let left =
             self.work(self.shared.slice_bytes().unwrap_or(u64::MAX)).inspect_err(|_| _ = self.record_stamps())?;
         if left != Merges::Done {
@@ -83,8 +83,8 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Gives back the room of drafts, and of blocks that a later change set has superseded, for a failover that is about
-    /// to begin. A point whose files are open stays as it is, and so does what would take long.
+    /// Frees disk space for an imminent failover by dropping unfinished folds and folding away superseded blocks. Skips
+    /// points whose files are open, and folds that would take long.
     pub fn fold_superseded(&mut self) -> Result<(), Refusal> {
         if self.applying.is_some() || !self.overwritten.is_empty() {
             return Ok(());
@@ -102,7 +102,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Works for one slice, on jobs of up to `largest` bytes.
+    /// Runs jobs of up to `job_bytes_max` bytes for one time slice.
     fn work(&mut self, largest: u64) -> Result<Merges, Refusal> {
         let mut budget = Budget(self.shared.slice_bytes().unwrap_or(u64::MAX));
         let mut survey = self.survey(Purpose::Routine)?;
@@ -120,7 +120,7 @@ impl ReplicaStore {
             let mut job = self.merging.jobs.remove(place);
             match job.advance(&mut budget)? {
                 Outcome::Unfinished => self.merging.jobs.insert(place, job),
-                // Its draft gives way to whoever has taken the room.
+                // Drop the fold, which frees its temporary file for the writer that took the space.
                 Outcome::NoRoom(_) if !job.is_merge() => return Ok(Merges::Waiting),
                 Outcome::NoRoom(refusal) => {
                     lacking.insert(job.below.clone());
@@ -139,7 +139,7 @@ impl ReplicaStore {
         }
     }
 
-    /// Gives up the jobs whose files have changed or gone, and the folds below a VM, which may run for weeks.
+    /// Drops jobs whose files have changed or are gone, and folds in the chain of a VM, which may run for weeks.
     fn drop_outdated(&mut self, survey: &Survey) {
         let has_runs = !self.runs.is_empty();
         self.merging.removed.retain(|name| survey.has(name));
@@ -151,15 +151,15 @@ impl ReplicaStore {
         });
     }
 
-    /// The place of the smallest job that can go on. Unless it fits `budget`, all others that are due are begun first.
-    /// The merges into the bases `lacking` have no room.
+    /// Returns the index of the smallest runnable job. If that job exceeds `budget`, first starts the other jobs that
+    /// are due. Skips merges into `blocked_bases`, which lack disk space.
     fn choose_job(
         &mut self,
         survey: &Survey,
         budget: &Budget,
         lacking: &BTreeSet<String>,
     ) -> Result<Option<usize>, Refusal> {
-        // A copy reads the bytes of the files, and libvirt reads their names some time before QEMU opens them.
+        // A replica copy reads the raw files, and libvirt reads their names some time before QEMU opens them.
         let may_merge = !self.shared.is_copied() && (self.shared.slice_bytes().is_none() || !self.is_starting());
         let can_go_on = |job: &Job| match job.is_merge() {
             true => may_merge && !lacking.contains(&job.below),
@@ -171,7 +171,7 @@ impl ReplicaStore {
             if smallest.is_some_and(|at| jobs[at].bytes <= budget.0) || jobs.len() >= JOBS_MAX {
                 return Ok(smallest);
             }
-            // Merges that wait must leave places for folds.
+            // Waiting merges must leave job slots for folds.
             let has_place = jobs.iter().filter(|job| job.is_merge()).count() < JOBS_MAX / 2;
             let mut next = if has_place { self.next_merge(survey)? } else { None };
             if next.is_none() {

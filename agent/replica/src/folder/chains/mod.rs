@@ -1,7 +1,9 @@
-//! The qcow2 files that hold the points, and how they are merged when points go.
+//! The qcow2 backing chains that store recovery points, and their compaction when points expire.
 //!
-//! `retention` takes points off the list. `planning` finds the files that can then become one, by the rules in `folding`.
-//! Each such merge or fold is a `job`, and `merging` carries the jobs out in slices.
+//! A *merge* copies an overlay into the base image. A *fold* combines consecutive overlays into a new overlay.
+//!
+//! `retention` removes points from the manifest. `planner` finds the files that can then be combined, using the rules
+//! in `fold_policy`. Each merge or fold is a `job`, and `scheduler` runs the jobs in time slices.
 
 pub mod base;
 pub mod chain;

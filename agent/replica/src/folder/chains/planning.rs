@@ -1,4 +1,6 @@
-//! Which merge or fold is due in a replica's folder. It follows from the files alone, so a crash loses no plan.
+//! Finds the next merge or fold that is due in a replica folder.
+//!
+//! The plan is derived from the files each time, so there is no plan to lose in a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,51 +17,52 @@ use crate::folder::store::ReplicaStore;
 use crate::image::durable::fault;
 use crate::image::room;
 
-/// The files that a listed point should have at most. Two more may come while a fold is under way, and a failover still
-/// has nothing to copy.
+/// Target maximum chain length of a listed point. Leaves a margin of two overlays that may arrive during a fold, so
+/// that a failover still has nothing to copy.
 const POINT_FILES: usize = FILES_MOST - 2;
-/// The same for content from which no VM can start.
+/// Target maximum chain length of unlisted content, from which no VM can start.
 const UNLISTED_FILES: usize = 48;
-/// What may be written to give a point one file: twice its changes, within these bounds.
+/// Bounds on the bytes written to fold a point into one file. Within them, the limit is twice the point's changes.
 const ALLOWANCE: Range<u64> = 4 << 20..16 << 30;
 
-/// The files that show one disk of one point.
+/// The backing chain of one disk of one recovery point.
 struct Chain {
-    /// The topmost first.
+    /// File names, topmost first.
     names: Vec<String>,
     disk_bytes: u64,
     files_most: usize,
     is_oldest: bool,
 }
 
-/// All chains of a replica at one moment.
+/// A snapshot of all backing chains of a replica.
 #[derive(Default)]
 pub(super) struct Survey {
-    /// The newest point's first.
+    /// Ordered from the newest point to the oldest.
     chains: Vec<Chain>,
     layers: BTreeMap<String, Layer>,
 }
 
-/// What folds are for.
+/// The reason for planning folds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Routine,
-    /// A failover that is about to begin needs room. Only the files that are open stay as they are.
+    /// An imminent failover needs disk space. Of the listed points, only those with open files are left alone.
     Room,
 }
 
 impl Survey {
-    /// Whether a point needs the file `name`.
+    /// Returns true if the file `name` is in the chain of any point.
     pub(super) fn has(&self, name: &str) -> bool {
         self.layers.contains_key(name)
     }
 
-    /// Whether the file `name` may not be replaced now.
+    /// Returns true if the file `name` must not be replaced at the moment.
     pub(super) fn is_fixed(&self, name: &str) -> bool {
         self.layers.get(name).is_some_and(|layer| layer.is_fixed)
     }
 
-    /// Whether a point shows `base` without `overlay`: one that was made of a tick, follows a fork, or skips files.
+    /// Returns true if some chain contains `base` but not `overlay`. This happens if a point was built from a rewind
+    /// point, follows a fork, or was folded across needed files.
     pub(super) fn is_fork(&self, base: &String, overlay: &String) -> bool {
         let forks = |chain: &Chain| chain.names.contains(base) && !chain.names.contains(overlay);
         self.chains.iter().any(forks) && !planted::is(Bug::ForkMerged)
@@ -69,7 +72,7 @@ impl Survey {
         self.layers.entry(name.to_owned()).or_default()
     }
 
-    /// Marks the files on which several others are based.
+    /// Marks every file that backs several overlays as needed.
     fn mark_forks(&mut self) {
         let links: BTreeSet<&[String]> = self.chains.iter().flat_map(|chain| chain.names.windows(2)).collect();
         let mut seen = BTreeSet::new();
@@ -91,7 +94,7 @@ impl ReplicaStore {
             };
             let allowance = match purpose {
                 Purpose::Room => u64::MAX,
-                // The next change set may take the newest point off the list.
+                // The next change set may remove the newest point from the manifest.
                 Purpose::Routine if place + 1 >= self.manifest.points.len() => 0,
                 Purpose::Routine => point.bytes.saturating_mul(2).clamp(ALLOWANCE.start, ALLOWANCE.end),
             };
@@ -117,7 +120,7 @@ impl ReplicaStore {
         Ok(survey)
     }
 
-    /// Begins the next merge that makes a disk of the oldest point a base of its own.
+    /// Creates the next merge job that reduces a chain of the oldest point towards a single base image.
     pub(super) fn next_merge(&self, survey: &Survey) -> Result<Option<Job>, Refusal> {
         let is_taken = |name| self.merging.jobs.iter().any(|job| job.layers.contains(name));
         for chain in survey.chains.iter().filter(|chain| chain.is_oldest) {
@@ -131,7 +134,7 @@ impl ReplicaStore {
         Ok(None)
     }
 
-    /// Begins the next fold that is due, and that writes at most `most` bytes.
+    /// Creates the next fold job that is due and writes at most `bytes_max` bytes.
     pub(super) fn next_fold(&self, survey: &Survey, most: u64) -> Result<Option<Job>, Refusal> {
         let balance = room::balance(self.folder())?;
         let room = balance.available().min(most);
@@ -147,7 +150,7 @@ impl ReplicaStore {
         let begin = |chain: &Chain, stack: &Stack, window: Range<usize>| {
             Job::fold(self.layout(), &chain.names[window.clone()], &chain.names[window.end], stack.cost(&window))
         };
-        // What lies below the oldest point is about to be merged, and would only be written once more.
+        // Skip the oldest point's chain while it is being merged: a fold would only write its data once more.
         let is_merging = |chain: &&Chain| {
             chain.is_oldest && self.merging.jobs.iter().any(|job| job.is_merge() && chain.names.contains(&job.below))
         };
@@ -174,7 +177,7 @@ impl ReplicaStore {
         Ok(None)
     }
 
-    /// The layers of `chain` without its base, which is never folded.
+    /// Returns the layers of `chain` without its base, which is never folded.
     fn overlays(&self, survey: &Survey, chain: &Chain) -> Vec<Layer> {
         let mut layers: Vec<Layer> = Vec::new();
         for name in &chain.names[..chain.names.len() - 1] {

@@ -1,4 +1,4 @@
-//! Frees the disk space of points that nothing retains any more, without waiting for the next change set. Everything blocks.
+//! Frees the disk space of expired recovery points without waiting for the next change set. Performs blocking I/O.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::folder::layout::Layout;
 use crate::folder::leftover::manifest_of;
 use crate::folder::trail::Trail;
 
-/// Removes the expired points of `store` from its list, so that their files can be merged.
+/// Removes expired points from the manifest of `store`, so that their files can be merged.
 pub fn expire_points(store: &mut ReplicaStore) -> Result<(), Refusal> {
     if store.applying.is_some() || !store.overwritten.is_empty() {
         return Ok(());
@@ -21,8 +21,8 @@ pub fn expire_points(store: &mut ReplicaStore) -> Result<(), Refusal> {
     store.retain()
 }
 
-/// The most bytes that merges can free in the replica `folder` of `vm`: the overlays up to its oldest retained point.
-/// `is_held` says whether the site retains a point. This needs no open store.
+/// Returns the maximum bytes that merges can free in the replica `folder` of `vm`: the size of the overlays up to its
+/// oldest retained point. `is_held` tells whether the site retains a point. Does not need an open store.
 pub fn mergeable_bytes(folder: &Path, vm: VmId, is_held: impl Fn(u64) -> bool) -> u64 {
     let Some(manifest) = manifest_of(folder, vm) else { return 0 };
     let bases: BTreeSet<u64> = Trail::of(folder).legs.iter().map(|leg| leg.base).collect();

@@ -1,9 +1,11 @@
-//! Keeping as many points as were asked for: the oldest is de-listed first, then its base takes over the next overlay.
-//! The head, a newest point that does not stay, is taken off the list by the point that follows it, in the same step.
+//! Applies the retention policy: removes expired recovery points from the manifest, then merges their files.
 //!
-//! What is left to do after a crash shows in the files: the oldest listed point must be a base without anything below
-//! it. While it is not, the overlay right above the base is merged into it and the base takes the overlay's name, so
-//! that the overlays above stay true. A point in use is not de-listed, and holds no others back.
+//! A *head* is a point whose `stays` flag is false. It is unlisted in the same step that lists its successor. A point
+//! in use is never unlisted, and does not delay the expiry of other points.
+//!
+//! After a crash, the remaining work is evident from the files, because the oldest listed point should be a bare base
+//! image. Until it is, the lowest overlay is merged into the base, and the base takes that overlay's name so that the
+//! backing references above remain valid.
 
 use std::collections::BTreeSet;
 
@@ -21,13 +23,13 @@ use crate::folder::trail::TICK;
 use crate::image::durable;
 use crate::image::leaves::hashed_pages;
 
-/// The most older points together with those from before a failover, or of a cancelled one.
+/// Maximum number of older points, including those from before a failover and those of a cancelled failover.
 const WITH_APART_MAX: usize = 40;
-/// With more older points than this, those of cancelled failovers go before their time.
+/// Above this number of older points, the points of cancelled failovers are pruned early.
 const CROWDED: usize = 48;
 
 impl ReplicaStore {
-    /// De-lists what is too many, merges what is due, and removes files that nothing refers to.
+    /// Unlists expired points, runs the small merges that are due, and removes unreferenced files.
     pub(in crate::folder) fn retain(&mut self) -> Result<(), Refusal> {
         if !self.overwritten.is_empty() {
             return Ok(());
@@ -52,7 +54,7 @@ impl ReplicaStore {
         self.record_stamps()
     }
 
-    /// How many older points retention may keep. They give way to retained points, so that chains get no deeper.
+    /// Returns how many older points retention may keep. Held points reduce this number, to bound the chain depth.
     fn room_for_points(&self) -> usize {
         let retained = self.of_chain().map(|(_, point)| point.sequence).filter(|point| self.shared.is_retained(*point));
         let (apart, others): (Vec<u64>, Vec<u64>) =
@@ -60,7 +62,7 @@ impl ReplicaStore {
         usize::from(RECOVERY_POINTS_MAX).min(WITH_APART_MAX.saturating_sub(apart.len())).saturating_sub(others.len())
     }
 
-    /// The place of the oldest point of a cancelled failover, if those leave no room for new points.
+    /// Returns the index of the oldest point of a cancelled failover, if there are too many points to add new ones.
     fn cancelled_to_go(&self) -> Option<usize> {
         let is_only_cancelled = |point: &PointEntry| {
             let reasons: Vec<HoldReason> = self.shared.holds(point.sequence).iter().map(|hold| hold.reason).collect();
@@ -70,7 +72,7 @@ impl ReplicaStore {
         older.iter().position(is_only_cancelled)
     }
 
-    /// Why `point` stays listed.
+    /// Returns the reasons why `point` remains listed.
     pub fn holds(&self, point: &PointEntry) -> Vec<Hold> {
         let mut holds = self.shared.holds(point.sequence);
         if self.manifest.newest().is_some_and(|newest| newest.sequence == point.sequence) {
@@ -81,7 +83,7 @@ impl ReplicaStore {
         holds
     }
 
-    /// Removes those of `points` that are listed, because a person has named them. Refused as a whole if one is needed.
+    /// Removes `points` at an operator's request, ignoring unlisted ones. Removes nothing if any of them is needed.
     pub fn remove_points(&mut self, points: &[PointName]) -> Result<(), Refusal> {
         let refused = |message: String, remedy: &str| {
             Err(Refusal::new(Class::Refused, codes::POINT_NEEDED, message).field("point").remedy(remedy))
@@ -124,14 +126,15 @@ impl ReplicaStore {
         self.retain()
     }
 
-    /// The listed points with their places, without those that were made of ticks: these displace none.
+    /// Returns the listed points and their indexes, except those built from rewind points, which displace no others.
     fn of_chain(&self) -> impl Iterator<Item = (usize, &PointEntry)> {
         let asides: Vec<u64> = self.asides().collect();
         self.manifest.points.iter().enumerate().filter(move |(_, point)| !asides.contains(&point.sequence))
     }
 
-    /// The place of the oldest point that nobody reads, unless it is one of the newest `keep`. Retained points do not
-    /// count. A long copy reads so many points that newer ones have to go before their time.
+    /// Returns the index of the oldest unpinned point outside the newest `keep`. Held points are not counted.
+    ///
+    /// A long-running copy can pin so many points that newer points must expire early.
     fn next_to_go(&self, keep: usize) -> Option<usize> {
         let counted: Vec<_> = self.of_chain().filter(|(_, point)| !self.shared.is_retained(point.sequence)).collect();
         let keep = if self.of_chain().count() > WITH_APART_MAX + 2 { keep.min(2) } else { keep };
@@ -139,8 +142,8 @@ impl ReplicaStore {
         expired.iter().find(|(_, point)| !self.shared.is_pinned(point.sequence)).map(|(at, _)| *at)
     }
 
-    /// Takes points off the list that do not stay: those that have a newer one and that nobody reads. What they were
-    /// counts with the next one. For the caller to save.
+    /// Unlists the points without `stays` that are neither the newest nor pinned, and adds their byte counts to the
+    /// next listed point. The caller must save the manifest.
     pub(in crate::folder) fn unlist_heads(&mut self) {
         let mut points = std::mem::take(&mut self.manifest.points);
         let newest = points.last().map(|point| point.sequence);
@@ -157,12 +160,12 @@ impl ReplicaStore {
         self.manifest.points = points;
     }
 
-    /// Removes files of ours that nothing refers to: of de-listed points, and of change sets that were dropped.
+    /// Removes the store's unreferenced files, such as those of unlisted points and dropped change sets.
     pub(in crate::folder) fn collect(&self) -> Result<(), Refusal> {
         let mut wanted = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
         wanted.extend(self.overwritten.iter().cloned().chain(self.merging.drafts()));
         for disk in self.entries().flat_map(|point| &point.disks) {
-            // A chain that cannot be followed says nothing about what it needs: nothing is removed then.
+            // If a chain is broken, the files that it needs are unknown, so remove nothing.
             let Ok(names) = chain::chain(self.layout(), &disk.file) else { return Ok(()) };
             wanted.extend(names);
             wanted.insert(disk.leaves.clone());

@@ -1,9 +1,9 @@
-//! What a copy need not ask for: the holes of the other node's files, and the pieces that its own files have alike.
+//! Reduces what a replica copy transfers by skipping holes and reusing matching chunks of local files.
 //!
-//! Where a node was away for longer than its points are kept, no point is common to both. The bases of a disk are laid
-//! out alike all the same, since both were made by one rule, so that most pieces of the one are those of the other, at
-//! the same place. Pieces are compared by hash. Whatever is taken over is proven like everything else before it counts:
-//! were the layouts to differ, fewer pieces would be alike and more be copied, and nothing else. Everything blocks.
+//! A node that was offline for longer than the retention period shares no recovery point with the source. Both base
+//! images of a disk are still laid out by the same rule, so most chunks match at the same offset. Chunks are compared
+//! by hash, and reused data is verified like all other data. If the layouts differed, the only effect would be a larger
+//! transfer. All functions perform blocking I/O.
 
 use std::fs::File;
 use std::ops::Range;
@@ -22,20 +22,20 @@ use crate::image::change_set::HEADER_BYTES;
 use crate::image::durable::{self, fault};
 use crate::image::{Ranges, tree};
 
-/// A file of another node, and the one here that may be alike.
+/// A file on the source node, paired with a local file that may have matching chunks.
 #[derive(Clone, Debug)]
 pub struct Similar {
-    /// Its name there.
+    /// The file's name on the source node.
     pub name: String,
-    /// Its size there, in bytes.
+    /// The file's size on the source node, in bytes.
     pub bytes: u64,
     own: PathBuf,
 }
 
-/// From this size on, asking for the holes of a file costs less than asking for their pieces.
+/// Above this file size, querying the holes is cheaper than requesting their chunks.
 const LARGE_BYTES: u64 = 4 << 20;
 
-/// What is to be asked for of one file: its `data`, except what was `taken` over. Both are in order.
+/// The ranges to request of one file: its `data` minus the `reused` ranges. Both lists are sorted.
 #[derive(Debug)]
 pub(in crate::folder) struct Parts {
     data: Vec<Range<u64>>,
@@ -62,8 +62,8 @@ impl Parts {
 }
 
 impl Import {
-    /// The bases of the first listing that may be alike to bases that are here. The first pass only, before anything is
-    /// asked for.
+    /// Returns the source's base images that may match local base images. Call only in the first pass, before
+    /// requesting data.
     pub fn similar(&self, theirs: &Manifest) -> Vec<Similar> {
         let (Some(own), Some(oldest)) = (leftover::manifest_of(&self.folder, self.vm), theirs.points.first()) else {
             return Vec::new();
@@ -77,25 +77,26 @@ impl Import {
         similar.collect()
     }
 
-    /// The files of this pass that are large enough to ask where their holes are.
+    /// Returns the files of this pass that are large enough for a hole query to pay off.
     pub fn large_files(&self) -> Vec<(String, u64)> {
         let is_large =
             |(name, bytes): &&(String, u64)| *bytes > LARGE_BYTES && name != MANIFEST && !self.kept.contains(name);
         self.files.iter().filter(is_large).cloned().collect()
     }
 
-    /// Asks only for `data` of a file of `bytes`: the rest are holes. Before anything of the pass is asked for.
+    /// Restricts the requests for a file of size `bytes` to `data`; the rest is holes. Call before the pass requests
+    /// data.
     pub fn skip_holes(&mut self, name: &str, bytes: u64, data: Ranges) -> Result<(), Refusal> {
         self.prepare(name, bytes)?.1.data = data.finish();
         Ok(())
     }
 
-    /// The parts of a similar file whose digests are worth asking for.
+    /// Returns the ranges of a similar file whose digests are worth requesting.
     pub fn data_of(&self, similar: &Similar) -> Vec<Range<u64>> {
         self.alike.get(&similar.name).map_or_else(|| Parts::all(similar.bytes).data, |parts| parts.data.clone())
     }
 
-    /// Opens a file of this pass ahead of its pieces, and creates it the first time.
+    /// Opens a destination file before its chunks arrive, creating it on first use.
     fn prepare(&mut self, name: &str, bytes: u64) -> Result<(File, &mut Parts), Refusal> {
         let path = self.layout.path(name);
         let file = match self.alike.contains_key(name) {
@@ -106,8 +107,8 @@ impl Import {
         Ok((file, self.alike.entry(name.to_owned()).or_insert_with(|| Parts::all(bytes))))
     }
 
-    /// Compares the pieces of a similar file from `offset` on by their hashes, and takes over those that are the same.
-    /// Offsets come in order.
+    /// Compares the local chunks from `offset` with the source's `digests`, and copies those that match. Offsets must
+    /// be passed in ascending order.
     pub fn compare(&mut self, similar: &Similar, offset: u64, digests: &[[u8; 32]]) -> Result<(), Refusal> {
         let path = self.layout.path(&similar.name);
         let failed = |error: std::io::Error| fault("copy", &path, &error);
@@ -134,16 +135,16 @@ impl Import {
         Ok(())
     }
 
-    /// The part of a listed file from `offset` on that is still to be asked for: where it begins, and how long it is.
-    /// `None` at its end.
+    /// Returns the start and length of the next range to request at or after `offset`, or `None` at the end of the
+    /// file.
     pub(super) fn next_part(&self, name: &str, size: u64, offset: u64) -> Option<(u64, u32)> {
-        // The header of a log is mostly a hole, which costs nothing at the end of a piece.
+        // A log's header is mostly a hole, and trailing zeroes of a chunk are not transferred.
         let size = if offset == 0 && is_log(name) { size.min(HEADER_BYTES) } else { size };
         let part = self.alike.get(name).map_or(Some(offset..size), |parts| parts.next(offset))?;
         (!part.is_empty()).then(|| (part.start, (part.end - part.start).min(EXTENT_MAX as u64) as u32))
     }
 
-    /// Makes what was taken over durable.
+    /// Syncs the files that were prepared for reuse or hole skipping, and makes them read-only.
     pub(super) fn sync_alike(&mut self) -> Result<(), Refusal> {
         for name in std::mem::take(&mut self.alike).into_keys() {
             let path = self.layout.path(&name);

@@ -1,10 +1,11 @@
-//! Proving that the files of a copy give the points that its manifest lists, without reading anything twice.
+//! Verifies that the files of a replica copy match the points in its manifest, without reading data twice.
 //!
-//! The first point of a disk is read whole, which also makes its index. Each later one is an overlay of its own on the
-//! point before: where the overlay has nothing it shows what was found there, right or damaged; where it has something
-//! that is read. So a point costs what it changed, and at the end the index of the newest content is there as well.
-//! What has no such relation to the point before is read whole. What is not right is put down, leaf by leaf, for each
-//! point that shows it. Everything blocks.
+//! The first point of a disk is read in full, which also builds the disk's index. For each later point, only the
+//! clusters in its overlays are read; all other ranges inherit the previous point's result. The cost of a point is thus
+//! proportional to its changes, and the index ends up describing the newest point. A point that shares no files with
+//! its predecessor is read in full.
+//!
+//! Damage is recorded per leaf (64 KiB), for every affected point. All functions perform blocking I/O.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,21 +28,21 @@ use crate::image::regions::REGION_BYTES;
 use crate::image::source::Readable;
 use crate::image::tree::{self, BLOCK_BYTES, LEAF_BYTES};
 
-/// What was read so far. It holds only as long as no file of the copy changes or goes.
+/// The verification results so far. Valid only while no file of the copy is changed or removed.
 #[derive(Debug, Default)]
 pub(in crate::folder) struct Checked {
     points: Vec<PointEntry>,
-    /// What is not right, of the points of which anything is not.
+    /// The damaged ranges of each damaged point, by sequence number.
     damage: BTreeMap<u64, Vec<Damage>>,
-    /// What the index of each disk describes.
+    /// The content that each disk's index currently describes.
     indexed: BTreeMap<DiskTarget, IndexedDisk>,
 }
 
-/// What was read of a disk at a point.
+/// The verification result for one disk of one point.
 #[derive(Clone, Debug)]
 struct IndexedDisk {
     entry: DiskEntry,
-    /// What is not right there; the index says nothing of it.
+    /// The damaged ranges, for which the index is not valid.
     damage: Vec<Damage>,
 }
 
@@ -52,7 +53,7 @@ impl IndexedDisk {
 }
 
 impl Checked {
-    /// Checks every point of `manifest` that was not checked before.
+    /// Verifies every point of `manifest` that has not been verified yet.
     pub(in crate::folder) fn check(&mut self, layout: &Layout, manifest: &Manifest) -> Result<(), Refusal> {
         for point in &manifest.points {
             if self.points.contains(point) {
@@ -71,13 +72,12 @@ impl Checked {
         Ok(())
     }
 
-    /// What is not right of a point that was checked.
+    /// Returns the damaged ranges of a verified point.
     pub(in crate::folder) fn damage(&self, point: &PointEntry) -> &[Damage] {
         self.damage.get(&point.sequence).map_or(&[], Vec::as_slice)
     }
 
-    /// Makes the indexes durable that describe the newest point, and removes the others: they are made anew when they
-    /// are needed.
+    /// Syncs the indexes that describe the newest point and removes the others, which are rebuilt on demand.
     pub(super) fn reconcile_indexes(&self, layout: &Layout, manifest: &Manifest) -> Result<(), Refusal> {
         let newest = manifest.newest();
         for (target, known) in &self.indexed {
@@ -118,29 +118,29 @@ fn check_whole(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Refusal
         }
         return Ok(Vec::new());
     }
-    // Read once more, to say where.
+    // Read the disk again to locate the damage.
     let mut damage = Vec::new();
     examine_disk(layout, disk, Some(&content), &mut damage, &mut |_, _| Ok(()))?;
     match read {
         Ok(_) => {}
-        // Whatever it was, it was not in what the files say.
+        // The error was not caused by the content of the files.
         Err(refusal) if damage.is_empty() => return Err(refusal),
         Err(_) => durable::remove(&index)?,
     }
     if damage.is_empty() {
-        // It does not read the same twice.
+        // The two reads disagree, so treat the whole disk as damaged.
         push(&mut damage, disk, 0..disk.bytes);
     }
     Ok(damage)
 }
 
-/// Makes the leaf hashes of a disk anew out of its index, which is of content that has its root.
+/// Rebuilds a disk's leaf hash file from its index, which must describe content with the expected root.
 fn write_leaves(layout: &Layout, disk: &DiskEntry) -> Result<(), Refusal> {
     let Some(index) = HashIndex::open(&layout.index(&disk.target))? else { return Ok(()) };
     let path = layout.path(&disk.leaves);
-    // The level is not known here, but whoever wrote a sparse file knew it.
+    // The format level is unknown here, but if the old file is thin (sparse), the level allows that.
     let thin = HashIndex::open(&path)?.is_some_and(|damaged| damaged.is_thin());
-    // It may be linked to the file that is damaged, which is not this copy's.
+    // Unlink first: the path may be a hard link to a damaged file outside this copy.
     durable::remove(&path)?;
     let mut leaves = LeafWriter::create(&path, disk.bytes, thin, &layout.path(&spare_name(&disk.target)))?;
     for first in (0..tree::node_count(disk.bytes, LEAF_BYTES)).step_by(PAGE_LEAVES as usize) {
@@ -153,7 +153,7 @@ fn write_leaves(layout: &Layout, disk: &DiskEntry) -> Result<(), Refusal> {
     durable::set_read_only(&path, true)
 }
 
-/// Checks the overlays that set `disk` `apart` from what was read as `before`, and brings its index up to date.
+/// Verifies the `unshared` overlays, in which `disk` differs from `before`, and updates the disk's index.
 fn check_overlays(
     layout: &Layout,
     disk: &DiskEntry,
@@ -183,13 +183,13 @@ fn check_overlays(
         let range = range_of(disk, leaf);
         leaf += 1;
         let (start, was_damaged) = (range.start, before.is_damaged(&range));
-        // Each is asked, since each goes on from where it was asked last.
+        // No short-circuiting: each layer's cursor must advance.
         let mut touched = false;
         for layer in &mut own {
             touched |= layer.touch(&range)?;
         }
         if !touched {
-            // What is below shows, and where its hash is another one the overlay should have had something.
+            // The leaf is inherited from the previous point. If its hash differs, the overlay has lost a cluster.
             if was_damaged || wanted != old {
                 push(&mut damage, disk, range);
             }
@@ -206,7 +206,7 @@ fn check_overlays(
     Ok(damage)
 }
 
-/// How many of `leaves`, from the first on and in whole regions, no layer has and were not damaged `before`.
+/// Counts the leading `leaves` that no layer allocates and that are undamaged in `before`, in whole regions.
 fn quiet_leaves(layers: &[OwnClusters], before: &IndexedDisk, leaves: Range<u64>) -> Result<u64, Refusal> {
     let (start, mut end) = (leaves.start * LEAF_BYTES, leaves.end * LEAF_BYTES);
     for part in before.damage.iter().filter(|part| start < part.end) {

@@ -1,13 +1,14 @@
-//! A replica's files as another node reads them.
+//! The source side of a replica copy: serves a replica's files to another node.
 //!
-//! The listing is one moment's: the manifest as it was then, and the files that its points need, which are pinned until
-//! the source is dropped. While they are pinned no file of the listing changes: overlays are written once, and nothing
-//! is merged into a base. A source that is made while an earlier one exists lists every file of
-//! that one as it was. New points are taken meanwhile, up to [`POINTS_MAX`](crate::folder::manifest::POINTS_MAX) with those
-//! that are pinned; with `freeze` none are. A piece may be shorter than what was asked for: the rest of it is zero, so
-//! that the holes of a sparse file cost no bytes on the wire.
+//! The listing is a snapshot of the manifest and the files of its points, which remain pinned until the source is
+//! dropped. Pinned files do not change: overlays are written once, and merges wait. A source created while an earlier
+//! source exists therefore lists all of the earlier files unchanged.
 //!
-//! A test or a failover does not wait for a copy: if it shortens a chain, the source refuses and the copy begins again.
+//! Unless `freeze` is set, the replica still accepts new points, up to
+//! [`POINTS_MAX`](crate::folder::manifest::POINTS_MAX) including the pinned ones. Trailing zeroes of a chunk are
+//! omitted, so holes cost no bandwidth.
+//!
+//! A test or failover does not wait for a copy. If it shortens a chain, reads fail and the copy must restart.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -26,23 +27,25 @@ use crate::folder::trail::copying;
 use crate::image::durable::fault;
 use crate::image::holes;
 
-/// A replica's files, for one copying session. Its methods block, and may be used beside the store.
+/// A replica's files, pinned for one copy. Methods perform blocking I/O and may run concurrently with the store.
 #[derive(Debug)]
 pub struct CopySource {
     pin: Pin,
     manifest: Vec<u8>,
     listing: CopyListing,
-    /// How many files had been replaced when the listing was made.
+    /// The store's count of replaced files at the time of the listing.
     replacements: u64,
-    /// The file that was read last: pieces of one file follow each other.
+    /// The most recently read file, kept open because a file's chunks are requested consecutively.
     open: Option<(String, File)>,
 }
 
 impl ReplicaStore {
-    /// Opens the replica's files for a copy. With `freeze` nothing new is taken until it is dropped; that is refused
-    /// while a change set is staged whole, because the copy would not have it.
+    /// Opens the replica's files for a copy.
+    ///
+    /// With `freeze`, the store accepts no new data until the source is dropped. Freezing fails while a change set is
+    /// fully staged, because the copy would lack it.
     pub fn copy_source(&mut self, freeze: bool) -> Result<CopySource, Refusal> {
-        // A commit that is not complete also keeps merges waiting, which would change files under the reader.
+        // An unfinished commit also has merges pending, which would change files during the copy.
         if self.applying.is_some() || (freeze && self.state().staged_whole) {
             return Err(Refusal::new(
                 Class::Failed,
@@ -57,7 +60,7 @@ impl ReplicaStore {
             );
         }
         self.check_untouched()?;
-        // Small merges come first. Large ones wait for the copy.
+        // Run small merges now. Large merges wait until the copy ends.
         self.retain()?;
         let sequences = self.manifest().points.iter().map(|point| point.sequence).collect();
         let pin = Pin::for_copy(&self.shared, sequences, freeze);
@@ -81,22 +84,22 @@ impl ReplicaStore {
 }
 
 impl CopySource {
-    /// Whether nothing new has come since the listing was made, and nothing comes.
+    /// Returns true if the replica has been frozen ever since the listing was made.
     pub fn is_frozen(&self) -> bool {
         self.pin.still_freezes()
     }
 
-    /// What there is to copy.
+    /// Returns the listing of files to copy.
     pub fn listing(&self) -> &CopyListing {
         &self.listing
     }
 
-    /// The files and their sizes; the manifest is the first.
+    /// Returns the file names and sizes, starting with the manifest.
     pub fn files(&self) -> &[(String, u64)] {
         &self.listing.files
     }
 
-    /// BLAKE3 of `count` pieces of [`DIGEST_BYTES`] of a listed file from `offset` on; fewer where it ends before.
+    /// Returns the BLAKE3 hashes of up to `count` chunks of [`DIGEST_BYTES`], starting at `offset` of a listed file.
     pub fn digests(&mut self, file: &str, offset: u64, count: u32) -> Result<Vec<[u8; 32]>, Refusal> {
         if file == MANIFEST || count > DIGESTS_MAX || !offset.is_multiple_of(DIGEST_BYTES) {
             let text = format!("{offset} (+{count})");
@@ -114,8 +117,10 @@ impl CopySource {
         Ok(digests)
     }
 
-    /// The next parts of a listed file that are no holes, from `offset` on: their starts and ends, in whole pieces of
-    /// [`DIGEST_BYTES`] up to its end. None follow if they are fewer than [`RUNS_MAX`].
+    /// Returns the start and end of the next data ranges (not holes) of a listed file, starting at `offset`.
+    ///
+    /// Ranges are widened to multiples of [`DIGEST_BYTES`], up to the end of the file. Fewer than [`RUNS_MAX`] ranges
+    /// means that no more follow.
     pub fn runs(&self, file: &str, offset: u64) -> Result<Vec<(u64, u64)>, Refusal> {
         let (size, path) = (self.size(file)?, self.pin.shared().layout.path(file));
         let open = File::open(&path).map_err(|error| fault("open", &path, &error))?;
@@ -130,7 +135,7 @@ impl CopySource {
         Ok(runs)
     }
 
-    /// The size of a listed file. Refused if the listing is out of date.
+    /// Returns the size of a listed file. Fails if the listing is out of date.
     fn size(&self, file: &str) -> Result<u64, Refusal> {
         if self.pin.shared().replacements() != self.replacements {
             let message = "a test or failover changed the replica's files while they were being copied";
@@ -140,7 +145,7 @@ impl CopySource {
         size.ok_or_else(|| Refusal::not_found("file", file).remedy("read one of the listed files"))
     }
 
-    /// `length` bytes of a listed file from `offset` on, without the zeroes that they end in.
+    /// Reads `length` bytes at `offset` of a listed file, omitting trailing zeroes.
     pub fn read(&mut self, file: &str, offset: u64, length: u32) -> Result<Vec<u8>, Refusal> {
         let size = if copying::is_log(file) { u64::MAX } else { self.size(file)? };
         let end = offset.checked_add(u64::from(length)).filter(|end| *end <= size);

@@ -1,19 +1,16 @@
-//! Taking a replica's files over from another node.
+//! The destination side of a replica copy: imports a replica's files from another node.
 //!
-//! They are written into a folder beside the replica's, whose name begins with a dot, read and checked there, and take
-//! the replica's place in one step: whatever is at that place before stays until then. A copy that breaks off is begun
-//! again.
+//! Files are written to a hidden sibling folder, verified there, and then swapped with the replica's folder, which is
+//! untouched until then. An interrupted copy starts over.
 //!
-//! A copy takes passes, each of one listing. From one to the next a file is kept when its name and its length stand in
-//! both. That it is the same is so because the other node keeps the points of one listing pinned until it has made the
-//! next: an overlay is written once, and the base changes only when a point that it pins is de-listed. It is no article
-//! of faith all the same: a point is found right by reading the files that are here, and a file that went or came anew
-//! makes every point be read again.
+//! A copy makes several passes, one per listing. A file is kept from one pass to the next if its name and size are
+//! unchanged. This is safe because the source keeps a listing's points pinned until it has made the next listing, and
+//! pinned files do not change. Points are nevertheless verified by reading the local files, and all are verified again
+//! if a file is removed or replaced.
 //!
-//! A point that the other node lists as damaged is copied as it is: it must not keep the sound ones from being copied.
-//! It is read like every other, and what is found wrong goes with it, so that it is damaged here as well, or whole
-//! where files that were here already are. A point that is damaged here alone makes the copy useless. Everything
-//! blocks.
+//! A point that the source lists as damaged is still copied, so that it does not block the intact points. Any damage
+//! found in it is recorded; reused local files may even make it intact. A point that is damaged only at the destination
+//! fails the copy. All functions perform blocking I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -42,44 +39,44 @@ use crate::folder::trail::copying::{CopiedLogs, is_records};
 use crate::image::durable::{self, fault};
 use crate::image::tree;
 
-/// The largest file that is taken: the base of the largest disk with its tables, and some slack.
+/// Maximum accepted file size: the base image of the largest disk, with its tables and a margin.
 const FILE_BYTES_MAX: u64 = tree::MAX_DISK_BYTES + (tree::MAX_DISK_BYTES >> 8);
 
-/// What to ask the other node for.
+/// A file range to request from the source node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyStep {
-    /// The file.
+    /// The file name.
     pub file: String,
     /// Byte offset.
     pub offset: u64,
-    /// Bytes.
+    /// Length in bytes.
     pub length: u32,
 }
 
-/// A copy under way.
+/// An import of a replica from another node, in progress.
 #[derive(Debug)]
 pub struct Import {
     pub(in crate::folder) vm: VmId,
     pub(in crate::folder) folder: PathBuf,
     pub(in crate::folder) layout: Layout,
     pub(in crate::folder) files: Vec<(String, u64)>,
-    /// Points that the other node knows to be damaged.
+    /// The points that the source node reports as damaged.
     damaged: Vec<u64>,
-    /// The next piece to ask for: file and offset.
+    /// The file index and offset of the next chunk to request.
     pub(in crate::folder) next: (usize, u64),
     asked: VecDeque<(usize, CopyStep)>,
     open: Option<(usize, File)>,
     received: u64,
-    /// Files of earlier listings that are here whole and stand in this one.
+    /// Files of the current listing that are already complete locally.
     pub(in crate::folder) kept: BTreeSet<String>,
-    /// The files of this pass of which only parts are asked for.
+    /// The ranges to request, for the files of this pass that are not fetched in full.
     pub(in crate::folder) alike: BTreeMap<String, Parts>,
     checked: Checked,
     pub(in crate::folder) logs: CopiedLogs,
 }
 
 impl Import {
-    /// Begins to take what the other node listed for the replica of `vm` in `folder`.
+    /// Starts importing the files in `listing`, to become the replica of `vm` in `folder`.
     pub fn begin(folder: &Path, vm: VmId, listing: CopyListing) -> Result<Self, Refusal> {
         check_list(&listing)?;
         let temporary = temporary(folder, vm);
@@ -104,14 +101,15 @@ impl Import {
         })
     }
 
-    /// Removes what a copy for the replica of `vm` in `folder` left that broke off; no error where there is nothing.
+    /// Removes the leftovers, if any, of an interrupted import for the replica of `vm` in `folder`.
     pub fn discard(folder: &Path, vm: VmId) -> Result<(), Refusal> {
         remove_folder(&temporary(folder, vm))
     }
 
-    /// Takes over from the replica's own folder what its points have in common with those of the other node: files that
-    /// were written once and are the same by every root are not copied. How many files that are. The first pass only,
-    /// before anything is asked for. As all others they are read and proven before they count.
+    /// Hard-links the files of points that the local replica shares with the source, and returns the number of files.
+    ///
+    /// These files are not transferred, but are verified like all others. Call only in the first pass, before
+    /// requesting data.
     pub fn reuse(&mut self, theirs: &Manifest) -> Result<usize, Refusal> {
         let Some(own) = leftover::manifest_of(&self.folder, self.vm).filter(|own| !own.doubted) else { return Ok(0) };
         let here = Layout::new(&self.folder);
@@ -121,9 +119,9 @@ impl Import {
             own.points.iter().any(same)
         };
         let mut names = BTreeSet::new();
-        // Without a gap from the oldest on: an overlay shows its point only upon the one below it.
+        // Only a common prefix of the points can be reused, because each overlay depends on those below it.
         for disk in theirs.points.iter().take_while(is_here).flat_map(|point| &point.disks) {
-            // A chain that cannot be followed is of no use; the copy is then made as for a node that has nothing.
+            // With a broken local chain, fall back to a full copy.
             let Ok(chain) = chain::chain(&here, &disk.file) else { return Ok(0) };
             names.extend(chain);
             names.insert(disk.leaves.clone());
@@ -138,8 +136,8 @@ impl Import {
         Ok(self.kept.len())
     }
 
-    /// Begins the next pass, over what the other node lists now in the same session. What is here and still listed is
-    /// kept, the rest removed; the manifest is always taken anew.
+    /// Starts the next pass with a newer `listing` of the same copy. Keeps the files that are still listed and removes
+    /// the rest. The manifest is always fetched again.
     pub fn again(&mut self, listing: CopyListing) -> Result<(), Refusal> {
         check_list(&listing)?;
         self.complete()?;
@@ -161,7 +159,7 @@ impl Import {
         Ok(())
     }
 
-    /// What to ask for next; may be called again before the answer is there. `None` when everything was asked for.
+    /// Returns the next range to request, or `None` once all are requested. Requests may be pipelined.
     pub fn next_step(&mut self) -> Option<CopyStep> {
         loop {
             let (at, offset) = self.next;
@@ -178,7 +176,7 @@ impl Import {
         }
     }
 
-    /// Takes the answer to the oldest step without one: a piece shorter than asked for ends in zeroes.
+    /// Writes the response to the oldest pending request. A short `piece` is implicitly padded with zeroes.
     pub fn feed(&mut self, piece: &[u8]) -> Result<(), Refusal> {
         let Some((at, step)) = self.asked.pop_front().filter(|(_, step)| piece.len() <= step.length as usize) else {
             return Err(bad_list("data that was not requested"));
@@ -202,7 +200,7 @@ impl Import {
         Ok(())
     }
 
-    /// Bytes that were received, of all passes together.
+    /// Returns the bytes received over all passes.
     pub fn received(&self) -> u64 {
         self.received
     }
@@ -217,7 +215,7 @@ impl Import {
         Ok(())
     }
 
-    /// Refuses a pass that is not through.
+    /// Syncs the files of the current pass. Fails if the pass is incomplete.
     pub(in crate::folder) fn complete(&mut self) -> Result<(), Refusal> {
         self.close()?;
         self.sync_alike()?;
@@ -227,8 +225,10 @@ impl Import {
         Ok(())
     }
 
-    /// Checks every point that the pass brought and no earlier one: see `check`. The points that are damaged here and
-    /// not known to be damaged at the other node: either that has not noticed yet, or this copy is of no use.
+    /// Verifies the points that are new in this pass.
+    ///
+    /// Returns the points that are damaged here but not reported as damaged by the source. Either the source has not
+    /// noticed the damage yet, or this copy is unusable.
     pub fn check(&mut self) -> Result<Vec<u64>, Refusal> {
         let manifest = self.verified()?;
         Ok(self.unexpected(&manifest).map(|(point, _)| point.sequence).collect())
@@ -246,22 +246,24 @@ impl Import {
         if manifest.vm != self.vm {
             return Err(manifest::bad(&path, &format!("belongs to VM {}, not {}", manifest.vm, self.vm)));
         }
-        // Taken for the time of checking: what a check that failed has seen counts for nothing.
+        // Take the results out, so that they are discarded if verification fails.
         let mut checked = std::mem::take(&mut self.checked);
         checked.check(&self.layout, &manifest)?;
         self.checked = checked;
         Ok(manifest)
     }
 
-    /// Checks what the last pass brought and puts the replica in its place, to be opened there; the points that are
-    /// damaged in it as they were at the other node. Whatever fails, the replica's place is as it was.
+    /// Verifies the last pass and moves the copy to the replica's folder, ready to be opened.
+    ///
+    /// Returns the points that are damaged both here and at the source. If verification fails, the replica's folder is
+    /// unchanged.
     pub fn finish(mut self) -> Result<Vec<u64>, Refusal> {
         let mut manifest = self.verified()?;
         if let Some((point, damage)) = self.unexpected(&manifest).next() {
             return Err(damaged(point, damage));
         }
         self.checked.reconcile_indexes(&self.layout, &manifest)?;
-        // Read and checked just now: whoever opens it need not do that again.
+        // Save the results, so that opening the store does not verify the files again.
         let (mut proofs, mut carried) = (Proofs::default(), Vec::new());
         for point in &manifest.points {
             let damage = self.checked.damage(point);
@@ -281,7 +283,7 @@ impl Import {
         Ok(carried)
     }
 
-    /// Gives the folder its place in one step, and removes what was there.
+    /// Replaces the replica's folder with the copy. The old folder is deleted unless it contains branches.
     fn place(&self) -> Result<(), Refusal> {
         let (from, to) = (self.layout.folder(), self.folder.as_path());
         let parent = durable::folder_of(to);
@@ -293,8 +295,8 @@ impl Import {
         refuse_named(to)?;
         old_images::carry_over(to, from)?;
         if !branches_in(to).is_empty() {
-            // Nobody removes them but an operator, and they need the files beside them. Whoever takes a copy is in no
-            // in-sync set: that nothing is in its place for a moment costs another copy at worst.
+            // Branches must survive, and they need the old folder's files. The two renames are not atomic, but an
+            // importing node is not in the in-sync set, so a crash between them costs at most another copy.
             let kept = kept_name(to);
             durable::rename(to, &kept)?;
             durable::rename(from, to)?;
@@ -309,7 +311,7 @@ impl Import {
     }
 }
 
-/// Where a copy is made until it takes its place.
+/// Returns the temporary folder into which a replica is imported.
 fn temporary(folder: &Path, vm: VmId) -> PathBuf {
     leftover::beside(folder, vm, leftover::IMPORT)
 }

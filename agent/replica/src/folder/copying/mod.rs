@@ -1,4 +1,4 @@
-//! Copying a replica's files to another node.
+//! Copies a replica's files to another node. `copy` is the source side and `import` the destination side.
 
 pub mod alike;
 pub(super) mod check;

@@ -1,4 +1,4 @@
-//! Finding damage in a replica's files, and repairing it from another copy.
+//! Detects damage in a replica's files and repairs it from another copy.
 
 pub mod overwritten;
 pub mod proofs;

@@ -1,7 +1,7 @@
-//! Files of points that a VM has taken for its own disk, as by `blockcommit`. Everything blocks.
+//! Handles recovery point files that a VM has taken over as its disk image, for example through `blockcommit`.
 //!
-//! The points that show such a file are lost. The file is the VM's only copy, so while a mark in the folder names it, no
-//! file of the replica is merged, renamed, repaired or removed.
+//! Every point whose chain includes such a file is lost. The file is the VM's only copy of its data, so while a marker
+//! file names it, no file of the replica is merged, renamed, repaired or removed. All functions perform blocking I/O.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,13 +22,13 @@ use crate::image::links;
 
 const MARK: &str = "written-by-vm";
 
-/// The files in the `folder` of a replica that a VM has written.
+/// Returns the files in the replica `folder` that are marked as written by a VM.
 pub fn marked_in(folder: &Path) -> BTreeSet<String> {
     std::fs::read_to_string(folder.join(MARK)).unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
 impl ReplicaStore {
-    /// Records that a VM has the file `name` of this replica as its image.
+    /// Records that a VM is using the replica file `name` as its disk image.
     pub fn mark_overwritten(&mut self, name: &str) -> Result<(), Refusal> {
         self.merging.abandon();
         if self.overwritten.insert(name.to_owned()) || !marked_in(self.folder()).contains(name) {
@@ -38,12 +38,12 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Gives that file a second name among the images of the failover `id`, so that it stays with them as a branch.
+    /// Hard-links the overwritten file `name` into the images of failover `id`, so that a later branch includes it.
     pub fn link_into_run(&self, id: PromotionId, target: &DiskTarget, name: &str) -> Result<(), Refusal> {
         let file = self.layout().path(name);
         let images = self.layout().path(&run_name(id, false)).join(IMAGES);
         let image = images.join(format!("{target}.qcow2"));
-        // The name of a backing file holds only beside it, so only a base can stand for the whole disk.
+        // Backing file names are relative, so only a base image can replace the disk's image in another folder.
         let link = if links::bases(&file)?.is_empty() { image } else { images.join(name) };
         if !images.exists() || links::identity(&link) == links::identity(&file) {
             return Ok(());
@@ -55,7 +55,8 @@ impl ReplicaStore {
         durable::sync_folder(&images)
     }
 
-    /// Makes the marked files the replica's own again, once no VM `uses` them. They are copied: a branch may have them too.
+    /// Takes the overwritten files back into the replica. Fails if `uses` shows that a VM still uses any. Each file is
+    /// replaced by a copy, because a branch may have a hard link to it.
     pub fn reclaim(&mut self, uses: &Uses) -> Result<(), Refusal> {
         let files: Vec<_> = self.overwritten.iter().map(|name| self.layout().path(name)).collect();
         files.iter().try_for_each(|file| refuse_used(file, uses, |_| true))?;
@@ -79,7 +80,7 @@ impl ReplicaStore {
         self.check_untouched()
     }
 
-    /// The disks of `point` that show a marked file.
+    /// Returns whole-disk damage for each disk of `point` whose chain includes an overwritten file.
     pub(in crate::folder) fn overwritten_of(&self, point: &PointEntry) -> Vec<Damage> {
         let shows_one = |file: &str| {
             chain::chain(self.layout(), file)
@@ -89,13 +90,13 @@ impl ReplicaStore {
         lost.map(|disk| Damage { disk: disk.target.clone(), start: 0, end: disk.bytes }).collect()
     }
 
-    /// The numbers of the points that are lost so.
+    /// Returns the sequence numbers of the points that are lost because a VM overwrote their files.
     pub fn overwritten_points(&self) -> Vec<u64> {
         let lost = self.manifest.points.iter().filter(|point| !self.overwritten_of(point).is_empty());
         lost.map(|point| point.sequence).collect()
     }
 
-    /// Refuses what would change files of points.
+    /// Fails if a VM is using a replica file as its image. Call before changing the files of any point.
     pub(in crate::folder) fn refuse_overwritten(&self) -> Result<(), Refusal> {
         let Some(name) = self.overwritten.first() else { return Ok(()) };
         let message = format!("a VM is using the replica's file {name} as its image");

@@ -1,8 +1,8 @@
-//! What is known of a replica's files beside what they say: when each point was last read back and what was found, and
-//! how the files looked when this store last had to do with them.
+//! The verification state ("proofs") of a replica: when each point was last verified, the damage found, and the file
+//! stamps as this store last saw them.
 //!
-//! It stands in a file of its own that is no part of any copy: it is about these very files. Losing it loses no point;
-//! what is not known is read again.
+//! The state describes these particular files, so it is stored separately and never copied to another node. Losing it
+//! loses no point: the files are simply verified again.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,42 +17,42 @@ use crate::folder::manifest::{Manifest, PointEntry, hex};
 use crate::image::durable;
 use crate::image::skip::FileStamp;
 
-/// Damaged ranges that are kept of one point: enough to see what happened, and to repair what a bad sector does.
+/// Maximum damaged ranges recorded per point: enough for a diagnosis, and to repair a bad sector's damage.
 pub const RANGES_MAX: usize = 256;
 
-/// What is known of a replica's files.
+/// The verification state of a replica's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Proofs {
-    /// Of each point, by its number.
+    /// The result for each point, by sequence number.
     points: BTreeMap<u64, Proof>,
     /// The stamp of each file that a listed point needs.
     stamps: BTreeMap<String, FileStamp>,
 }
 
-/// What reading a point back found.
+/// The verification result of one recovery point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Proof {
     #[serde(with = "hex")]
     root: Root,
-    /// When it was last read whole and found right.
+    /// When the point was last read in full and found intact.
     pub verified_at: Option<UnixMillis>,
-    /// What is not what it should be.
+    /// The ranges that do not match their hashes.
     pub damage: Vec<Damage>,
-    /// Whether its files were touched by somebody else since: it is read again soon.
+    /// Whether the point's files may have changed since. A suspect point is verified again soon.
     pub suspect: bool,
 }
 
-/// A range of a disk that is not what its point lists.
+/// A disk range that does not match the hashes of its recovery point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Damage {
     /// The disk.
     pub disk: DiskTarget,
-    /// Its first damaged byte.
+    /// The offset of the first damaged byte.
     pub start: u64,
-    /// The first byte behind.
+    /// The offset just past the last damaged byte.
     pub end: u64,
 }
 
@@ -63,19 +63,18 @@ impl std::fmt::Display for Damage {
 }
 
 impl Proofs {
-    /// What stands in a replica's folder; nothing where it cannot be read. Blocks.
+    /// Loads the state from a replica's folder, or returns an empty state if unreadable. Performs blocking I/O.
     pub fn load(layout: &Layout) -> Self {
         let bytes = std::fs::read(layout.path(PROOFS)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
-    /// Writes it, durably. Blocks.
+    /// Saves the state durably. Performs blocking I/O.
     pub fn save(&self, layout: &Layout) -> Result<(), Refusal> {
         durable::replace(&layout.path(PROOFS), &self.encoded())
     }
 
-    /// Writes it so that another process finds it, and a power cut may lose it: what only says that files are untouched
-    /// is read again then, as it has to be.
+    /// Saves the state without syncing. If a power failure loses the new stamps, the files are verified again.
     pub fn save_lightly(&self, layout: &Layout) -> Result<(), Refusal> {
         durable::replace_lightly(&layout.path(PROOFS), &self.encoded())
     }
@@ -84,12 +83,12 @@ impl Proofs {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// What is known of a point.
+    /// Returns the verification result of `point`, if any.
     pub fn of(&self, point: &PointEntry) -> Option<&Proof> {
         self.points.get(&point.sequence).filter(|proof| proof.root == point.root)
     }
 
-    /// The same, to be changed.
+    /// Returns the verification result of `point` for updating, creating an empty result if needed.
     pub fn of_mut(&mut self, point: &PointEntry) -> &mut Proof {
         let fresh = Proof { root: point.root, verified_at: None, damage: Vec::new(), suspect: false };
         let proof = self.points.entry(point.sequence).or_insert_with(|| fresh.clone());
@@ -99,13 +98,12 @@ impl Proofs {
         proof
     }
 
-    /// Forgets what is not listed any more.
+    /// Drops the results of points that are no longer in `manifest`.
     pub fn trim(&mut self, manifest: &Manifest) {
         self.points.retain(|sequence, _| manifest.point(*sequence).is_some());
     }
 
-    /// Takes new stamps of the files of which only the inode has changed: their owner, mode or label. Whether there were
-    /// any.
+    /// Updates the stamps of files whose ctime alone changed (owner, mode or label). Returns true if there were any.
     pub(in crate::folder) fn accept_labels(&mut self, layout: &Layout) -> bool {
         let mut any = false;
         for (name, known) in &mut self.stamps {
@@ -119,8 +117,7 @@ impl Proofs {
         any
     }
 
-    /// Takes in how the files of the listed points look now. Returns which of them looked otherwise before, or were not
-    /// known.
+    /// Records the current stamps of all files of the listed points. Returns the files that are changed or new.
     pub fn stamp(&mut self, layout: &Layout, manifest: &Manifest) -> Result<Vec<String>, Refusal> {
         let (mut now, mut changed) = (BTreeMap::new(), Vec::new());
         for disk in manifest.points.iter().flat_map(|point| &point.disks) {
@@ -140,7 +137,7 @@ impl Proofs {
     }
 }
 
-/// The files of a chain, as far as it can be followed.
+/// Returns the files in the chain of `name`, or only `name` if the chain is broken.
 fn files(layout: &Layout, name: &str) -> Result<Vec<String>, Refusal> {
     match chain::chain(layout, name) {
         Ok(names) => Ok(names),

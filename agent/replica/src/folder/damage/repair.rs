@@ -1,9 +1,9 @@
-//! Repairing what was found damaged, out of another copy of the replica: only with content that has the leaf's hash.
+//! Repairs damaged leaves (64 KiB ranges) with data from another copy of the replica.
 //!
-//! An overlay is written anew beside the old one, with the right content where it was wrong, and takes its name; in a
-//! base, whose tables are never written, the damaged cluster is written where it is. An overlay that cannot be opened
-//! gives way to one that is empty, in which all that differs from the point below is then repaired. A crash leaves the
-//! damage or the repair. What another copy gives is believed by its hash alone.
+//! Data is accepted only if it matches the leaf's hash. A damaged overlay is rewritten with the correct data and
+//! renamed over the old file. A base image is repaired in place, which changes none of its tables. An overlay that
+//! cannot be opened is replaced by an empty one, and every leaf that differs from the previous point is then repaired.
+//! A crash leaves either the damage or the repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -28,42 +28,42 @@ use crate::image::index::HashIndex;
 use crate::image::source::Readable;
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 
-/// A leaf that is damaged here: what another copy is asked for, and how it is known when it comes.
+/// A damaged leaf to request from another copy, with the hash that verifies the response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedLeaf {
-    /// A point that shows it.
+    /// A recovery point that contains the leaf.
     pub point: Tip,
     /// The disk.
     pub disk: DiskTarget,
-    /// Its first byte.
+    /// The leaf's offset in the disk.
     pub offset: u64,
-    /// Its bytes.
+    /// The leaf's length in bytes.
     pub length: u64,
-    /// The hash of what belongs there.
+    /// The hash of the correct content.
     pub hash: Hash,
     /// The size of the disk at the point, in bytes.
     pub disk_bytes: u64,
 }
 
 impl WantedLeaf {
-    /// Whether `data` is what belongs there.
+    /// Returns true if `data` is the correct content of the leaf.
     pub fn is(&self, data: &[u8]) -> bool {
         data.len() as u64 == self.length && tree::data_hash(self.disk_bytes, self.offset, data) == self.hash
     }
 }
 
-/// Somebody who may have the content of a point: another copy of the replica.
+/// A source of leaf data for repairs, such as another copy of the replica.
 pub trait LeafSource {
-    /// The content of a leaf. Whether it is right is for the caller to see. Blocks.
+    /// Returns the content of a leaf, which the caller must verify. Performs blocking I/O.
     fn leaf(&mut self, wanted: &WantedLeaf) -> Result<Vec<u8>, Refusal>;
 }
 
-/// What came from other copies, by the hash of each leaf.
+/// Leaf data fetched from other copies, keyed by hash.
 #[derive(Debug, Default)]
 pub struct Fetched(BTreeMap<Hash, Vec<u8>>);
 
 impl Fetched {
-    /// Takes in what came for a leaf; whether it is what belongs there.
+    /// Stores `data` and returns true if it is the correct content of the leaf.
     pub fn take(&mut self, wanted: &WantedLeaf, data: &[u8]) -> bool {
         let right = wanted.is(data);
         if right {
@@ -72,7 +72,7 @@ impl Fetched {
         right
     }
 
-    /// Whether a leaf has come.
+    /// Returns true if the leaf has been fetched.
     pub fn has(&self, wanted: &WantedLeaf) -> bool {
         self.0.contains_key(&wanted.hash)
     }
@@ -85,7 +85,7 @@ impl LeafSource for Fetched {
 }
 
 impl PinnedPoint {
-    /// `length` bytes from `offset` on of a disk, as they are read: whoever asks has their hash. Blocks.
+    /// Reads `length` bytes at `offset` of a disk. The requester verifies the data. Performs blocking I/O.
     pub fn read_leaf(&self, disk: &DiskTarget, offset: u64, length: u32) -> Result<Vec<u8>, Refusal> {
         let entry = self.entry().disk(disk).ok_or_else(|| Refusal::not_found("disk", disk.as_str()))?;
         if u64::from(length) > LEAF_BYTES || offset.checked_add(length.into()).is_none_or(|end| end > entry.bytes) {
@@ -99,8 +99,8 @@ impl PinnedPoint {
 }
 
 impl ReplicaStore {
-    /// The leaves of `damage` that a listed point shows wrong, at most `most` of them, the oldest point's first.
-    /// Blocks.
+    /// Returns up to `limit` leaves within `damage` that are wrong in a listed point, oldest point first. Performs
+    /// blocking I/O.
     pub fn wanted(&self, damage: &[Damage], most: usize) -> Result<Vec<WantedLeaf>, Refusal> {
         let (mut wanted, mut seen) = (Vec::new(), BTreeSet::new());
         for point in &self.manifest.points {
@@ -119,7 +119,7 @@ impl ReplicaStore {
         Ok(wanted)
     }
 
-    /// Hands out the leaves of a range, where it is known what they should be, until `each` has enough.
+    /// Calls `visit` for each leaf in a range until it breaks. Does nothing if the point has no valid leaf hashes.
     fn each_leaf(
         &self,
         point: &PointEntry,
@@ -140,7 +140,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// The leaves of a range that `source` has right, with their content; with `one` no more than one of them.
+    /// Returns the leaves in a range for which `source` has correct data. With `first_only`, stops after one.
     fn right_leaves(
         &self,
         point: &PointEntry,
@@ -150,7 +150,7 @@ impl ReplicaStore {
     ) -> Result<Vec<(WantedLeaf, Vec<u8>)>, Refusal> {
         let mut right = Vec::new();
         self.each_leaf(point, part, &mut |leaf| {
-            // Another copy may be as damaged, or not have the point: that is no fault of this one.
+            // The other copy may be damaged too, or lack the point. That is not an error here.
             if let Ok(data) = source.leaf(&leaf)
                 && leaf.is(&data)
             {
@@ -161,12 +161,12 @@ impl ReplicaStore {
         Ok(right)
     }
 
-    /// Repairs what is damaged in the ranges `damage`, as far as `source` gives what belongs there, in the files of
-    /// every listed point that shows it. Returns how many leaves were repaired; what is left stays damaged. Refused
-    /// while anything reads the replica. Blocks.
+    /// Repairs the ranges `damage` in every affected point, as far as `source` provides correct data.
+    ///
+    /// Returns the number of repaired leaves. Fails while the replica is being read or written. Performs blocking I/O.
     pub fn repair(&mut self, damage: &[Damage], source: &mut dyn LeafSource) -> Result<u64, Refusal> {
         self.refuse_overwritten()?;
-        // A commit that failed has ended for now, perhaps for the very damage.
+        // A failed commit is not writing, and this very damage may have caused the failure.
         let written = self.applying.is_some() && self.fault().is_none();
         if self.shared.has_pins() || written {
             return Err(Refusal::new(
@@ -177,17 +177,17 @@ impl ReplicaStore {
             .remedy("wait for the export, copy or test that is using the replica to finish, then try again"));
         }
         let (mut repaired, mut damage) = (0, damage.to_vec());
-        // A point below shows what it shares with one above: the oldest first, and what that leaves.
+        // Oldest first: repairing a shared file also repairs the newer points.
         for point in self.manifest.points.clone() {
             damage.extend(self.begin_anew(&point, source)?);
             for part in wrong(self.layout(), &point, &damage)? {
                 for (leaf, data) in self.right_leaves(&point, &part, source, false)? {
                     if self.manifest.doubted {
-                        // They were verified against the damaged content.
+                        // The received parts were verified against the damaged content.
                         self.drop_parts()?;
                     }
                     repaired += u64::from(self.repair_leaf(&point, &leaf, data)?);
-                    // Its index may be of what was damaged.
+                    // The disk's index may describe the damaged content.
                     self.trusted.remove(&leaf.disk);
                 }
             }
@@ -196,9 +196,10 @@ impl ReplicaStore {
         Ok(repaired)
     }
 
-    /// Puts an empty overlay in the place of each one of a point that cannot be opened, over the point below, where
-    /// that one can and another copy has some of what belongs there. What such a disk shows then is known to be damaged
-    /// from before that on; it is returned.
+    /// Replaces each overlay of `point` that cannot be opened with an empty overlay on the previous point.
+    ///
+    /// The previous point must be readable, and `source` must have at least one correct leaf. Each such disk is first
+    /// recorded as entirely damaged, and that damage is returned.
     fn begin_anew(&mut self, point: &PointEntry, source: &mut dyn LeafSource) -> Result<Vec<Damage>, Refusal> {
         let mut lost = Vec::new();
         for entry in &point.disks {
@@ -229,13 +230,14 @@ impl ReplicaStore {
         Ok(lost)
     }
 
-    /// Writes the right content of a leaf into the file that has it; whether it was found.
+    /// Writes the correct content of a leaf into the file that stores it. Returns false if no such file is found.
     fn repair_leaf(&mut self, point: &PointEntry, leaf: &WantedLeaf, data: Vec<u8>) -> Result<bool, Refusal> {
         let layout = self.layout().clone();
         let Some(entry) = point.disk(&leaf.disk) else { return Ok(false) };
         let Ok(names) = chain::chain(&layout, &entry.file) else { return Ok(false) };
         let mut owner = self.layers_for(point, leaf, &names)? - 1;
-        // The topmost that has a part of it takes all of it: whatever shows that part shows what is below it around it.
+        // Write the whole leaf to the topmost layer that has any of it. Every point that reads that piece from this
+        // layer also reads the rest of the leaf through it.
         let range = leaf.offset..leaf.offset + leaf.length;
         for (at, name) in names[..owner].iter().enumerate() {
             if OwnClusters::open(&layout.path(name))?.has_any(&range)? {
@@ -247,8 +249,8 @@ impl ReplicaStore {
         Ok(true)
     }
 
-    /// How many of the layers `names` can have a leaf of a point: an older point to which something else belongs there
-    /// has its own below them, whatever damaged tables say. One at least.
+    /// Returns how many of the topmost `names` may receive a leaf of `point`, at least one. Excludes the files of any
+    /// older point in which the leaf differs, regardless of what damaged tables say.
     fn layers_for(&self, point: &PointEntry, leaf: &WantedLeaf, names: &[String]) -> Result<usize, Refusal> {
         for older in self.manifest.points.iter().rev().filter(|older| older.sequence < point.sequence) {
             let Some(entry) = older.disk(&leaf.disk) else { continue };
@@ -266,7 +268,7 @@ impl ReplicaStore {
         Ok(names.len())
     }
 
-    /// All that is known to be damaged, of whichever point.
+    /// Returns the known damaged ranges of all points.
     pub fn known_damage(&self) -> Vec<Damage> {
         let proofs = self.manifest.points.iter().filter_map(|point| self.proofs.of(point));
         let mut damage: Vec<Damage> = proofs.flat_map(|proof| proof.damage.clone()).collect();
@@ -275,8 +277,8 @@ impl ReplicaStore {
         damage
     }
 
-    /// What is left of `damage`, and of what became known of it meanwhile, at a point; all of it where the point is
-    /// listed no more. Blocks.
+    /// Returns the ranges of `damage`, and of any damage recorded since, that are still wrong in `point`. Returns
+    /// `damage` unchanged if the point is no longer listed. Performs blocking I/O.
     pub fn left_of(&self, point: &PointEntry, mut damage: Vec<Damage>) -> Result<Vec<Damage>, Refusal> {
         match self.manifest.points.iter().find(|listed| listed.tip() == point.tip()) {
             Some(listed) => {
@@ -287,7 +289,7 @@ impl ReplicaStore {
         }
     }
 
-    /// Puts `patch` into the topmost of `names`, a chain down to its base.
+    /// Applies `patch` to the topmost file of `names`, which is a chain down to its base.
     fn write_repaired(&mut self, names: &[String], bytes: u64, patch: &Patch) -> Result<(), Refusal> {
         self.merging.abandon();
         let layout = self.layout();
@@ -305,8 +307,10 @@ impl ReplicaStore {
         self.replace_layer(&names[0], &file)
     }
 
-    /// Looks again at all that was damaged, and takes in what is right now. A head that was in doubt for nothing else
-    /// is in doubt no more once it is whole; one that was found to be changed is read through for that.
+    /// Verifies all recorded damage again and drops the ranges that are now correct.
+    ///
+    /// Clears the manifest's `doubted` flag once the newest point is intact. If the flag was set because of an external
+    /// modification rather than recorded damage, the newest point is first read in full.
     fn reconcile_repaired(&mut self, repaired: bool) -> Result<(), Refusal> {
         let layout = self.layout().clone();
         let was_damaged = |store: &Self| {

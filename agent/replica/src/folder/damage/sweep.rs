@@ -1,8 +1,8 @@
-//! Reading all of a replica back, a slice at a time, while its points come and go.
+//! The background scrub ("sweep"): verifies a whole replica in slices while points are added and removed.
 //!
-//! Points live for hours and a large replica takes days to read, so neither age nor cursor can belong to a point. The
-//! cursor is a place in the disks, and a slice reads that range in every file that a listed point shows. Merges and folds
-//! move bytes between files but never to another place of the disk, so the cursor holds through them.
+//! Points live for hours and a large replica takes days to read, so progress cannot be tracked per point. The cursor is
+//! a disk offset, and each slice reads that range in every file of every listed point. Merges and folds move data
+//! between files but never to another disk offset, so the cursor remains valid.
 
 use std::ops::Range;
 use std::time::UNIX_EPOCH;
@@ -22,15 +22,15 @@ use crate::image::index::HashIndex;
 use crate::image::source::Readable;
 use crate::image::tree::{self, LEAF_BYTES};
 
-/// The most leaves of a slice, 1 GiB of a disk: holes are not read, but their hashes are.
+/// Maximum leaves per slice (1 GiB of a disk). Holes are not read, but their hashes are.
 const SLICE_LEAVES: u64 = 16_384;
 
-/// How far a replica is read back. It has a file of its own, because older versions drop proofs with unknown fields.
+/// The progress of the scrub. Stored in its own file, because older versions discard proofs with unknown fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::folder) struct Sweep {
     /// Every byte was read or written at this time or later.
     since: UnixMillis,
-    /// Where the reading goes on, if one is under way.
+    /// The position of the scrub in progress, if any.
     cursor: Option<Cursor>,
 }
 
@@ -40,22 +40,23 @@ struct Cursor {
     /// Disks are read in the order of their names.
     disk: DiskTarget,
     leaf: u64,
-    /// The trail is read after the disks.
+    /// The position in the rewind journal, which is read after the disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     logs: Option<LogCursor>,
 }
 
-/// What a slice gave.
+/// The result of scrubbing one slice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Slice {
     /// Bytes that were read from the files.
     pub bytes: u64,
-    /// A point that does not match its leaf hashes there. The cursor stays until that point was read whole.
+    /// A point that does not match its leaf hashes. The cursor does not advance until that point is read in full.
     pub mismatch: Option<u64>,
 }
 
 impl Sweep {
-    /// A replica that was never read back is as old as its folder, whose lock file is never written. Blocks.
+    /// Loads the scrub state. For a replica that was never scrubbed, `since` is the folder's creation time, taken from
+    /// its lock file, which is never written. Performs blocking I/O.
     pub(in crate::folder) fn load(layout: &Layout) -> Self {
         let stored = std::fs::read(layout.path(SWEEP)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         stored.unwrap_or_else(|| {
@@ -67,19 +68,20 @@ impl Sweep {
 }
 
 impl ReplicaStore {
-    /// When the oldest byte was last read back, or else written; `None` without a point.
+    /// Returns the time since which every byte has been verified or written, or `None` if there are no points.
     pub fn read_back_at(&self) -> Option<UnixMillis> {
         self.manifest.newest().map(|_| self.sweep.since)
     }
 
-    /// Reads the next slice back, about `budget` bytes of each point at most; `now` is the wall clock. Blocks.
+    /// Scrubs the next slice, reading up to about `budget` bytes per point. `now` is the wall-clock time. Performs
+    /// blocking I/O.
     pub fn read_back_slice(&mut self, now: UnixMillis, budget: u64) -> Result<Slice, Refusal> {
         self.check_whole()?;
         let targets = || self.manifest.points.iter().flat_map(|point| &point.disks).map(|disk| &disk.target);
         let Some(first) = targets().min() else { return Ok(Slice::default()) };
         let Cursor { began, disk, leaf, logs } =
             self.sweep.cursor.clone().unwrap_or(Cursor { began: now, disk: first.clone(), leaf: 0, logs: None });
-        // A clock may have been set back.
+        // The clock may have been set back.
         let began = began.min(now);
         if let Some(from) = logs {
             let mut left = budget;
@@ -92,7 +94,7 @@ impl ReplicaStore {
         let (mut slice, mut range) = (Slice::default(), leaf..leaves.min(leaf.saturating_add(SLICE_LEAVES)));
         for (at, (point, entry)) in shown.iter().enumerate().filter(|(_, (point, _))| !self.is_judged(point, began)) {
             let below = shown[..at].last().map(|(_, below)| *below).filter(|below| below.bytes == entry.bytes);
-            // What cannot be read does not match either: reading the point whole says what is wrong.
+            // A read error counts as a mismatch. Reading the point in full then finds the cause.
             if !matches(self.layout(), (entry, below), &mut range, budget, &mut slice.bytes).unwrap_or(false) {
                 (slice.mismatch, range.end) = (Some(point.sequence), leaf);
                 break;
@@ -109,22 +111,22 @@ impl ReplicaStore {
         self.sweep_on(began, cursor).map(|()| slice)
     }
 
-    /// Without a `cursor`, the reading that `began` has ended.
+    /// Saves the progress of the scrub that started at `began`. No `cursor` means that the scrub is complete.
     fn sweep_on(&mut self, began: UnixMillis, cursor: Option<Cursor>) -> Result<(), Refusal> {
         self.sweep = Sweep { since: if cursor.is_some() { self.sweep.since } else { began }, cursor };
-        // A power cut may lose it: then more is read again.
+        // No sync: after a power failure, some data is merely read again.
         let bytes = serde_json::to_vec(&self.sweep).unwrap_or_default();
         durable::replace_lightly(&self.layout().path(SWEEP), &bytes)
     }
 
-    /// Whether there is nothing to learn of a point: it is damaged, or was read whole since `began`.
+    /// Returns true if `point` is already known to be damaged, or was fully verified since `began`.
     fn is_judged(&self, point: &PointEntry, began: UnixMillis) -> bool {
         self.is_damaged(point) || self.proofs.of(point).is_some_and(|proof| proof.verified_at >= Some(began))
     }
 }
 
-/// Whether the `leaves` of `entry` have their hashes, as far as it does not show them out of the files of `below`, the
-/// point before. Ends `leaves` early once `budget` is spent, and adds what it read to `bytes`.
+/// Returns true if the `leaves` of `entry` match their hashes, skipping those inherited from the previous point,
+/// `below`. Shortens `leaves` once `budget` is spent, and adds the amount read to `bytes`.
 fn matches(
     layout: &Layout,
     (entry, below): (&DiskEntry, Option<&DiskEntry>),
@@ -147,7 +149,7 @@ fn matches(
         && let Some(layers) = chain::apart(layout, &entry.file, &below.file, entry.bytes)?
         && let Ok((_, before)) = hashes(below)
     {
-        // By the hashes as well: damaged tables may have lost a cluster.
+        // Compare the hashes too, because damaged tables may have lost a cluster.
         is_own = wanted.iter().zip(&before).map(|(now, before)| now != before).collect();
         for name in &layers {
             mark_clusters(&OwnClusters::open(&layout.path(name))?, &own, &mut is_own)?;
@@ -179,7 +181,7 @@ fn matches(
     Ok(wanted.len() as u64 == own.end - own.start)
 }
 
-/// Marks those of `leaves` in which `layer` has a cluster.
+/// Sets the flag in `marks` for each of `leaves` in which `layer` has a cluster.
 fn mark_clusters(layer: &OwnClusters, leaves: &Range<u64>, marks: &mut [bool]) -> Result<(), Refusal> {
     let mut at = leaves.start * LEAF_BYTES;
     while at < leaves.end * LEAF_BYTES {

@@ -1,8 +1,8 @@
-//! Noticing that somebody else changed a replica's files, before anything is built upon them.
+//! Detects changes that other programs made to a replica's files, before new data is applied on top.
 //!
-//! Between applications every file of a point is read-only, and this store knows how each looked when it last had to do
-//! with it. One that looks otherwise is read: where the newest content is still what it should be nothing follows, else
-//! it is in doubt and the next change set is compared. Older points are marked, to be read back soon.
+//! Between commits every file of a point is read-only, and the store keeps a stamp of each. If a stamp has changed, the
+//! newest point is verified. If it no longer matches, it is marked as *doubted*, and the next change set must be a
+//! resync. Older points are marked as suspect, to be verified soon.
 
 use landfall_proto::Refusal;
 
@@ -11,7 +11,7 @@ use crate::folder::chains::chain;
 use crate::folder::store::ReplicaStore;
 
 impl ReplicaStore {
-    /// Takes in how the files look after this store changed them. What cannot be written down is read again later.
+    /// Updates the file stamps after this store has changed files. If saving fails, the files are verified again later.
     pub(in crate::folder) fn record_stamps(&mut self) -> Result<(), Refusal> {
         let layout = self.layout().clone();
         self.proofs.trim(&self.manifest);
@@ -21,19 +21,19 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Looks whether somebody else changed the files of a point. Blocks for as long as reading the newest content takes
-    /// where they did. What was found wrong is told by [`ReplicaStore::doubt`].
+    /// Checks whether another program changed the files of a point, and if so blocks while it verifies the newest
+    /// point. [`ReplicaStore::doubt`] reports any mismatch.
     pub(in crate::folder) fn check_untouched(&mut self) -> Result<(), Refusal> {
         if self.rewriting {
             return Ok(());
         }
         let before = self.proofs.clone();
-        // What could not be looked at is looked at the next time: it still counts as changed.
+        // On error, restore the old stamps, so that the files still count as changed next time.
         self.check_files().inspect_err(|_| self.proofs = before)
     }
 
-    /// libvirt gives every file under a VM another SELinux label or owner when it starts and stops that VM. So while a
-    /// test or a failover stands on the files, that alone is no reason to read them.
+    /// Accepts metadata-only changes while a test, failover or branch uses the files. libvirt changes the SELinux label
+    /// or owner of a VM's whole backing chain on start and stop, which is no reason to verify it.
     pub(in crate::folder) fn accept_labels(&mut self) {
         let layout = self.layout().clone();
         if !(self.runs.is_empty() && self.branches.is_empty())
@@ -54,7 +54,7 @@ impl ReplicaStore {
         let newest = self.manifest.newest().cloned();
         for point in self.manifest.points.clone() {
             for disk in &point.disks {
-                // One that cannot be followed is read back, as whatever is damaged: `ReplicaStore::repair`.
+                // A point with a broken chain is verified, then fixed like other damage by `ReplicaStore::repair`.
                 let Ok(files) = chain::chain(&layout, &disk.file) else {
                     self.proofs.of_mut(&point).suspect = true;
                     continue;
@@ -77,20 +77,20 @@ impl ReplicaStore {
         self.proofs.save_lightly(&layout)
     }
 
-    /// Whether another program has changed any file of a point, or the point `sequence` is in doubt. Reads no content.
+    /// Returns true if another program changed a file of any point, or point `sequence` is suspect. Reads no disk data.
     pub fn is_touched(&mut self, sequence: u64) -> bool {
         self.accept_labels();
         let changed = self.proofs.clone().stamp(self.layout(), &self.manifest);
         self.suspects().contains(&sequence) || !changed.is_ok_and(|changed| changed.is_empty())
     }
 
-    /// Whether a listed point has yet to be read back.
+    /// Returns true if the point is listed but has not been verified yet.
     pub fn is_unread(&self, sequence: u64) -> bool {
         let is_read = |proof: &Proof| proof.verified_at.is_some() || !proof.damage.is_empty();
         self.manifest.point(sequence).is_some_and(|point| !self.proofs.of(point).is_some_and(is_read))
     }
 
-    /// Why the newest content is in doubt, where somebody else changed it.
+    /// Returns a description of the external modification that made the newest point unreliable, if any.
     pub fn doubt(&self) -> Option<&str> {
         self.doubt.as_deref().filter(|_| self.manifest.doubted)
     }

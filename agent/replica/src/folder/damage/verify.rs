@@ -1,8 +1,8 @@
-//! Reading a point back and proving it, leaf by leaf; what follows for the other points that share what is damaged.
+//! Verifies a recovery point leaf by leaf, and finds the other points that share any damage.
 //!
-//! Points share files: a range of a disk is the business of every point that shows it out of the same file. Which those
-//! are is not computed from tables that may be damaged themselves: a damaged leaf is read through each listed point,
-//! and a point is damaged where what it shows does not have the hash that it lists.
+//! Points share files, so one damaged range can affect several points. The qcow2 tables may be damaged too, so they are
+//! not used to find those points. Instead, each damaged leaf is read through every listed point and compared with that
+//! point's hash.
 
 use std::ops::Range;
 
@@ -23,8 +23,10 @@ use crate::image::tree::{self, LEAF_BYTES};
 type Reading<'a> = &'a mut dyn FnMut(u64, u64) -> Result<(), Refusal>;
 
 impl PinnedPoint {
-    /// Reads every disk and returns all that is not what the point lists; empty where it is whole. Blocks for as long
-    /// as that takes. `progress` gets how far the disks are done, and how much of the last step was data; it may end it.
+    /// Reads every disk and returns the ranges that do not match the point's hashes. Performs blocking I/O.
+    ///
+    /// `progress` receives the bytes covered so far and the data bytes of the last step. An error from it aborts the
+    /// read.
     pub fn examine(&self, progress: Reading<'_>) -> Result<Vec<Damage>, Refusal> {
         let (mut damage, mut done) = (Vec::new(), 0);
         for entry in &self.entry().disks {
@@ -38,7 +40,7 @@ impl PinnedPoint {
     }
 }
 
-/// Reads a disk of a point and adds to `damage` what is not what the point lists: all of it where it cannot be opened.
+/// Reads one disk of a point and adds mismatching ranges to `damage`. Without `content`, adds the whole disk.
 pub(in crate::folder) fn examine_disk(
     layout: &Layout,
     entry: &DiskEntry,
@@ -62,7 +64,7 @@ pub(in crate::folder) fn examine_disk(
     if let Some(leaves) = &leaves {
         return read_back::compare(content, 0..entry.bytes, leaves, &mut each);
     }
-    // Without leaf hashes only the whole can be judged.
+    // Without leaf hashes, only the disk as a whole can be verified.
     if read_back::root(content, &mut each)? != Some(entry.root.0) || is_unread {
         push(damage, entry, 0..entry.bytes);
     }
@@ -74,7 +76,8 @@ pub(in crate::folder) fn range_of(entry: &DiskEntry, leaf: u64) -> Range<u64> {
     start..start + tree::node_length(entry.bytes, LEAF_BYTES, leaf)
 }
 
-/// Adds a range, joined with the last one where they meet. Past the bound the last range takes in what follows.
+/// Appends a range, joining it with an adjacent last range. When the list is full, extends the last range if that is on
+/// the same disk, and otherwise drops the new range.
 pub(in crate::folder) fn push(damage: &mut Vec<Damage>, entry: &DiskEntry, range: Range<u64>) {
     let full = damage.len() >= RANGES_MAX;
     match damage.last_mut().filter(|last| last.disk == entry.target && (last.end == range.start || full)) {
@@ -84,7 +87,7 @@ pub(in crate::folder) fn push(damage: &mut Vec<Damage>, entry: &DiskEntry, range
     }
 }
 
-/// The leaves of `damage` that a point shows wrong, as ranges. One whose chain cannot be opened shows all of it wrong.
+/// Returns the ranges within `damage` that do not match in `point`. A disk that cannot be opened is all damaged.
 pub(in crate::folder) fn wrong(layout: &Layout, point: &PointEntry, damage: &[Damage]) -> Result<Vec<Damage>, Refusal> {
     let mut found = Vec::new();
     for part in damage {
@@ -109,12 +112,13 @@ pub(in crate::folder) fn wrong(layout: &Layout, point: &PointEntry, damage: &[Da
 }
 
 impl ReplicaStore {
-    /// Takes in what reading a point back found, at `at` by the wall clock, durably: it is proven, or it is damaged,
-    /// with every other listed point that shows the damage. A damaged head is compared with its primary by the next
-    /// change set. Returns the points that are damaged. Blocks.
+    /// Durably records the result of verifying `point` at wall-clock time `at`, and returns the damaged points.
     ///
-    /// `known` is what [`ReplicaStore::damage_of`] said of the point when the reading began. What was found since is
-    /// looked at again: the reading may have passed there while it was whole.
+    /// Every other listed point that shares the damage is marked too. If the newest point is damaged, the next change
+    /// set must be a resync. Performs blocking I/O.
+    ///
+    /// `known` is the result of [`ReplicaStore::damage_of`] from when verification started. Damage recorded since is
+    /// checked again, because the range may still have been intact when it was read.
     pub fn take_examined(
         &mut self,
         point: &PointEntry,
@@ -152,7 +156,7 @@ impl ReplicaStore {
         self.proofs.save(&layout)?;
         let newest = self.manifest.newest().map(|newest| newest.sequence);
         if newest.is_some_and(|newest| damaged.contains(&newest)) {
-            // Parts that mend known damage must outlast the next reading of it.
+            // Keep parts (batches) that repair known damage when the same damage is found again.
             if !self.manifest.doubted || of_newest(self) != was_known {
                 self.drop_unsound_parts()?;
             }
@@ -161,7 +165,7 @@ impl ReplicaStore {
         Ok(damaged)
     }
 
-    /// The newest content is not what it should be: it is compared before anything is built upon it.
+    /// Marks the newest point as doubted, which forces a resync before more data is applied.
     fn doubt_newest(&mut self, damage: &[Damage]) -> Result<(), Refusal> {
         for part in damage {
             self.trusted.remove(&part.disk);
@@ -173,7 +177,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Has every point be read back soon where nothing could be built upon them because a file is damaged.
+    /// If `refusal` reports a damaged file, marks every point as suspect so that it is verified soon.
     pub(in crate::folder) fn suspect_files(&mut self, refusal: &Refusal) {
         if !chain::is_damage(refusal) {
             return;
@@ -186,24 +190,24 @@ impl ReplicaStore {
         }
     }
 
-    /// What is known to be damaged of a point.
+    /// Returns the known damaged ranges of `point`.
     pub fn damage_of(&self, point: &PointEntry) -> Vec<Damage> {
         let overwritten = Some(self.overwritten_of(point)).filter(|damage| !damage.is_empty());
         overwritten.or_else(|| Some(self.proofs.of(point)?.damage.clone())).unwrap_or_default()
     }
 
-    /// Whether a point is known to be damaged.
+    /// Returns true if `point` is known to be damaged.
     pub(in crate::folder) fn is_damaged(&self, point: &PointEntry) -> bool {
         !self.damage_of(point).is_empty()
     }
 
-    /// The points whose files somebody else touched since they were read.
+    /// Returns the points whose files may have been changed or damaged since they were last verified.
     pub fn suspects(&self) -> Vec<u64> {
         let suspect = |point: &&PointEntry| self.proofs.of(point).is_some_and(|proof| proof.suspect);
         self.manifest.points.iter().filter(suspect).map(|point| point.sequence).collect()
     }
 
-    /// What is damaged, a line; `None` where nothing is known to be.
+    /// Returns a one-line description of all known damage, or `None` if there is none.
     pub fn damage(&self) -> Option<String> {
         let points = self.manifest.points.iter().filter_map(|point| {
             let damage = Some(self.damage_of(point)).filter(|damage| !damage.is_empty())?;

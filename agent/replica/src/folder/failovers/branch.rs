@@ -1,10 +1,11 @@
-//! Branches: what a failover wrote, or the old images held, kept in a folder beside the replica's files until an operator
-//! removes it or its date has come.
+//! Branches: saved versions of a VM's disks, such as the writes of a failover or the content of old images.
+//!
+//! A branch is stored in a folder next to the replica's files until an operator removes it or it expires.
 //!
 //! ```text
-//!   <uuid>/branch-<id>/              as it was in the run: see `run`. A link to the run's folder, if a VM names its images
-//!   <uuid>/branch-<id>/expires       when it goes, if it does by itself
-//!   <uuid>.branches-<n>/branch-<id>/ with the files that it needs, where a copy has taken the place of the replica's folder
+//!   <uuid>/branch-<id>/              laid out as in `run`; a symlink to the run's folder if a VM refers to its images
+//!   <uuid>/branch-<id>/expires       the expiry time, if any
+//!   <uuid>.branches-<n>/branch-<id>/ a branch and its backing files, after a copy replaced the replica's folder
 //! ```
 
 use std::collections::BTreeMap;
@@ -24,31 +25,31 @@ use crate::folder::pins::{FolderLock, Retained, Shared};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault};
 
-/// What the name of a branch's folder begins with.
+/// The name prefix of a branch folder.
 const PREFIX: &str = "branch-";
-/// What follows the name of a replica's folder in that of one that is kept for its branches.
+/// Appended, with a number, to the name of a replaced replica folder that is kept for its branches.
 const KEPT: &str = ".branches-";
 
-/// The file with the time at which a branch goes.
+/// The file that stores a branch's expiry time.
 pub(super) const EXPIRES: &str = "expires";
 
 /// A branch on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Branch {
-    /// Its name.
+    /// The branch's id.
     pub id: PromotionId,
-    /// The folder that has its files.
+    /// The folder that contains the branch's files.
     pub folder: PathBuf,
-    /// The point that its images are based on.
+    /// The recovery point that backs the branch's images.
     pub point: Option<u64>,
-    /// Its images, and whatever else was put beside them.
+    /// The branch's images and any other files stored with them.
     pub files: Vec<PathBuf>,
-    /// When it goes by itself.
+    /// When the branch is deleted automatically.
     pub expires_at: Option<UnixMillis>,
 }
 
 impl Branch {
-    /// The branch `id` in the folder of a replica.
+    /// Loads the branch `id` from the folder `replica`.
     fn at(replica: &Path, id: PromotionId) -> Self {
         let folder = place(replica, id);
         let mut files = files_in(&folder).unwrap_or_default();
@@ -57,12 +58,12 @@ impl Branch {
         Self { id, point: needed(&folder).ok().flatten(), files, expires_at, folder }
     }
 
-    /// The evidence for a person who discards it by name.
+    /// Returns the evidence that permits deleting the branch because an operator discarded it by name.
     pub fn discarded(&self, uses: &Uses) -> Result<Evidence, Refusal> {
         evidence::decide(files_in(&self.folder)?.into_iter().map(|file| (file, Data::Discarded)).collect(), uses)
     }
 
-    /// The evidence that it has expired.
+    /// Returns the evidence that permits deleting the branch because it has expired.
     pub fn expired(&self, now: UnixMillis, uses: &Uses) -> Result<Evidence, Refusal> {
         let written = |file: &Path| fs::metadata(file).and_then(|found| found.modified()).ok();
         let announced = written(&self.folder.join(EXPIRES));
@@ -74,7 +75,7 @@ impl Branch {
     }
 }
 
-/// Sets when the branch in `folder` goes; `None` keeps it until an operator removes it.
+/// Sets the expiry time of the branch in `folder`. `None` keeps the branch until an operator removes it.
 pub fn set_expiry(folder: &Path, at: Option<UnixMillis>) -> Result<(), Refusal> {
     match at {
         Some(at) => durable::replace(&folder.join(EXPIRES), at.0.to_string().as_bytes()),
@@ -82,12 +83,12 @@ pub fn set_expiry(folder: &Path, at: Option<UnixMillis>) -> Result<(), Refusal> 
     }
 }
 
-/// The folder with the files of the branch `id` of the `replica`.
+/// Returns the folder of the branch `id` in `replica`, following a symlink.
 pub(in crate::folder) fn place(replica: &Path, id: PromotionId) -> PathBuf {
     replica.join(fs::read_link(replica.join(name(id))).unwrap_or_else(|_| name(id).into()))
 }
 
-/// Refuses to replace the `folder` of a replica while a VM may name images in it.
+/// Fails if a VM's definition may refer to images in the replica `folder`, which then must not be replaced.
 pub(in crate::folder) fn refuse_named(folder: &Path) -> Result<(), Refusal> {
     if !has_failovers(folder) && !branches_in(folder).into_iter().any(|id| folder.join(name(id)).is_symlink()) {
         return Ok(());
@@ -97,16 +98,16 @@ pub(in crate::folder) fn refuse_named(folder: &Path) -> Result<(), Refusal> {
     Err(Refusal::new(Class::Failed, evidence::IN_USE, message).remedy(remedy))
 }
 
-/// The branches of a replica, each with what it keeps from being de-listed.
+/// The branches of a replica, each with a guard that keeps its base point listed.
 pub(in crate::folder) type Branches = BTreeMap<PromotionId, Option<Retained>>;
 
-/// Finds the branches in a replica's folder and keeps the points that they need.
+/// Finds the branches in a replica's folder and retains their base points.
 pub(in crate::folder) fn find(shared: &Arc<Shared>) -> Result<Branches, Refusal> {
     let ids = branches_in(shared.layout.folder());
     ids.into_iter().map(|id| Ok((id, base_of(shared, id)?))).collect()
 }
 
-/// A branch stays for months, so newer points do not wait for the one that it needs.
+/// Retains a branch's base point. Unlike a pin, this does not hold up newer points, as a branch may last months.
 fn base_of(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<Retained>, Refusal> {
     Ok(needed(&shared.layout.path(&name(id)))?.map(|point| Retained::new(shared, point)))
 }
@@ -120,12 +121,12 @@ fn names_in(folder: &Path) -> Vec<String> {
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
-/// The branches in a folder, which need not be open.
+/// Returns the ids of the branches in `folder`. Does not need an open store.
 pub fn branches_in(folder: &Path) -> Vec<PromotionId> {
     names_in(folder).iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect()
 }
 
-/// The folders that are kept for the branches of the replica in `folder`, whose place a copy has taken.
+/// Returns the former folders of the replica in `folder` that a copy replaced but that still contain branches.
 pub(super) fn kept_beside(folder: &Path) -> Vec<PathBuf> {
     let Some(own) = folder.file_name().and_then(|name| name.to_str()) else { return Vec::new() };
     let beside = durable::folder_of(folder);
@@ -133,7 +134,7 @@ pub(super) fn kept_beside(folder: &Path) -> Vec<PathBuf> {
     names_in(beside).into_iter().filter(kept).map(|name| beside.join(name)).collect()
 }
 
-/// Refuses if a folder cannot be listed that may have a branch of the replica in `folder`.
+/// Fails if a folder that may contain a branch of the replica in `folder` cannot be listed.
 pub(super) fn refuse_unlistable(folder: &Path) -> Result<(), Refusal> {
     let list = |folder: &Path| {
         let listed = fs::read_dir(folder).and_then(|mut entries| entries.try_for_each(|entry| entry.map(drop)));
@@ -143,23 +144,23 @@ pub(super) fn refuse_unlistable(folder: &Path) -> Result<(), Refusal> {
     kept_beside(folder).iter().try_for_each(|kept| list(kept))
 }
 
-/// Every branch of the replica in `folder`, wherever it is.
+/// Returns the ids of all branches of the replica in `folder`, including those in its former folders.
 pub fn all_of(folder: &Path) -> Vec<PromotionId> {
     let beside = kept_beside(folder);
     beside.iter().map(PathBuf::as_path).chain([folder]).flat_map(branches_in).collect()
 }
 
-/// The same, with their files and dates.
+/// Returns all branches of the replica in `folder`, including those in its former folders, with files and expiry.
 pub fn described(folder: &Path) -> Vec<Branch> {
     kept_beside(folder).iter().map(PathBuf::as_path).chain([folder]).flat_map(described_in).collect()
 }
 
-/// The branches in one folder.
+/// Returns the branches directly in `folder`, with their files and expiry times.
 pub fn described_in(folder: &Path) -> Vec<Branch> {
     branches_in(folder).into_iter().map(|id| Branch::at(folder, id)).collect()
 }
 
-/// A name for the folder of a replica whose place a copy takes.
+/// Returns an unused path under which to keep the replica `folder` when a copy replaces it.
 pub(in crate::folder) fn kept_name(folder: &Path) -> PathBuf {
     let own = folder.file_name().unwrap_or_default().to_string_lossy();
     let free = |number: &u64| !durable::folder_of(folder).join(format!("{own}{KEPT}{number}")).exists();
@@ -173,8 +174,8 @@ fn remove(replica: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Re
     durable::sync_folder(replica)
 }
 
-/// Removes a branch of the replica in `folder`, which is not open: whether it was there. A folder that was kept for its
-/// branches goes with the last of them.
+/// Removes a branch of the replica in `folder`, whose store must be closed. Returns true if the branch existed. A
+/// former replica folder is deleted with its last branch.
 pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Result<bool, Refusal> {
     if let Some(kept) = kept_beside(folder).into_iter().find(|kept| branches_in(kept).contains(&id)) {
         remove(&kept, id, evidence)?;
@@ -192,8 +193,7 @@ pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Resul
 }
 
 impl ReplicaStore {
-    /// Keeps a run as a branch: what it wrote stays, and so does the point that it needs. With `in_place` its files keep
-    /// their paths.
+    /// Turns a run into a branch, keeping its writes and its base point. With `in_place`, the files keep their paths.
     pub(super) fn retain_branch(&mut self, id: PromotionId, in_place: bool) -> Result<(), Refusal> {
         let Some(held) = self.runs.get(&id) else { return Ok(()) };
         let (run, branch) = (run_name(id, held.test), self.layout().path(&name(id)));
@@ -209,7 +209,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Keeps a point as the branch `id`, unless that is there.
+    /// Keeps `point` as the branch `id`, unless that branch exists.
     pub fn hold_point(&mut self, id: PromotionId, point: PointName) -> Result<(), Refusal> {
         if self.branches.contains_key(&id) {
             return Ok(());
@@ -218,7 +218,7 @@ impl ReplicaStore {
         self.retain_branch(id, false)
     }
 
-    /// Removes a branch, and lets go of the point that it needs: whether it was here.
+    /// Removes a branch and releases its base point. Returns true if the branch existed.
     pub fn drop_branch(&mut self, id: PromotionId, evidence: &Evidence) -> Result<bool, Refusal> {
         if !self.branches.contains_key(&id) {
             return Ok(false);
@@ -229,7 +229,7 @@ impl ReplicaStore {
         self.retain().map(|()| true)
     }
 
-    /// The branches that are kept here.
+    /// Returns the ids of the replica's branches on this node.
     pub fn branches(&self) -> Vec<PromotionId> {
         all_of(self.layout().folder())
     }

@@ -1,6 +1,6 @@
-//! The disks of a branch: exporting them, and beginning a run with a copy of them. The branch itself never changes.
+//! Exports the disks of a branch, or starts a failover or test from a copy of them. The branch is never modified.
 //!
-//! No hash covers what a VM has written into a branch, so nothing here is verified. Everything blocks.
+//! No hashes cover what a VM wrote into a branch, so nothing here is verified. All functions perform blocking I/O.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,10 +19,10 @@ use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault};
 use crate::image::{Image, ImageFormat, LEAF_BYTES, Readable, Source, links, qcow2};
 
-/// What is read at a time.
+/// The size of each read when copying an image.
 const PIECE: u64 = 16 * LEAF_BYTES;
 
-/// The file that names the branch with whose disks the run `id` begins.
+/// Returns the path of the file that names the branch from whose disks the run `id` starts.
 pub(super) fn origin_file(layout: &Layout, id: PromotionId) -> PathBuf {
     layout.path(&format!("origin-{id}"))
 }
@@ -34,7 +34,8 @@ fn unusable(branch: PromotionId, why: &str) -> Refusal {
 }
 
 impl Branch {
-    /// The image of each disk. Refused if it has other files than those of `own_disks`: a snapshot may lie above an image.
+    /// Returns the image of each disk, skipping the files of Landfall's internal `own_disks`. Fails on any unrecognized
+    /// file, which could be a snapshot on top of an image.
     pub fn disks(&self, own_disks: &[&str]) -> Result<Vec<Image>, Refusal> {
         let mut disks = Vec::new();
         for path in &self.files {
@@ -61,12 +62,12 @@ impl Branch {
         Ok(disks)
     }
 
-    /// Writes one raw image a disk into `folder`, and returns them. Refuses to replace a file.
+    /// Exports each disk as a raw image into `folder` and returns the paths. Fails if a file already exists.
     pub fn export(&self, own_disks: &[&str], folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
         self.export_with(own_disks, folder, &mut |_| Ok(()))
     }
 
-    /// The same, with its `progress` through all disks.
+    /// Like `export`, but reports the bytes covered across all disks to `progress`.
     pub fn export_with(
         &self,
         own_disks: &[&str],
@@ -91,7 +92,7 @@ impl Branch {
         durable::sync_folder(folder).map(|()| files)
     }
 
-    /// Copies the disk `target` to `path`, a run's image. Returns false if the branch has it as its point does.
+    /// Copies the disk `target` to the run image `path`. Returns false without copying if the branch never wrote to it.
     pub(super) fn copy_disk(&self, target: &DiskTarget, path: &Path, progress: Progress<'_>) -> Result<bool, Refusal> {
         let images = self.folder.join(IMAGES);
         let own = images.join(path.file_name().unwrap_or_default());
@@ -99,13 +100,13 @@ impl Branch {
             return Ok(false);
         }
         let bytes = fs::metadata(&own).map_err(|_| unusable(self.id, &format!("has no image of disk {target}")))?.len();
-        // As a file, so that an overlay stays one: its base has the same name from both folders.
+        // Copy the file verbatim, so that an overlay remains an overlay. Its backing path is valid from both folders.
         copy_as_raw(&Image { target: target.clone(), path: own, format: ImageFormat::Raw, bytes }, path, progress)?;
         Ok(true)
     }
 }
 
-/// Writes what `image` shows to `path`, sparse and synced.
+/// Writes the content of `image` to `path` as a sparse raw file, and syncs it.
 fn copy_as_raw(image: &Image, path: &Path, progress: Progress<'_>) -> Result<(), Refusal> {
     let source = Source::open(image)?;
     let file = durable::create(path)?;
@@ -127,7 +128,7 @@ fn copy_as_raw(image: &Image, path: &Path, progress: Progress<'_>) -> Result<(),
     durable::sync(&file, path)
 }
 
-/// The branch with whose disks the run `id` begins, if it does.
+/// Returns the branch from whose disks the run `id` starts, if any.
 pub(super) fn origin(layout: &Layout, id: PromotionId) -> Result<Option<Branch>, Refusal> {
     let path = origin_file(layout, id);
     let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
@@ -141,7 +142,7 @@ pub(super) fn origin(layout: &Layout, id: PromotionId) -> Result<Option<Branch>,
 }
 
 impl ReplicaStore {
-    /// Has the run `id`, which is about to be committed, begin with the disks of `branch` instead of its point's.
+    /// Makes the run `id`, which is about to be committed, start from the disks of `branch` instead of its point.
     pub fn begin_from(&self, id: PromotionId, branch: &Branch, own_disks: &[&str]) -> Result<(), Refusal> {
         if !self.branches.contains_key(&branch.id) {
             let remedy =

@@ -1,4 +1,7 @@
-//! The end of a run: its folder is removed if there is evidence for all its files, and otherwise stays as a branch.
+//! Ends a run, that is, a failover or test with its writable images.
+//!
+//! The run's folder is deleted if there is evidence that every file may be deleted (R15). Otherwise it becomes a
+//! branch.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,32 +18,32 @@ use crate::folder::store::{ReplicaStore, list};
 use crate::image::durable::{self, fault};
 use crate::image::{FileStamp, links};
 
-/// What the name of the file begins with that says since which promotion the VM's old disks are a point here.
+/// Name prefix of the file which records that the VM's former disks were saved as a point for a given failover.
 const TAKEN_PREFIX: &str = "taken-";
-/// What that file begins with if the other site never got this content.
+/// The content of a `taken-` file if the other site never received the disks' data.
 const BRANCH: &str = "branch";
 
 /// Why a run ends.
 #[derive(Clone, Debug)]
 pub enum End {
-    /// Its images were never made, so no VM has run.
+    /// The run's images were never created, so no VM has run.
     Unmade,
-    /// It was a test, which ended at this time.
+    /// The run was a test, which ended at this time.
     Test(UnixMillis),
-    /// The failover was cancelled. What the VM wrote stays until this time.
+    /// The failover was cancelled. The VM's writes are kept until this time.
     Cancelled(UnixMillis),
-    /// Another branch of the VM is kept.
+    /// Another version of the VM takes over. The run's images are kept as a branch that does not expire.
     GaveWay,
-    /// The VM has left. A point has the images with these stamps.
+    /// The VM has moved away. A recovery point has the content of the images with these stamps.
     Left(Vec<FileStamp>),
 }
 
-/// What is known of the host when a run ends.
+/// The facts about the host that are needed to end a run.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// Who uses files.
+    /// Which files are in use, and by whom.
     pub uses: Uses,
-    /// The disks that are no guest's. The files beside the images that begin with their names are Landfall's own.
+    /// The names of Landfall's internal disks. Image files with these names contain no guest data.
     pub own_disks: &'static [&'static str],
 }
 
@@ -53,7 +56,7 @@ impl End {
             Self::Cancelled(_) => Data::Unique,
             Self::Left(taken) => {
                 let now = FileStamp::of(file).ok().flatten().filter(|_| !links::has_snapshots(file));
-                // libvirt changes the owner and the label of an image, and with them its `ctime`.
+                // Ignore `ctime`: libvirt changes it when it sets an image's owner and label.
                 let is_it = |then: &FileStamp| {
                     now.is_some_and(|now| FileStamp { ctime_nanos: now.ctime_nanos, ..*then } == now)
                 };
@@ -64,7 +67,7 @@ impl End {
 }
 
 impl ReplicaStore {
-    /// Ends a run. If it stays as a branch, the answer says why.
+    /// Ends a run. If the run is kept as a branch, returns the reason.
     pub fn close_run(&mut self, id: PromotionId, end: &End, host: &Host) -> Result<Option<Refusal>, Refusal> {
         let Some(held) = self.runs.get(&id) else { return Ok(None) };
         let folder = self.layout().path(&run_name(id, held.test));
@@ -80,11 +83,11 @@ impl ReplicaStore {
             }
             Err(why) => why,
         };
-        // Another VM that has an image of it writes more than what was announced to go.
+        // Set no expiry if another VM uses an image: its writes were never announced for deletion.
         if let (End::Test(at) | End::Cancelled(at), false) = (end, why.code == IN_USE)
             && let Err(refusal) = set_expiry(&folder, Some(*at))
         {
-            // A full storage must not keep the run from ending: only a branch can be discarded.
+            // Full storage must not prevent the run from ending, because only a branch can be discarded.
             tracing::warn!(%id, %refusal, "failed to set an expiry date on a branch (saved VM disks); it is kept until you run `landfall \
                  failover discard`");
         }
@@ -92,12 +95,12 @@ impl ReplicaStore {
         self.forget_origin(id, end).map(|()| Some(why))
     }
 
-    /// A run whose images were never made begins again.
+    /// Removes the record of the run's origin branch, unless the run has no images yet and will be retried.
     fn forget_origin(&self, id: PromotionId, end: &End) -> Result<(), Refusal> {
         if matches!(end, End::Unmade) { Ok(()) } else { durable::remove(&origin_file(self.layout(), id)) }
     }
 
-    /// Ends every run that is no test. Returns those that stay as branches, and why.
+    /// Ends every run that is not a test. Returns the runs that are kept as branches, with the reasons.
     pub fn close_failovers(&mut self, end: &End, host: &Host) -> Result<Vec<(PromotionId, Refusal)>, Refusal> {
         let failovers: Vec<PromotionId> = self.runs.iter().filter(|(_, held)| !held.test).map(|(id, _)| *id).collect();
         let mut kept = Vec::new();
@@ -107,7 +110,7 @@ impl ReplicaStore {
         Ok(kept)
     }
 
-    /// Remembers that the disks of the VM that ran here until the promotion `id` are a point: the images with `stamps`.
+    /// Records that the images with `stamps`, which the VM used here until failover `id`, were saved as a point.
     pub fn record_taken(&mut self, id: PromotionId, is_branch: bool, stamps: &[FileStamp]) -> Result<(), Refusal> {
         let name = format!("{TAKEN_PREFIX}{id}");
         let path = self.layout().path(&name);
@@ -118,16 +121,16 @@ impl ReplicaStore {
         durable::replace(&path, if is_branch { BRANCH.as_bytes() } else { &stamps })
     }
 
-    /// Whether that is remembered.
+    /// Returns true if the VM's former disks were saved as a point for failover `id`.
     pub fn has_taken(&self, id: PromotionId) -> bool {
         self.layout().path(&format!("{TAKEN_PREFIX}{id}")).exists()
     }
 
-    /// How the failovers end that ran here until the promotion `id`.
+    /// Returns the reason for ending the failovers that ran here before failover `id`.
     pub fn end_by(&self, id: PromotionId) -> Result<End, Refusal> {
         let note = self.layout().path(&format!("{TAKEN_PREFIX}{id}"));
         let text = fs::read(&note).map_err(|error| fault("read", &note, &error))?;
-        // Before 0.3.0 it named no image.
+        // Before 0.3.0, the file listed no images.
         Ok(if text == BRANCH.as_bytes() {
             End::GaveWay
         } else {

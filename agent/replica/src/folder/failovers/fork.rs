@@ -1,6 +1,7 @@
-//! A replica goes on from an earlier point: that point is listed once more, as the newest, with the same files.
+//! Forks: continues a replica from an earlier recovery point by listing that point again as the newest.
 //!
-//! No file of a point is written, so a VM that runs from one of them notices nothing. Everything blocks.
+//! The new point shares the earlier point's files and none is written, so a VM that runs from them is unaffected. All
+//! functions perform blocking I/O.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, UnixMillis};
@@ -12,13 +13,14 @@ use crate::image::IndexFolder;
 use crate::image::tree::{BLOCK_BYTES, Hash};
 
 impl ReplicaStore {
-    /// The number that a fork gets now. One is skipped: another copy may have staged a change set that this one lacks.
+    /// Settles any staged change set and returns the sequence number for a new fork. One number is skipped, because
+    /// another copy may have staged a change set that this copy lacks.
     pub fn fork_number(&mut self) -> Result<u64, Refusal> {
         self.end_staging()?;
         Ok(self.points().last().map_or(0, |point| point.sequence).saturating_add(2))
     }
 
-    /// Lists what is staged whole, because it may have been acknowledged, and drops the rest.
+    /// Commits a fully staged change set, which may have been acknowledged, and drops any other pending data.
     fn end_staging(&mut self) -> Result<(), Refusal> {
         self.drop_parts()?;
         if self.state().staged_whole {
@@ -27,22 +29,22 @@ impl ReplicaStore {
         self.drop_staged()
     }
 
-    /// Whether the fork of this `number` has been made here.
+    /// Returns true if this copy has already made the fork with sequence `number`.
     pub fn has_fork(&self, number: u64) -> bool {
         self.manifest.newest().is_some_and(|newest| newest.sequence >= number)
     }
 
-    /// Lists the content of `from` as the newest point, under `number`. Repeating it is harmless.
+    /// Lists the content of `from` as the newest point, with sequence `number`. Idempotent.
     pub fn fork(&mut self, from: PointName, number: u64) -> Result<(), Refusal> {
         self.fork_without(from, number, &[])
     }
 
-    /// The same, and in the same step the points `going` leave the list.
+    /// Like `fork`, but unlists the points `to_remove` in the same manifest update.
     pub(super) fn fork_without(&mut self, from: PointName, number: u64, going: &[u64]) -> Result<(), Refusal> {
         self.fork_at(from, number, going, None)
     }
 
-    /// The same, and the new point gets the time `at`, if that is given.
+    /// Like `fork_without`, but gives the new point the timestamp `at`, if set.
     pub(crate) fn fork_at(
         &mut self,
         from: PointName,
@@ -61,7 +63,7 @@ impl ReplicaStore {
         let source = source.ok_or_else(|| Refusal::not_found("point", &from.sequence.to_string()))?;
         let before = self.manifest.clone();
         let Some(newest) = before.newest() else { return Ok(()) };
-        // The indexes are turned when they are needed.
+        // The indexes are updated to the new point on demand.
         self.trusted.clear();
         let entry = PointEntry {
             sequence: number,
@@ -82,15 +84,17 @@ impl ReplicaStore {
         self.moved.clear();
         self.filling.clear();
         if !going.is_empty() {
-            // Before anything is folded, which needs room.
+            // Free the files first, because folding needs disk space.
             self.collect()?;
         }
         self.record_stamps()?;
         self.retain()
     }
 
-    /// Gives a sender on this host the indexes of the newest point, so that it need not read its disks for them.
-    /// Returns that point, unless it is in doubt or has parts above it. `check_room` gets each disk with the bytes of its data.
+    /// Copies the newest point's indexes to a sender on this host, which saves the sender from reading its disks.
+    ///
+    /// Returns that point, or `None` if it is doubted or has parts (batches) on top. `check_room` is called with each
+    /// disk and the size of its data.
     pub fn lend_indexes(
         &mut self,
         sender: &IndexFolder,

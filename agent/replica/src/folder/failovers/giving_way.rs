@@ -1,7 +1,7 @@
-//! The points that a failed-over VM has made give their room to the VM itself, whose images have the same data.
+//! Prunes the recovery points of a failed-over VM to free disk space for the VM, whose images have the same data.
 //!
-//! The newest of them holds all that the VM has written, so it goes too. The last point that stays is listed once more in
-//! its place, with its old time, so that no number is used twice. Everything blocks.
+//! The newest such point contains all of the VM's writes, so it is pruned too. In its place, the last remaining point
+//! is listed again with its original time, so that no sequence number is reused. All functions perform blocking I/O.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -14,31 +14,31 @@ use crate::folder::manifest::PointEntry;
 use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 
-/// Enough for a new manifest and the records beside it.
+/// Enough free space for a new manifest and its related records.
 const LIST_BYTES: u64 = 512 << 10;
 
-/// Where the points of a failed-over VM begin.
+/// Identifies the recovery points that were made of a VM after it failed over.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnPoints {
-    /// The number of the first since its failover.
+    /// The sequence number of the first point since the failover.
     pub first: u64,
-    /// The number of the first since it was last started from a point.
+    /// The sequence number of the first point since the VM was last started from a point.
     pub fork: u64,
-    /// That point.
+    /// The point from which the VM was last started.
     pub start: PointName,
 }
 
-/// The points that can give way.
+/// The recovery points that can be pruned.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Surplus {
-    /// Their numbers, oldest first.
+    /// The sequence numbers, oldest first.
     pub points: Vec<u64>,
-    /// The room that only they take, and the parts above them.
+    /// The disk space used only by these points and by the parts (batches) on top of them.
     pub bytes: u64,
 }
 
 impl ReplicaStore {
-    /// Those of the `own` points that nothing holds, and that no held point is built upon.
+    /// Returns the `own` points that are not held, except by the rewind journal, and on which no held point depends.
     pub fn surplus(&self, own: OwnPoints) -> Result<Surplus, Refusal> {
         let is_unheld = |point: &&PointEntry| {
             let holds = self.shared.holds(point.sequence);
@@ -62,7 +62,7 @@ impl ReplicaStore {
         Ok(layers)
     }
 
-    /// Removes the [`ReplicaStore::surplus`], and returns that of the points. The session under way ends.
+    /// Prunes the [`ReplicaStore::surplus`] and returns it. Ends the current replication session.
     pub fn give_way(&mut self, own: OwnPoints) -> Result<Surplus, Refusal> {
         self.refuse_overwritten()?;
         self.check_frozen()?;
@@ -76,7 +76,7 @@ impl ReplicaStore {
             self.collect()?;
             return self.retain().map(|()| surplus);
         };
-        // On a full disk the new list needs the room of the indexes. They are made anew when they are needed.
+        // On a full disk, delete the indexes to make space for the new manifest. They are rebuilt on demand.
         let is_full = durable::free_bytes(self.folder())? < LIST_BYTES;
         for disk in newest.disks.iter().filter(|_| is_full) {
             self.trusted.remove(&disk.target);

@@ -1,4 +1,4 @@
-//! What failovers add to a replica's folder: their images, their branches, and the record of a VM's own images.
+//! The files that failovers add to a replica's folder: writable images, branches and the record of a VM's old images.
 
 pub mod branch;
 pub(super) mod branch_disks;

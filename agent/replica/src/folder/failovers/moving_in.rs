@@ -1,4 +1,4 @@
-//! The images of a failover become a point, from which the next failover of its VM begins. Everything blocks.
+//! Saves a failover's images as a recovery point, from which the VM's next failover starts. Performs blocking I/O.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -16,9 +16,9 @@ use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::{FileStamp, Image, ImageFormat, Readable, Source, links};
 
 impl RunFolder {
-    /// The image of `disk`. There is none of a disk that runs from the VM's own.
+    /// Returns the run's image of `disk`, or `None` if the disk runs from the VM's own image.
     fn image_of(&self, disk: &DiskEntry) -> Option<Image> {
-        // A VM service that has stopped its VM leaves its own disks as raw images beside the overlays.
+        // After stopping a VM, a VM service leaves its internal disks as raw images next to the overlays.
         let mut files = [(true, ImageFormat::Raw), (false, ImageFormat::Qcow2)].into_iter();
         files.find_map(|(raw, format)| {
             let path = self.image(&disk.target, raw);
@@ -34,7 +34,8 @@ impl RunFolder {
         self.images().iter().filter_map(|image| FileStamp::of(&image.path).ok()?).collect()
     }
 
-    /// How much the VM has written to its disk `used`, at most. Refused if a point of this run would not have all of it.
+    /// Returns an upper bound on the bytes that the VM wrote to its disk `used`. Fails if a point made from this run's
+    /// images would miss some of that data.
     pub fn written_bytes(&self, used: &Image) -> Result<u64, Refusal> {
         let own = self.own_disks()?.unwrap_or_default();
         let why = match self.point().entry().disk(&used.target).and_then(|disk| self.image_of(disk)) {
@@ -55,7 +56,7 @@ impl RunFolder {
 }
 
 impl ReplicaStore {
-    /// Makes a point of the images of `run`, whose VM is off, for the failover `next`.
+    /// Saves the images of `run` as a recovery point for the failover `next`. The VM must be off.
     pub fn take_in_run(
         &mut self,
         run: &RunFolder,
@@ -87,12 +88,12 @@ impl ReplicaStore {
         Ok(PointName { sequence: taken.sequence, root: taken.root })
     }
 
-    /// Records that the point of the failover `next` has the images of `run` as they are now.
+    /// Records that the point of failover `next` contains the current content of the images of `run`.
     pub fn record_run_taken(&mut self, run: &RunFolder, next: PromotionId) -> Result<(), Refusal> {
         self.record_taken(next, false, &run.stamps())
     }
 
-    /// The run whose images became the point of the failover `id`, if it has not ended, and how it ends.
+    /// Returns the still open run whose images became the point of failover `id`, with the reason for ending it.
     pub fn moved_out_for(&self, id: PromotionId) -> Result<Option<(PromotionId, End)>, Refusal> {
         let earlier = self.runs.iter().find(|(other, held)| **other != id && !held.test).filter(|_| self.has_taken(id));
         earlier.map(|(earlier, _)| Ok((*earlier, self.end_by(id)?))).transpose()

@@ -1,6 +1,7 @@
-//! Keeps a VM's old copy as a branch, before a failback overwrites it at the VM's home. Everything blocks.
+//! Saves a VM's old copy (the disks left at its home site) as a branch before a failback overwrites them.
 //!
-//! Home uploads what differs from one of the points. The branch has no images until all of them have been read back.
+//! The home site uploads only the differences from a recovery point. The images appear in the branch only after all of
+//! them have been verified. All functions perform blocking I/O.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,12 +24,12 @@ use crate::image::qemu::{self, Writable};
 use crate::image::unchanged::{Volumes, uncache};
 use crate::image::{Image, ImageFormat, Source, extent, tree};
 
-/// The most branches beside which another site may begin one. Each keeps a point.
+/// Another site cannot start an upload once a VM has this many branches. Each branch retains a point.
 const BRANCHES_MAX: usize = 32;
 
-/// The branch of an old copy, while it is written.
+/// An upload of a VM's old copy into a branch, in progress.
 pub struct Upload {
-    /// What home is told of it.
+    /// The state of the branch, as reported to the home site.
     pub branch: OldCopyBranch,
     folder: PathBuf,
     disks: Vec<(DiskSpec, Root)>,
@@ -49,8 +50,11 @@ fn image_in(folder: &Path, disk: &DiskSpec) -> Image {
 }
 
 impl ReplicaStore {
-    /// Begins the branch that has these `disks`, or finds it. Unless a point has exactly those, it is based on the point `near`.
-    /// The VM has started from `start`. A branch that was sent, or is never completed, goes at `until`.
+    /// Starts or resumes the upload of a branch with these `disks`.
+    ///
+    /// The branch is based on a point with identical disks if there is one, otherwise on `near` or the newest point.
+    /// `start` is the point from which the failed-over VM started. The branch expires at `until` if it is never
+    /// completed, or if `start` already has its content.
     pub fn begin_upload(
         &mut self,
         disks: Vec<(DiskSpec, Root)>,
@@ -68,7 +72,7 @@ impl ReplicaStore {
         let base = base.ok_or_else(|| Refusal::not_found("point", "newest"))?;
         let base = PointName { sequence: base.sequence, root: base.root };
         let was_sent = sent.is_some();
-        // By its content, so that another session goes on with it.
+        // Derive the id from the content, so that a later connection resumes the same upload.
         let name = blake3::keyed_hash(&start.root.0, &tree::content_root_of(&disks).0);
         let id = PromotionId(u128::from_be_bytes(std::array::from_fn(|at| name.as_bytes()[at])));
         if !self.branches.contains_key(&id) {
@@ -93,7 +97,7 @@ impl ReplicaStore {
         Ok(upload)
     }
 
-    /// Refuses unless the branch `id` is whole. If it expires, that is put off `until` then.
+    /// Fails unless the branch `id` is complete. If the branch has an expiry time, postpones it to `until`.
     pub fn require_uploaded(&self, id: PromotionId, until: UnixMillis) -> Result<(), Refusal> {
         let folder = place(self.folder(), id);
         if !self.branches.contains_key(&id) || !folder.join(IMAGES).exists() {
@@ -104,7 +108,7 @@ impl ReplicaStore {
 }
 
 impl Upload {
-    /// The number of the point that it is based on.
+    /// Returns the sequence number of the point that the branch is based on.
     pub fn base(&self) -> u64 {
         self.base.entry().sequence
     }
@@ -114,7 +118,7 @@ impl Upload {
         if self.branch.is_whole { whole } else { durable::temporary(&whole) }
     }
 
-    /// The other disks of the point get an image too, so that a VM can start from the branch.
+    /// Creates the missing images, also for the base point's other disks, so that a VM can start from the branch.
     fn make_images(&self) -> Result<(), Refusal> {
         let folder = self.images();
         fs::create_dir_all(&folder).map_err(|error| fault("create", &folder, &error))?;
@@ -132,9 +136,9 @@ impl Upload {
         durable::sync_folder(&folder)
     }
 
-    /// Takes an extent of the disks, which are numbered as they were named.
+    /// Writes an extent. Its disk number is an index into the `disks` passed to `begin_upload`.
     pub fn write(&mut self, extent: &Extent) -> Result<(), Refusal> {
-        // A whole branch never changes.
+        // A complete branch is immutable: with no sizes, every extent is rejected.
         let sizes: Vec<u64> = self.disks.iter().filter(|_| !self.branch.is_whole).map(|(disk, _)| disk.bytes).collect();
         extent::check(extent, &sizes)?;
         let open = match self.open.take().filter(|open| open.number == extent.disk) {
@@ -150,7 +154,7 @@ impl Upload {
         open.image.write_at(&open.evidence, extent.offset, extent::length(extent), data)
     }
 
-    /// Reads every disk back, and completes the branch. If one has another root, the upload begins anew.
+    /// Verifies every disk and completes the branch. If a root hash differs, the upload must start over.
     pub fn verify(mut self) -> Result<(), Refusal> {
         self.open = None;
         let folder = self.images();

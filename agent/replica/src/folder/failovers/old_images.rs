@@ -1,8 +1,8 @@
-//! The images that a VM had on this node before it left, and bringing them up to a point so that it runs from them again.
+//! Tracks the images that a VM left behind on this node, and updates them to a recovery point for its return.
 //!
-//! The record says what each image holds. It says "unknown" before the first byte is written, and names the new point only
-//! after all that was written has been read back from the disk. After a crash the image is compared with the point, leaf
-//! by leaf. Everything here blocks.
+//! A record stores which point each image contains. The entry is cleared before the first write, and names the new
+//! point only after all written data has been read back from disk. After a crash, the image is compared with the point
+//! leaf by leaf. All functions perform blocking I/O.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -30,17 +30,17 @@ use crate::image::{FileStamp, HashIndex, Image, ImageFormat, LEAF_BYTES, Readabl
 
 const RECORD: &str = "old-images";
 
-/// What is known of a VM's old images.
+/// The record of the images that a VM left behind on this node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct OldImages {
-    /// The failover by which the VM left.
+    /// The failover that moved the VM away.
     pub left_by: PromotionId,
-    /// The point that was made of the images, until it has been read back.
+    /// The point that was made from the images, until it has been verified.
     #[serde(rename = "unheld")]
     unverified: Option<PointName>,
-    /// Whether that point was made the branch `left_by`. If the branch is gone, it was discarded or has expired.
+    /// Whether the images' point was saved as the branch `left_by`. If so, a missing branch was discarded or expired.
     pub is_held: bool,
-    /// Whether the other site got all that the images held, so that the branch expires.
+    /// Whether the other site received all data of the images, in which case the branch expires.
     #[serde(default)]
     pub was_sent: bool,
     /// Where the file systems of the images were mounted.
@@ -54,30 +54,30 @@ pub struct OldImages {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct OldImage {
     image: Image,
-    /// The point whose disk it holds, and that disk's root; `None` while it is being written.
+    /// The sequence number and root hash of the image's content, or `None` while the image is being written.
     holds: Option<(u64, Root)>,
-    /// Its files when that was last known; `None` if it has not been hashed since the VM left.
+    /// The file stamps from when the content was last known, or `None` if not hashed since the VM left.
     #[serde(default)]
     stamps: Option<Vec<FileStamp>>,
-    /// Why it is made for the VM's return, if it is: no definition names it yet.
+    /// Set to the reason if the image was newly created for the VM's return. No VM definition refers to it yet.
     #[serde(default)]
     new_because: Option<String>,
 }
 
-/// What the writing of old images works with.
+/// The inputs for updating old images.
 pub struct Writing<'a> {
-    /// The point that they are to hold.
+    /// The recovery point to write into the images.
     pub to: &'a PinnedPoint,
-    /// Those of [`OldImages::points`] that are still listed.
+    /// The [`OldImages::points`] that are still listed.
     pub earlier: &'a [PinnedPoint],
-    /// Who else uses files of this host, as [`with_neighbours`] gives it.
+    /// The other users of this host's files, as returned by [`with_neighbours`].
     pub uses: &'a Uses,
-    /// The volumes that have been held since an earlier writing.
+    /// The volumes that are still held from an earlier update.
     pub volumes: &'a mut Volumes,
 }
 
-/// Carries the record from a replica's folder into the `copy` that is about to take its place. Without a branch that has
-/// what the images hold, the record goes with the folder: the images are then never overwritten.
+/// Copies the record from a replica's `folder` into the `copy` that is about to replace it. If no branch has the
+/// images' content, the record is dropped instead, so that the images are never overwritten.
 pub(in crate::folder) fn carry_over(folder: &Path, copy: &Path) -> Result<(), Refusal> {
     let Some(old) = OldImages::read(folder).filter(|old| old.is_held) else { return Ok(()) };
     OldImages { file: copy.join(RECORD), ..old }.save()
@@ -88,14 +88,14 @@ pub(in crate::folder) fn forget_in(kept: &Path) -> Result<(), Refusal> {
     durable::remove(&kept.join(RECORD))
 }
 
-/// `uses` with the images in the folders of `images`, and with the loop devices.
+/// Extends `uses` with the files needed by loop devices and by other images in the folders of `images`.
 pub fn with_neighbours(uses: Uses, images: &[Image]) -> Uses {
     let mut uses = uses?;
     let shown = links::loop_devices().into_iter().map(|(device, file)| (device, vec![file]));
     let beside = images.iter().map(|image| stored_in(&image.path)).filter(|path| path.exists()).map(links::beside);
     let mut beside: Vec<_> = beside.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect();
     for (other, needed) in &mut beside {
-        // One of `images` is written together with its data file, and so is no other user of that.
+        // An image in `images` is written together with its data file, so it does not count as another user.
         if images.iter().any(|image| links::identity(&image.path) == links::identity(other)) {
             *needed = links::bases(other)?;
         }
@@ -107,8 +107,7 @@ pub fn with_neighbours(uses: Uses, images: &[Image]) -> Uses {
     Ok(uses)
 }
 
-/// Refuses `images` that cannot take the `disks` of their VM, as far as that shows without reading them. Both the plan
-/// and the run ask this.
+/// Fails if `images` cannot receive the VM's `disks`, without reading their data. Used in both planning and execution.
 pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: &mut Volumes) -> Result<(), Refusal> {
     for image in images {
         let Some(disk) = disks.iter().find(|disk| disk.target == image.target) else { continue };
@@ -131,7 +130,7 @@ pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: 
 }
 
 impl ReplicaStore {
-    /// Records that `images` hold the point `sequence`. The other site began with the content `sent`.
+    /// Records that `images` contain the point `sequence`. `sent` is the root hash from which the other site started.
     pub fn record_old_images(
         &self,
         left_by: PromotionId,
@@ -156,12 +155,12 @@ impl ReplicaStore {
         old.save()
     }
 
-    /// The record of the images with which the VM left by `left_by`.
+    /// Returns the record of the images that the VM left behind in the failover `left_by`.
     pub fn old_images(&self, left_by: PromotionId) -> Option<OldImages> {
         OldImages::read(self.folder()).filter(|old| old.left_by == left_by)
     }
 
-    /// The record of a VM that has no images here.
+    /// Returns an empty record, for a VM that has no images on this node.
     pub fn no_old_images(&self, left_by: PromotionId) -> OldImages {
         let file = self.layout().path(RECORD);
         OldImages {
@@ -175,11 +174,11 @@ impl ReplicaStore {
         }
     }
 
-    /// Keeps what the images hold as a branch. If the other site got all of it, the branch expires at `until`, which
-    /// moves on until the first of them is written.
+    /// Keeps the content of the images as a branch. If the other site received all of it, the branch expires at
+    /// `until`, which each call postpones until the first image is written.
     pub fn hold_old_point(&mut self, old: &mut OldImages, until: UnixMillis) -> Result<(), Refusal> {
         if !old.is_held {
-            // After a planned move, version 0.2.0 named the point only with each image.
+            // After a planned move, version 0.2.0 recorded the point only per image.
             old.was_sent |= old.unverified.is_none();
             let sequence = old.unverified.map(|point| point.sequence).or(old.points().next());
             let Some(point) = sequence.and_then(|sequence| self.manifest.point(sequence)) else { return Ok(()) };
@@ -196,7 +195,7 @@ impl ReplicaStore {
 }
 
 impl OldImages {
-    /// The record in the `folder` of a replica, which need not be open.
+    /// Reads the record from the replica `folder`. Does not need an open store.
     pub fn read(folder: &Path) -> Option<Self> {
         let file = folder.join(RECORD);
         let found: Self = serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
@@ -209,22 +208,22 @@ impl OldImages {
         durable::sync_folder(durable::folder_of(&self.file))
     }
 
-    /// Forgets the images of `excluded` disks, which version 0.2.0 could record.
+    /// Drops the images of `excluded` disks, which version 0.2.0 may have recorded.
     pub fn leave_out(&mut self, excluded: &[DiskTarget]) {
         self.images.retain(|old| old.new_because.is_some() || !excluded.contains(&old.image.target));
     }
 
-    /// The images.
+    /// Returns all recorded images.
     pub fn images(&self) -> Vec<Image> {
         self.those(|_| true)
     }
 
-    /// Those that are made for the VM's return, and why.
+    /// Returns the images that were newly created for the VM's return, each with the reason.
     pub fn new_images(&self) -> Vec<(Image, String)> {
         self.images.iter().filter_map(|old| Some((old.image.clone(), old.new_because.clone()?))).collect()
     }
 
-    /// Those that a definition may name and that hold no point: nothing may start from them.
+    /// Returns the partly written images that a VM definition may refer to. No VM may start from them.
     pub fn unfinished(&self) -> Vec<Image> {
         self.those(|old| old.holds.is_none() && old.new_because.is_none())
     }
@@ -233,10 +232,10 @@ impl OldImages {
         self.images.iter().filter(|old| are(old)).map(|old| old.image.clone()).collect()
     }
 
-    /// Gives `disk` a new, empty image at `path`. The one that it had stays as it is.
+    /// Assigns `disk` a new, empty image at `path`. The previous image file is left unchanged.
     pub fn replace(&mut self, disk: &DiskSpec, path: PathBuf, why: String) -> Result<(), Refusal> {
         let image = Image { target: disk.target.clone(), path, format: ImageFormat::Qcow2, bytes: disk.bytes };
-        // It would no longer be barred.
+        // Once dropped from the record, a partly written image would no longer block a start.
         if let Some(half) = self.unfinished().iter().find(|old| old.target == disk.target) {
             return Err(unusable(half, "is half written"));
         }
@@ -246,7 +245,7 @@ impl OldImages {
         self.save()
     }
 
-    /// Removes the new images that nobody uses and that hold nothing but a point.
+    /// Deletes the newly created images that are unused and contain only data of a recovery point.
     pub fn remove_new(&mut self, uses: &Uses) -> Result<(), Refusal> {
         for at in (0..self.images.len()).rev() {
             let OldImage { image, holds, stamps, new_because: Some(_) } = &self.images[at] else { continue };
@@ -262,18 +261,18 @@ impl OldImages {
         Ok(())
     }
 
-    /// The points that the images hold.
+    /// Returns the sequence numbers of the points that the images contain.
     pub fn points(&self) -> impl Iterator<Item = u64> {
         self.images.iter().filter_map(|old| Some(old.holds?.0))
     }
 
-    /// The number of the point whose disk the image of `target` holds.
+    /// Returns the sequence number of the point that the image of `target` contains.
     pub fn point_of(&self, target: &DiskTarget) -> Option<u64> {
         Some(self.images.iter().find(|old| old.image.target == *target)?.holds?.0)
     }
 
-    /// Writes into the images what differs from the point. `progress` gets the percent, and may end it. A refusal for lack
-    /// of evidence has the disk as its field.
+    /// Writes the ranges that differ from the target point into the images. `progress` receives a percentage and can
+    /// abort. If there is no evidence that an image may be overwritten, the error's field names the disk.
     pub fn update(&mut self, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<(), Refusal> {
         let to = writing.to.entry();
         let disks: Vec<_> =
@@ -288,7 +287,7 @@ impl OldImages {
         }
         let due = (0..).zip(&self.images).filter_map(|(at, old)| Some((at, to.disk(&old.image.target)?)));
         let due: Vec<(usize, &DiskEntry)> = due.collect();
-        // All of them before any is written: a VM that cannot come home keeps its images as they are.
+        // Check all images before writing any, so that a VM that cannot return keeps its images unchanged.
         for (at, _) in &due {
             self.evidence(*at, writing, &mut |_| progress(0))?;
         }
@@ -297,7 +296,7 @@ impl OldImages {
         for (at, disk) in due {
             let mut within = |offset: u64| progress((u128::from(done + offset) * 100 / u128::from(all)) as u64);
             if self.images[at].holds.is_none_or(|(_, root)| root != disk.root) {
-                // Again, because writing the images before it may have taken hours.
+                // Check again, because writing the previous images may have taken hours.
                 let evidence = self.evidence(at, writing, &mut |_| within(0))?;
                 self.write(at, (disk, &evidence), writing, &mut within)?;
                 self.images[at].stamps = Some(writing.volumes.record(&self.images[at].image.path)?);
@@ -309,11 +308,11 @@ impl OldImages {
         Ok(())
     }
 
-    /// The evidence that an image may be overwritten. It is hashed unless it is known to be unchanged.
+    /// Returns the evidence that an image may be overwritten. Hashes the image unless it is known to be unchanged.
     fn evidence(&mut self, at: usize, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<Evidence, Refusal> {
         let OldImage { image, holds, stamps, new_because } = &mut self.images[at];
         let is_unchanged = match (*holds, stamps.as_deref()) {
-            // It is half written, and has been barred since.
+            // The image is partly written, and no VM has been allowed to start from it since.
             (None, _) => true,
             (_, Some(stamps)) if writing.volumes.is_unchanged(&image.path, stamps)? => true,
             (Some((_, root)), _) => {
@@ -366,7 +365,7 @@ impl OldImages {
             })?;
         }
         written.flush()?;
-        // Neither QEMU's tables nor the kernel's pages may answer in place of the disk.
+        // Reopen and evict, so that verification reads the disk rather than QEMU's or the kernel's cache.
         drop(written);
         uncache(&image.path)?;
         let written = Writable::open(&image, volumes)?;
@@ -378,8 +377,8 @@ impl OldImages {
         Ok(())
     }
 
-    /// Reads the branch back in the folder where it has stayed when a copy took the replica's place. If it is in none, it
-    /// was discarded or has expired.
+    /// Verifies the branch in the former replica folder where it remained when a copy replaced the replica. Succeeds if
+    /// there is no such branch: it was then discarded or has expired.
     fn verify_kept_branch(&self, progress: Progress<'_>) -> Result<(), Refusal> {
         branch::refuse_unlistable(durable::folder_of(&self.file))?;
         let kept = branch::kept_beside(durable::folder_of(&self.file));
@@ -405,7 +404,7 @@ impl OldImages {
     }
 }
 
-/// The leaves of `content` within `range` that do not have their hashes, joined.
+/// Returns the coalesced ranges of leaves within `range` of `content` that do not match their hashes.
 fn differing(
     content: &dyn Readable,
     range: Range<u64>,
@@ -420,7 +419,7 @@ fn differing(
     Ok(found)
 }
 
-/// `ranges`, each an offset and a length, widened to leaves.
+/// Widens `ranges`, given as offset and length, to leaf boundaries.
 fn whole_leaves(ranges: &[(u64, u64)], bytes: u64) -> Vec<Range<u64>> {
     let mut found = Vec::new();
     for (offset, length) in ranges {

@@ -1,4 +1,4 @@
-//! The record of a run that says which disks are the VM's own images.
+//! Records which disks of a run (failover) use the VM's own images instead of images in the run's folder.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,24 +10,24 @@ use crate::image::durable::{self, fault};
 
 pub(super) const OWN: &str = "own";
 
-/// Which disks of a VM that has come home run from its own images.
+/// The disks that run from a VM's own images after it has returned to its home site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct OwnDisks {
-    /// The disks.
+    /// The disks that use the VM's own images.
     pub disks: Vec<DiskTarget>,
-    /// Whether the VM has no others.
+    /// Whether `disks` covers all of the VM's disks.
     pub is_all: bool,
-    /// What the run says of them, such as why there are none.
+    /// A note for the operator, such as why no disk uses the VM's own images.
     pub why_not: Option<String>,
-    /// Those of them that are excluded from replication: the point has what stood in for them.
+    /// The `disks` that are excluded from replication. The point contains only their placeholders.
     #[serde(default)]
     pub excluded: Vec<DiskTarget>,
-    /// Those of them whose images are new, so that the VM's definition does not name them yet.
+    /// The `disks` with newly created images, which the VM's definition does not refer to yet.
     #[serde(default)]
     pub new: BTreeMap<DiskTarget, PathBuf>,
 }
 
-/// What was decided for the run in `folder`. A record that cannot be read is an error: the wrong guess loses writes.
+/// Reads the record of the run in `folder`. An unreadable record is an error, since a wrong guess loses writes.
 pub(super) fn own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
     let path = folder.join(OWN);
     let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };

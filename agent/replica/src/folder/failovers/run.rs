@@ -1,20 +1,20 @@
-//! What a failed-over or tested VM writes: images of its own over a point, in a folder beside the replica's files.
+//! Runs: the writable images of a failed-over or tested VM, based on a recovery point and stored in a subfolder.
 //!
 //! ```text
-//!   run-<id>/needs       the number of the point that the images are based on, while they are; it is kept as long
-//!   run-<id>/images/     one image a disk, complete: an overlay over the point, or the whole disk byte for byte
-//!   run-<id>/images.tmp  images that are being made, and begun anew after a crash
-//!   run-<id>/own         the disks that run from the VM's own images instead, or why none does
-//!   run-<id>/network     what its adapters have, once that is decided
-//!   run-<id>/seed.img    what the guest is told of it
-//!   branch-<id>/         what was a run, of a branch that was not kept: see `branch`
-//!   origin-<id>          the branch with whose disks the run <id> begins: see `branch_disks`
-//!   taken-<id>           the disks of the VM that ran here until the promotion <id> are a point: see `closing`
+//!   run-<id>/needs       the number of the point that backs the images, which is kept while this file exists
+//!   run-<id>/images/     one complete image per disk: an overlay on the point, or a raw copy
+//!   run-<id>/images.tmp  images being created; recreated after a crash
+//!   run-<id>/own         the disks that use the VM's own images instead, or why none does
+//!   run-<id>/network     the network settings of the VM's adapters, once decided
+//!   run-<id>/seed.img    the image that passes those settings to the guest
+//!   branch-<id>/         a former run whose data is kept: see `branch`
+//!   origin-<id>          the branch from whose disks run <id> starts: see `branch_disks`
+//!   taken-<id>           records that the disks used here before failover <id> are a point: see `closing`
 //! ```
 //!
-//! An overlay is there at once and keeps its point from being de-listed. A raw image is for commands that know nothing
-//! else: a copy of the point, checked against its hashes while it is written; it needs the point no more. The replica's
-//! own files are only read, so that replication goes on beside a test.
+//! An overlay is available immediately and keeps its point listed. A raw image, for commands that support no other
+//! format, is a copy that is verified as it is written and no longer needs the point. The replica's own files are only
+//! read, so replication continues during a test.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -40,24 +40,24 @@ use crate::folder::store::{ReplicaStore, list};
 use crate::image::durable::{self, fault, unless_gone};
 use crate::image::links;
 
-/// What the name of a test's folder begins with, and that of a failover's. Only the former is ever a leftover.
+/// Name prefixes of test and failover folders. Only a test's folder is ever treated as a leftover.
 const TEST_PREFIX: &str = "test-";
 const RUN_PREFIX: &str = "run-";
 const NEEDS: &str = "needs";
 pub(in crate::folder) const IMAGES: &str = "images";
-/// The files that Landfall keeps of a run beside its images.
+/// Landfall's metadata files in a run's folder.
 const RECORDS: [&str; 7] = [NEEDS, OWN, EXPIRES, "network", "seed.img", "started", "switch"];
-/// The end of the name of a run's folder that does not say yet what it needs.
+/// Name suffix of a run's folder while it is being created or deleted.
 const BEGUN: &str = ".begun";
 
 /// The runs of a replica.
 pub(in crate::folder) type Runs = BTreeMap<PromotionId, Held>;
 
-/// A run and what it keeps.
+/// The in-memory state of a run.
 #[derive(Debug)]
 pub(in crate::folder) struct Held {
     pub(in crate::folder) test: bool,
-    /// `None` where it needs no point any more.
+    /// Pins the run's base point. `None` once the images no longer depend on it.
     pub(in crate::folder) pin: Option<Pin>,
 }
 
@@ -72,56 +72,56 @@ fn run_of(name: &str) -> Option<(PromotionId, bool)> {
     Some((PromotionId(number), test))
 }
 
-/// The runs in the folder of a replica, and whether each is a test. One that stays in its place as a branch is none.
+/// Returns the runs in a replica's folder, each with whether it is a test. Skips runs kept in place as branches.
 fn runs_in(folder: &Path) -> Vec<(PromotionId, bool)> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let runs = entries.filter_map(|entry| run_of(entry.file_name().to_str()?));
     runs.filter(|(id, _)| !branches_in(folder).contains(id)).collect()
 }
 
-/// The name of a run's folder while it is being created or deleted.
+/// Returns the name of a run's folder while it is being created or deleted.
 pub(crate) fn partial_name(id: PromotionId, test: bool) -> String {
     format!("{}{BEGUN}", run_name(id, test))
 }
 
-/// The tests whose images are in the folder of a replica, which need not be open.
+/// Returns the tests that have images in the replica `folder`. Does not need an open store.
 pub fn tests_in(folder: &Path) -> Vec<PromotionId> {
     runs_in(folder).into_iter().filter(|(_, test)| *test).map(|(id, _)| id).collect()
 }
 
-/// Whether the images of a failover are in the folder of a replica, which need not be open.
+/// Returns true if the replica `folder` contains the images of a failover. Does not need an open store.
 pub fn has_failovers(folder: &Path) -> bool {
     runs_in(folder).iter().any(|(_, test)| !test)
 }
 
-/// Where the failover `id` has its images in the folder of a replica, once they are made.
+/// Returns the path of the images folder of failover `id` within the replica `folder`.
 pub fn images_of(folder: &Path, id: PromotionId) -> PathBuf {
     folder.join(run_name(id, false)).join(IMAGES)
 }
 
-/// Whether the VM of the failover `id` in the folder of a replica was ever started. That folder need not be open.
+/// Returns true if a start of the VM is recorded for failover `id`. Does not need an open store.
 pub fn was_started(folder: &Path, id: PromotionId) -> bool {
     folder.join(run_name(id, false)).join("started").exists()
 }
 
-/// The files of points into which `blockcommit` would write for the runs in the folder of a replica: the one right below
-/// each image, and the base. That folder need not be open.
+/// Returns the point files that `blockcommit` could overwrite for the runs in the replica `folder`: each image's direct
+/// backing file and its base. Does not need an open store.
 pub fn below_runs(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let runs = entries.filter(|entry| entry.file_name().to_str().and_then(run_of).is_some());
     let images = runs.filter_map(|run| files_in(&run.path().join(IMAGES)).ok()).flatten();
-    // Only Landfall's overlays: a raw image may begin with anything that its guest has written.
+    // Inspect only Landfall's overlays: the guest controls the first bytes of a raw image.
     let overlays = images.filter(|image| image.extension().is_some_and(|end| end == "qcow2"));
     let chains = overlays.filter_map(|image| links::bases(&image).ok());
     let ends = chains.flat_map(|bases| [bases.first().cloned(), bases.last().cloned()]).flatten();
-    // A VM must be able to start from a file that it has got all the same.
+    // Skip files that a VM has already taken over, since it must be able to start from them.
     let taken = marked_in(folder);
     let is_taken = |file: &PathBuf| taken.iter().any(|name| file.ends_with(name));
     ends.filter(|file| links::identity(durable::folder_of(file)) == links::identity(folder) && !is_taken(file))
         .collect()
 }
 
-/// Every file in `folder` and below it.
+/// Lists all files in `folder` recursively, sorted by path.
 pub(super) fn files_in(folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
     let failed = |error| fault("list", folder, &error);
     let Some(entries) = unless_gone("list", folder, fs::read_dir(folder))? else { return Ok(Vec::new()) };
@@ -137,16 +137,16 @@ pub(super) fn files_in(folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
     Ok(files)
 }
 
-/// Whether a file in the `folder` of a run is one of Landfall's records, or an image that is still being made.
+/// Returns true if `file` in a run's `folder` is Landfall's metadata, or an image that is still being created.
 pub(super) fn is_record(folder: &Path, file: &Path) -> bool {
     let is_it = |record: PathBuf| file == record || file == durable::temporary(&record);
     RECORDS.iter().any(|name| is_it(folder.join(name))) || file.starts_with(durable::temporary(&folder.join(IMAGES)))
 }
 
-/// Removes the `folder` of the run or branch `id`: the only way by which their files go.
+/// Deletes the `folder` of the run or branch `id`. No other function deletes their files.
 pub(super) fn remove_run(folder: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
     files_in(folder)?.iter().try_for_each(|file| evidence.require(file))?;
-    // By one rename first: a crash must not leave half of it under its name.
+    // Rename first, so that a crash cannot leave a partial folder under the original name.
     let going = folder.with_file_name(partial_name(id, false));
     remove_folder(&going)?;
     if folder.exists() {
@@ -156,7 +156,7 @@ pub(super) fn remove_run(folder: &Path, id: PromotionId, evidence: &Evidence) ->
     remove_folder(&going)
 }
 
-/// Finds the runs in a folder and keeps the points that they need; removes what a crash left of one that was begun.
+/// Finds the runs in a replica's folder and pins their base points. Removes partial run folders left by a crash.
 pub(in crate::folder) fn find(shared: &std::sync::Arc<Shared>) -> Result<Runs, Refusal> {
     let layout = &shared.layout;
     let mut runs = Runs::new();
@@ -174,16 +174,16 @@ pub(in crate::folder) fn find(shared: &std::sync::Arc<Shared>) -> Result<Runs, R
     Ok(runs)
 }
 
-/// Where a run keeps what concerns its adapters.
+/// The paths of a run's network configuration files.
 #[derive(Clone, Debug)]
 pub struct NetworkPlaces {
-    /// What they have.
+    /// The network settings of the VM's adapters.
     pub network: PathBuf,
-    /// The image that tells the guest.
+    /// The seed image that passes the settings to the guest.
     pub seed: PathBuf,
 }
 
-/// The point that the images in a folder are based on, if they are.
+/// Returns the sequence number of the point that backs the images in `folder`, if any.
 pub(in crate::folder) fn needed(folder: &Path) -> Result<Option<u64>, Refusal> {
     let needs = folder.join(NEEDS);
     let Some(text) = unless_gone("read", &needs, fs::read_to_string(&needs))? else { return Ok(None) };
@@ -191,7 +191,7 @@ pub(in crate::folder) fn needed(folder: &Path) -> Result<Option<u64>, Refusal> {
     text.trim().parse().map(Some).map_err(damaged)
 }
 
-/// A run whose images are to be made, or are there.
+/// The folder of a run (a failover or test), whose images may not exist yet.
 #[derive(Debug)]
 pub struct RunFolder {
     id: PromotionId,
@@ -200,7 +200,7 @@ pub struct RunFolder {
     layout: Layout,
 }
 
-/// Retention has merged a point between its choice and the beginning of its run.
+/// The error for a point that retention pruned between its selection and the start of the run.
 fn merged(sequence: u64, test: bool) -> Refusal {
     let undo = if test { "test VM --stop" } else { "cancel VM" };
     let message = format!("recovery point {sequence} was pruned just after it was selected");
@@ -210,11 +210,11 @@ fn merged(sequence: u64, test: bool) -> Refusal {
 }
 
 impl ReplicaStore {
-    /// Begins a run over a listed point, or finds the one that was begun: from here on the point stays, also over a
-    /// restart. Refused where the point does not have that content.
+    /// Creates or reopens a run on a listed point, which then remains listed, even across restarts. Fails if the
+    /// point's root hash has changed.
     pub fn begin_run(&mut self, id: PromotionId, point: PointName, test: bool) -> Result<RunFolder, Refusal> {
         self.check_whole()?;
-        // The same content may have got another number since, and its first one may be gone.
+        // A fork may have relisted the same content under a new number, and the original point may be gone.
         let again = |newest: &&PointEntry| newest.root == point.root && newest.sequence > point.sequence;
         let again = self.manifest.newest().filter(again);
         let sequence = match self.manifest.point(point.sequence) {
@@ -242,7 +242,7 @@ impl ReplicaStore {
         Ok(RunFolder { id, point: pinned, folder, layout })
     }
 
-    /// Lets go of the point of a run whose images do not need it.
+    /// Releases the base point of a run whose images no longer depend on it.
     pub fn release_run(&mut self, id: PromotionId) -> Result<(), Refusal> {
         if let Some(held) = self.runs.get_mut(&id)
             && held.pin.is_some()
@@ -255,7 +255,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Removes a run with all that was written into it.
+    /// Deletes a run with all data written to it.
     pub(super) fn end_run(&mut self, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
         let Some(held) = self.runs.get(&id) else { return Ok(()) };
         remove_run(&self.layout().path(&run_name(id, held.test)), id, evidence)?;
@@ -264,24 +264,24 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// The runs of this replica.
+    /// Returns the ids of this replica's runs.
     pub fn runs(&self) -> Vec<PromotionId> {
         self.runs.keys().copied().collect()
     }
 
-    /// De-lists every other point but the retained ones and those below a test: the failover to this one is final.
+    /// Unlists all points except `sequence`, held points and those used by a test. Call once a failover is final.
     pub fn retain_only(&mut self, sequence: u64) -> Result<(), Refusal> {
         self.retain_only_and_from(sequence, u64::MAX)
     }
 
-    /// The same, but the points from `first_own` on stay too: the failed-over VM has made them.
+    /// Like `retain_only`, but also keeps the points from `first_own` on, which are of the failed-over VM.
     pub fn retain_only_and_from(&mut self, sequence: u64, first_own: u64) -> Result<(), Refusal> {
         let shared = std::sync::Arc::clone(&self.shared);
         let is_tested = |point: &u64| {
             self.runs.values().any(|held| held.test && held.pin.as_ref().is_some_and(|pin| pin.keeps(*point)))
         };
         let mut needed: Vec<u64> = self.manifest.points.iter().map(|point| point.sequence).filter(is_tested).collect();
-        // The trail stays, so the numbers of its ticks must not be used again.
+        // The rewind journal remains, so its sequence numbers must not be reused.
         needed.extend(self.manifest.newest().filter(|_| shared.has_trail()).map(|newest| newest.sequence));
         let stays = |point: &PointEntry| {
             let is_wanted = point.sequence == sequence || point.sequence >= first_own;
@@ -297,7 +297,7 @@ impl ReplicaStore {
         if !self.has_fork(first_own) {
             self.drop_staged()?;
             self.drop_parts()?;
-            // The indexes are of the newest point that was.
+            // The indexes describe the former newest point.
             self.trusted.clear();
         } else if self.applying.is_some() {
             self.commit()?;
@@ -315,60 +315,61 @@ impl ReplicaStore {
 }
 
 impl RunFolder {
-    /// Where the image of a disk is, once it is made.
+    /// Returns the path of a disk's image, which may not exist yet.
     pub fn image(&self, target: &DiskTarget, raw: bool) -> PathBuf {
         image_in(&self.folder.join(IMAGES), target, raw)
     }
 
-    /// Where what is decided of the adapters' addresses is kept, and the image that tells the guest.
+    /// Returns the paths of the run's network settings and seed image.
     pub fn places(&self) -> NetworkPlaces {
         NetworkPlaces { network: self.folder.join("network"), seed: self.folder.join("seed.img") }
     }
 
-    /// Whether the point has this disk.
+    /// Returns true if the run's point has the disk `target`.
     pub fn has(&self, target: &DiskTarget) -> bool {
         self.point.entry().disk(target).is_some()
     }
 
-    /// The point that it begins with.
+    /// Returns the recovery point from which the run starts.
     pub fn point(&self) -> &PinnedPoint {
         &self.point
     }
 
-    /// Which disks run from the VM's own images, once that is decided.
+    /// Returns which disks use the VM's own images, or `None` if that is not decided yet.
     pub fn own_disks(&self) -> Result<Option<OwnDisks>, Refusal> {
         own_disks(&self.folder)
     }
 
-    /// Decides that for good, before any image is made.
+    /// Durably records which disks use the VM's own images. Call before any image is created.
     pub fn record_own_disks(&self, own: &OwnDisks) -> Result<(), Refusal> {
         let path = self.folder.join(OWN);
         durable::replace(&path, &serde_json::to_vec(own).map_err(|error| fault("write", &path, &error.into()))?)
     }
 
-    /// Where version 0.2 recorded the ports by which a test's adapters reach the test network.
+    /// Returns the file in which version 0.2 recorded the ports that connect a test's adapters to the test network.
     pub fn switch_ports(&self) -> PathBuf {
         self.folder.join("switch")
     }
 
-    /// Whether it begins with the disks of a branch.
+    /// Returns true if the run starts from the disks of a branch.
     pub fn is_of_branch(&self) -> bool {
         origin_file(&self.layout, self.id).exists()
     }
 
-    /// Whether its images are overlays that nothing has written, so that they show exactly its point.
+    /// Returns true if all images are empty overlays, and so are identical to the run's point.
     pub fn is_unwritten(&self) -> bool {
         let is_empty = |disk: &DiskEntry| links::is_empty(&self.image(&disk.target, false));
         !self.is_of_branch() && self.point.entry().disks.iter().all(is_empty)
     }
 
-    /// Whether the images are there.
+    /// Returns true if the images have been created.
     pub fn is_made(&self) -> bool {
         self.folder.join(IMAGES).exists()
     }
 
-    /// Makes the images: `raw` says of each disk whether it is wanted byte for byte. Blocks for as long as copying
-    /// takes; `progress` gets the bytes copied so far and may end it.
+    /// Creates the images: a raw copy for each disk that `raw` selects, and otherwise an overlay.
+    ///
+    /// Blocks until copying is done. `progress` receives the bytes copied so far and can abort the copy.
     pub fn make(
         &self,
         raw: &dyn Fn(&DiskTarget) -> bool,
@@ -392,7 +393,7 @@ impl RunFolder {
                 self.point.write_raw(&disk.target, &path, &mut |bytes| progress(done + bytes))?;
                 done += disk.bytes;
             } else {
-                // From run-<id>/images to the replica's folder.
+                // "../../" leads from `run-<id>/images` to the replica's folder.
                 chain::create_writable(&self.layout, &disk.file, "../../", &path, disk.bytes)?;
             }
         }
@@ -412,17 +413,17 @@ impl RunFolder {
         if from.exists() { super::branch::set_expiry(&from, Some(UnixMillis(0))) } else { Ok(()) }
     }
 
-    /// Remembers in which life of the machine the VM was last started.
+    /// Records the id of the host boot during which the VM was last started.
     pub fn record_start(&self, boot: &str) -> Result<(), Refusal> {
         durable::replace(&self.folder.join("started"), boot.as_bytes())
     }
 
-    /// Has the VM started again, as after a reboot of the machine.
+    /// Clears the start record, so that the VM is started again as after a host reboot.
     pub fn forget_start(&self) -> Result<(), Refusal> {
         durable::remove(&self.folder.join("started"))
     }
 
-    /// In which life of the machine the VM was last started.
+    /// Returns the id of the host boot during which the VM was last started.
     pub fn started_in(&self) -> Option<String> {
         fs::read_to_string(self.folder.join("started")).ok()
     }

@@ -1,9 +1,10 @@
-//! Keeps the chain below a run's overlay short enough for libvirt. Everything blocks.
+//! Shortens the backing chain of a run's overlay so that libvirt can open it. Performs blocking I/O.
 //!
-//! Folds keep chains that short all the time. This is for one that they have not reached, as right after an upgrade.
+//! Routine folds normally keep chains short enough. This handles chains that they have not reached yet, such as right
+//! after an upgrade.
 //!
-//! The file of the run's point is written anew, with the data of the overlays below it, and is then based on a lower file.
-//! It shows the same disk as before. The points in between keep their files, as those beside a fork do.
+//! The file of the run's point is rewritten to include the overlays below it, and rebased on a lower file. Its content
+//! does not change. The points in between keep their own files.
 
 use landfall_proto::{Class, Refusal};
 
@@ -14,17 +15,19 @@ use crate::folder::reading::export::Progress;
 use crate::folder::store::ReplicaStore;
 use crate::image::room;
 
-/// The most files below a run's overlay. A libvirt with json-c's default limit, such as 11.3, reads QEMU's description of
-/// 25 files. The overlay takes one of them, a backup job one, and a snapshot of the operator's may take another.
+/// Maximum number of backing files of a run's overlay.
+///
+/// With json-c's default nesting limit, libvirt (for example 11.3) can parse QEMU's description of 25 files. The
+/// overlay, a backup job and an operator's snapshot may each take one.
 pub(in crate::folder) const FILES_MOST: usize = 22;
 
 impl RunFolder {
-    /// Whether [`ReplicaStore::shorten_below`] may have something to do. It needs no lock of the store.
+    /// Returns true if [`ReplicaStore::shorten_below`] may have work to do. Does not need the store's lock.
     pub fn may_have_long_chains(&self) -> bool {
         !self.long_chains().is_ok_and(|long| long.is_empty())
     }
 
-    /// The files below each overlay that has too many, the topmost first.
+    /// Returns the backing chains that are too long, each with its topmost file first.
     fn long_chains(&self) -> Result<Vec<Vec<String>>, Refusal> {
         let overlaid = self.point().entry().disks.iter().filter(|disk| self.image(&disk.target, false).exists());
         let chains = overlaid.map(|disk| chain::chain(self.point().layout(), &disk.file));
@@ -35,10 +38,10 @@ impl RunFolder {
 }
 
 impl ReplicaStore {
-    /// Shortens the chains below the overlays of `run`, whose VM does not run yet. Repeating it is harmless.
+    /// Shortens the backing chains of `run`, whose VM must not be running yet. Idempotent.
     ///
-    /// It gives up if `progress` refuses, or if half of the room that was free has gone. Other runs write beside it, and
-    /// most versions of libvirt start a VM without this.
+    /// Fails if `progress` fails or half of the initially free space is used up. Other runs need that space, and most
+    /// libvirt versions can start the VM anyway.
     pub fn shorten_below(&mut self, run: &RunFolder, progress: Progress<'_>) -> Result<(), Refusal> {
         let long = run.long_chains()?;
         if long.is_empty() || !self.shared.may_skip_points() {
@@ -61,7 +64,7 @@ impl ReplicaStore {
         if self.applying.is_some() { Ok(()) } else { self.collect() }
     }
 
-    /// Whether a run stands on a point, and its VM has yet to open the files.
+    /// Returns true if a run is based on a point and its VM has not opened the files yet.
     pub(in crate::folder) fn is_starting(&self) -> bool {
         let mut standing = self.runs.iter().filter(|(_, held)| held.pin.is_some());
         standing.any(|(id, held)| !self.layout().path(&run_name(*id, held.test)).join("started").exists())

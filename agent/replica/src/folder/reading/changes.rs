@@ -1,6 +1,7 @@
-//! The extents that turn one point into another, for a restore. Everything blocks.
+//! Computes the extents that turn one recovery point into another, for a restore. Performs blocking I/O.
 //!
-//! Both sides of each are verified. So what the restore overwrites is known to be whole here, and it can be undone (R15).
+//! The old and the new data of each extent are both verified. The data that a restore overwrites is thus known to be
+//! intact in the replica, so the restore can be undone (R15).
 
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
@@ -16,12 +17,12 @@ use crate::folder::manifest::DiskEntry;
 use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
 use crate::image::{HashIndex, Readable, extent};
 
-/// The leaves whose hashes are compared at a time: 256 MiB of a disk.
+/// The number of leaf hashes compared per batch, covering 256 MiB of a disk.
 const LEAVES_AT_ONCE: u64 = 4096;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// Takes each extent in order, and `None` now and then while nothing differs. A refusal ends the reading.
+/// Receives each extent in order, and `None` periodically as a progress signal. An error aborts the read.
 pub type Sink<'a> = &'a mut dyn FnMut(Option<Extent>) -> Result<(), Refusal>;
 
 struct Side<'a> {
@@ -54,12 +55,13 @@ impl<'a> Side<'a> {
     }
 }
 
-/// Hands to `sink` what `disks` hold at `to` and not at `from`. What a disk has grown by since `to` is left out.
+/// Passes to `sink` the extents that turn `disks` from point `from` into point `to`. Ignores any range by which a disk
+/// has grown since `to`.
 pub fn changes(from: &PinnedPoint, to: &PinnedPoint, disks: &[SameDisk], sink: Sink<'_>) -> Result<(), Refusal> {
     changes_from(from, to, disks, FetchPlace::default(), sink)
 }
 
-/// The same without what lies before `place`.
+/// Like `changes`, but resumes at `place`.
 pub fn changes_from(
     from: &PinnedPoint,
     to: &PinnedPoint,
@@ -88,7 +90,7 @@ pub fn changes_from(
             }
             let [before, after] = [&old, &new].map(|side| side.leaves.stored(first, LEAVES_AT_ONCE.min(count - first)));
             for ((leaf, before), after) in (first..).zip(before?).zip(after?) {
-                // Zeroes have the same stored hash at any length.
+                // Compare lengths too: a zero leaf has the same stored hash at any length.
                 if leaf >= first_leaf && (before != after || range_of(old.entry, leaf) != range_of(new.entry, leaf)) {
                     let extents = differing(disk, leaf * LEAF_BYTES, &old.read(leaf, before)?, &new.read(leaf, after)?);
                     extents
@@ -102,14 +104,14 @@ pub fn changes_from(
     Ok(())
 }
 
-/// The runs of blocks in which the leaf `new` at `offset` differs from `old`.
+/// Returns extents for the blocks in which the leaf `new` at `offset` differs from `old`.
 fn differing(disk: u16, offset: u64, old: &[u8], new: &[u8]) -> Vec<Extent> {
     let blocks = old.chunks(BLOCK).zip(new.chunks(BLOCK)).enumerate();
     let blocks: Vec<usize> = blocks.filter(|(_, (old, new))| old != new).map(|(block, _)| block).collect();
     extents_of(disk, offset, new, &blocks)
 }
 
-/// These `blocks` of the leaf `new` at `offset`, joined.
+/// Returns extents for the given `blocks` of the leaf `new` at `offset`, joining adjacent blocks.
 pub(crate) fn extents_of(disk: u16, offset: u64, new: &[u8], blocks: &[usize]) -> Vec<Extent> {
     let extent = |run: &[usize]| {
         let start = run[0] * BLOCK;

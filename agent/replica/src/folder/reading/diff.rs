@@ -1,4 +1,4 @@
-//! What differs between two points: by the hashes of their leaves first, then by the blocks of the leaves that differ.
+//! Compares two recovery points: first by leaf hashes, then block by block within the leaves that differ.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
@@ -13,7 +13,7 @@ use crate::image::index::Hashes;
 use crate::image::source::Readable;
 use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
 
-/// Ranges that are gathered: listed up to a bound, counted beyond it.
+/// Collects differing ranges, listing them up to a limit and counting the rest.
 struct Ranges {
     room: usize,
     found: DiskDifference,
@@ -42,8 +42,8 @@ impl Ranges {
     }
 }
 
-/// The ranges of each disk that differ between `one` and `other`, at most `limit` listed over all disks. Blocks for as
-/// long as reading the leaves that differ takes.
+/// Returns the ranges of each disk that differ between `from` and `to`, listing at most `limit` in total. Performs
+/// blocking I/O.
 pub fn difference(one: &PinnedPoint, other: &PinnedPoint, limit: usize) -> Result<Vec<DiskDifference>, Refusal> {
     let mut targets: Vec<&DiskTarget> = one.entry().disks.iter().map(|disk| &disk.target).collect();
     targets.extend(other.entry().disks.iter().map(|disk| &disk.target));
@@ -95,7 +95,7 @@ struct Side<'a> {
     point: &'a PinnedPoint,
     entry: &'a DiskEntry,
     content: PointDisk,
-    /// `None` where they are lost: everything is read then.
+    /// The leaf hashes. `None` if they are lost, in which case every leaf is read.
     leaves: Option<Hashes>,
 }
 
@@ -128,7 +128,7 @@ fn compare(mut sides: [Side<'_>; 2], bytes: u64, ranges: &mut Ranges) -> Result<
         let length = LEAF_BYTES.min(bytes - offset);
         let mut hashes = [None; 2];
         for (side, hash) in sides.iter_mut().zip(&mut hashes) {
-            // A last leaf that is shorter on one side has another hash there: its bytes decide.
+            // A last leaf of unequal length has unequal hashes, so its bytes are compared.
             *hash = match &mut side.leaves {
                 Some(leaves) => leaves.next_hash()?,
                 None => None,

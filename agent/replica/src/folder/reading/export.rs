@@ -1,7 +1,7 @@
-//! Reading a listed point, verified while it is read: as raw images, or just to know that it is whole.
+//! Exports a recovery point as raw images, or just verifies it. All data is verified as it is read.
 //!
-//! What does not match its leaf hash is an error that names point, disk and byte range; a file gets its final name only
-//! when every disk was right. Where the leaf hashes themselves are damaged the disk is still checked, against its root.
+//! A leaf hash mismatch is an error that names the point, disk and byte range. Exported files get their final names
+//! only after every disk has passed. If the leaf hashes are damaged, the disk is verified against its root hash.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -23,21 +23,23 @@ use crate::image::durable::{self, fault};
 use crate::image::pieces::Piece;
 use crate::image::tree::{self, LEAF_BYTES};
 
-/// What an export wrote.
+/// The result of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportReport {
     /// The images, in the order of the VM's disks.
     pub files: Vec<PathBuf>,
-    /// The sizes of the disks together.
+    /// The total size of the disks.
     pub bytes: u64,
-    /// Bytes that were not zero, and so written.
+    /// The bytes actually written, which excludes zero ranges.
     pub data_bytes: u64,
 }
 
-/// Called with how far the reading is, in bytes; a refusal ends it. Folding counts anew in each disk.
+/// A callback that receives progress in bytes and can abort with an error. A fold restarts the count for each disk.
 pub type Progress<'a> = &'a mut dyn FnMut(u64) -> Result<(), Refusal>;
 
-/// A listed point that is not de-listed while this exists. Its methods block, and may be used beside the store.
+/// A recovery point that remains listed while this value exists.
+///
+/// Methods perform blocking I/O and may run concurrently with the store.
 #[derive(Debug)]
 pub struct PinnedPoint {
     pin: Pin,
@@ -50,17 +52,17 @@ impl PinnedPoint {
         Self { pin, vm, entry }
     }
 
-    /// The VM.
+    /// Returns the id of the point's VM.
     pub fn vm(&self) -> VmId {
         self.vm
     }
 
-    /// The point as it is listed.
+    /// Returns the point's manifest entry.
     pub fn entry(&self) -> &PointEntry {
         &self.entry
     }
 
-    /// Its identity.
+    /// Returns the point's sequence number and root hash.
     pub fn tip(&self) -> Tip {
         self.entry.tip()
     }
@@ -73,13 +75,13 @@ impl PinnedPoint {
         &self.pin.shared().layout
     }
 
-    /// The qcow2 file that shows a disk, for a throw-away overlay on top; read-only, and there while this exists.
+    /// Returns a disk's read-only qcow2 file, to back a temporary overlay. The path is valid while `self` exists.
     pub fn disk_file(&self, target: &DiskTarget) -> Result<PathBuf, Refusal> {
         let entry = self.entry.disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
         Ok(self.layout().path(&entry.file))
     }
 
-    /// Opens a disk for a reader that holds what it reads against the disk's root.
+    /// Opens a disk without verification. The caller must check the data against the disk's root hash.
     pub fn open_unverified(&self, target: &DiskTarget) -> Result<Box<dyn Readable>, Refusal> {
         let entry = self.entry.disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
         Ok(Box::new(self.open(entry)?))
@@ -90,7 +92,7 @@ impl PinnedPoint {
         PointDisk::open(self.layout(), &entry.file, entry.bytes)
     }
 
-    /// Reads every disk and checks it. Blocks for as long as that takes.
+    /// Reads and verifies every disk. Performs blocking I/O.
     pub fn verify(&self, progress: Progress<'_>) -> Result<(), Refusal> {
         let mut done = 0;
         for entry in &self.entry.disks {
@@ -100,15 +102,15 @@ impl PinnedPoint {
         Ok(())
     }
 
-    /// Writes one raw image per disk into `folder`, `vda.raw` for the disk `vda`, sparse where it is zero. Refuses to
-    /// replace a file. Blocks for as long as that takes.
+    /// Writes each disk as a sparse raw image, such as `vda.raw`, into `folder`. Fails if a file already exists.
+    /// Performs blocking I/O.
     pub fn export(&self, folder: &Path, progress: Progress<'_>) -> Result<ExportReport, Refusal> {
         fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
         let files: Vec<PathBuf> =
             self.entry.disks.iter().map(|disk| folder.join(format!("{}.raw", disk.target))).collect();
         refuse_existing(&files)?;
         let written = self.write_all(&files, progress).and_then(|report| {
-            // It may have been stopped during the last sync.
+            // The export may have been cancelled during the last sync.
             progress(report.bytes)?;
             for file in &files {
                 durable::rename(&durable::temporary(file), file)?;
@@ -118,7 +120,7 @@ impl PinnedPoint {
         });
         if written.is_err() {
             for file in &files {
-                // What cannot be removed now is overwritten by the next export.
+                // If this fails, the next export overwrites the file.
                 let _ = durable::remove(&durable::temporary(file));
             }
         }
@@ -135,7 +137,7 @@ impl PinnedPoint {
         Ok(report)
     }
 
-    /// Writes one disk, checked, to `path`, synced; returns the bytes that were not zero.
+    /// Verifies one disk while writing it to `path`, and syncs the file. Returns the data bytes written.
     fn write_disk(&self, entry: &DiskEntry, path: &Path, progress: Progress<'_>) -> Result<u64, Refusal> {
         let image = durable::create(path)?;
         image.set_len(entry.bytes).map_err(|error| fault("write", path, &error))?;
@@ -150,8 +152,7 @@ impl PinnedPoint {
         Ok(written)
     }
 
-    /// Writes one disk as a raw image to `path`, checked while it is read, and synced. Blocks for as long as that
-    /// takes.
+    /// Verifies one disk while writing it to `path` as a raw image, and syncs the file. Performs blocking I/O.
     pub fn write_raw(&self, target: &DiskTarget, path: &Path, progress: Progress<'_>) -> Result<(), Refusal> {
         let entry = self.entry.disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
         self.write_disk(entry, path, progress).map(drop)
@@ -191,10 +192,10 @@ pub(in crate::folder) fn refuse_existing(files: &[PathBuf]) -> Result<(), Refusa
         .remedy("export to another directory, or move the existing file away"))
 }
 
-/// Takes a verified piece: its offset, and its bytes (`None` where it is zero).
+/// Receives the offset and data of a verified chunk. `None` stands for zeroes.
 type Each<'a> = &'a mut dyn FnMut(u64, Option<&[u8]>) -> Result<(), Refusal>;
 
-/// Writes the leaves of `data` that are not zero; returns how many bytes that were.
+/// Writes the non-zero leaves of `data` and returns the bytes written.
 pub(in crate::folder) fn write_sparse(image: &File, offset: u64, data: &[u8]) -> std::io::Result<u64> {
     let mut written = 0;
     for (at, leaf) in data.chunks(LEAF_BYTES as usize).enumerate() {

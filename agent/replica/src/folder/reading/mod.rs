@@ -1,4 +1,4 @@
-//! Getting a point out of a replica, whole or as its difference to another one.
+//! Reads recovery points from a replica, either in full or as the difference between two points.
 
 pub mod changes;
 pub mod diff;

@@ -1,6 +1,6 @@
-//! Serves a point to the VM's home, which compares it with its own disks. Everything blocks.
+//! Serves a recovery point to the VM's home site, which compares it with its own disks. Performs blocking I/O.
 //!
-//! Stored hashes are passed on unchecked: home holds the result against the point's root before it counts as whole.
+//! Stored hashes are sent unverified, because the home site verifies the result against the point's root hash.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
@@ -20,7 +20,7 @@ use crate::image::{HashIndex, Readable, block_hashes};
 /// A point that is being served.
 pub struct Offer {
     point: PinnedPoint,
-    /// The disks that are served, each with the name that home has for it.
+    /// The served disks, each with its target name at the home site.
     disks: Vec<(DiskTarget, DiskEntry)>,
     open: Option<OpenDisk>,
 }
@@ -32,13 +32,13 @@ struct OpenDisk {
 }
 
 impl Offer {
-    /// Serves `point`, which stays meanwhile.
+    /// Serves all disks of `point`, which remains pinned meanwhile.
     pub fn new(point: PinnedPoint) -> Self {
         let disks = point.entry().disks.iter().map(|disk| (disk.target.clone(), disk.clone())).collect();
         Self { point, disks, open: None }
     }
 
-    /// Serves only the disks with these `names`: that in the point, and that at home.
+    /// Serves only the disks in `names`, which pairs each disk's name in the point with its name at the home site.
     pub(crate) fn renamed(point: PinnedPoint, names: &[(DiskTarget, DiskTarget)]) -> Result<Self, Refusal> {
         let disk = |(then, now): &(DiskTarget, DiskTarget)| {
             Ok((
@@ -56,7 +56,7 @@ impl Offer {
         leaves.filter(fits).ok_or_else(|| self.point.damaged(disk, 0..disk.bytes, "the block hashes are lost"))
     }
 
-    /// The hashes of the sections, pages or leaves of a disk from `first` on, as far as it has them.
+    /// Returns the next batch of a disk's section, page or leaf hashes, starting at node `first`.
     pub fn hashes(&self, target: &DiskTarget, node_bytes: u64, first: u64) -> Result<Vec<Hash>, Refusal> {
         if ![1, PAGE_LEAVES, SECTION_LEAVES].map(|leaves| leaves * LEAF_BYTES).contains(&node_bytes) {
             return Err(Refusal::invalid("node_bytes", &node_bytes.to_string(), "request leaves, pages or sections"));
@@ -79,7 +79,7 @@ impl Offer {
         Ok(hashes)
     }
 
-    /// The blocks of the disk `number` that are not as the `known` leaves have them.
+    /// Returns the blocks of disk `number` that differ from the requester's `known` leaves.
     pub fn blocks(&mut self, number: u16, known: &[KnownLeaf]) -> Result<Vec<Extent>, Refusal> {
         let invalid =
             || Refusal::invalid("leaves", &known.len().to_string(), "name up to 8 leaves of a disk of the point");

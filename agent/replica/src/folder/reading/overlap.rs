@@ -1,4 +1,4 @@
-//! How much two disks of points have in common, by the hashes of their leaves alone. Everything blocks.
+//! Measures how much data two disks of recovery points share, using only leaf hashes. Performs blocking I/O.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
@@ -9,7 +9,7 @@ use crate::image::HashIndex;
 use crate::image::index::UNKNOWN;
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 
-/// The leaves whose hashes are compared at a time: 256 MiB of a disk.
+/// The number of leaf hashes compared per batch, covering 256 MiB of a disk.
 const LEAVES_AT_ONCE: u64 = 4096;
 
 /// One disk of a point.
@@ -17,7 +17,7 @@ const LEAVES_AT_ONCE: u64 = 4096;
 pub struct PointsDisk<'a> {
     /// The point.
     pub point: &'a PinnedPoint,
-    /// The disk's name in it.
+    /// The disk's name in the point.
     pub target: &'a DiskTarget,
 }
 
@@ -29,7 +29,7 @@ impl PointsDisk<'_> {
         HashIndex::open(&self.point.layout().path(&entry.leaves))?.ok_or_else(lost)
     }
 
-    /// How this content compares with the one that it is to replace.
+    /// Compares this disk with the disk that it would replace.
     pub fn overlap(&self, replaced: PointsDisk<'_>) -> Result<Overlap, Refusal> {
         let new = self.leaves()?;
         let old = replaced.leaves()?;
@@ -55,9 +55,9 @@ impl PointsDisk<'_> {
     }
 }
 
-/// The hashes of some leaves from `first` on; `None` for a leaf of zeroes.
+/// Returns one batch of leaf hashes starting at `first`, with `None` for each zero leaf.
 fn data_hashes(leaves: &HashIndex, first: u64) -> Result<Vec<Option<Hash>>, Refusal> {
-    // In a sparse file, the hash of zeroes would cost as much as reading them.
+    // A sparse hash file marks zero leaves. Computing their hashes would cost as much as reading them.
     let is_zero = |leaf, hash| if leaves.is_thin() { hash == UNKNOWN } else { leaves.agrees(leaf, hash, None) };
     let stored = (first..).zip(leaves.stored(first, LEAVES_AT_ONCE)?);
     Ok(stored.map(|(leaf, hash)| (!is_zero(leaf, hash)).then_some(hash)).collect())

@@ -1,4 +1,6 @@
-//! Reads a disk of a point on all cores, and compares it with its leaf hashes. Holes are taken from the images alone.
+//! Reads a disk on all cores and verifies it against its leaf hashes.
+//!
+//! Only the images determine where the holes are; the hashes are not trusted for that.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,24 +17,24 @@ use crate::image::source::{Readable, Stretch};
 use crate::image::tree::{self, Hash, LEAF_BYTES, Merger};
 use crate::image::zeroes;
 
-/// The most threads of one reading: together they hash faster than any disk reads.
+/// Maximum threads per read. Together they hash faster than any disk can read.
 const WORKERS_MAX: usize = 16;
 const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
 
-/// The leaf hashes of a disk at a point, where they make its root.
+/// Opens the leaf hashes of a point's disk. Returns `None` unless they match the disk's root hash.
 pub(in crate::folder) fn sound_leaves(layout: &Layout, entry: &DiskEntry) -> Option<HashIndex> {
     let leaves = HashIndex::open(&layout.path(&entry.leaves)).ok().flatten()?;
     let fits = leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == entry.bytes;
     (fits && leaves.compute_root().ok().flatten() == Some(entry.root)).then_some(leaves)
 }
 
-/// A leaf that is not what its point lists, and why.
+/// The byte range of a leaf that failed verification, and the reason.
 pub(in crate::folder) type Wrong = (Range<u64>, String);
 
-/// Takes each piece in order, with those of its leaves that are wrong; a refusal ends the reading.
+/// Receives each piece in order, with its leaves that failed verification. An error aborts the read.
 pub(in crate::folder) type Each<'a> = &'a mut dyn FnMut(&Piece<'_>, Vec<Wrong>) -> Result<(), Refusal>;
 
-/// Reads `range` of `content`, which begins and ends at leaves, and compares it with `leaves`. Blocks.
+/// Verifies the leaf-aligned `range` of `content` against `leaves`. Performs blocking I/O.
 pub(in crate::folder) fn compare(
     content: &dyn Readable,
     range: Range<u64>,
@@ -46,7 +48,7 @@ pub(in crate::folder) fn compare(
     })
 }
 
-/// Reads all of `content`, whose leaf hashes are lost, and returns its root. Only unreadable leaves are wrong. Blocks.
+/// Reads all of `content` and returns its root hash. Reports only unreadable leaves. Performs blocking I/O.
 pub(in crate::folder) fn root(content: &dyn Readable, each: Each<'_>) -> Result<Option<Hash>, Refusal> {
     let (bytes, mut merger) = (content.bytes(), Merger::default());
     let subtrees = |piece: &Piece<'_>| {
@@ -71,20 +73,20 @@ fn wrong(content: &dyn Readable, leaves: Unread) -> Vec<Wrong> {
     leaves.into_iter().map(|(leaf, why)| (range(leaf), why)).collect()
 }
 
-/// The regions of a piece that is a hole of whole ones.
+/// Returns the region numbers that `piece` covers, if it is a hole of whole regions.
 fn hole_regions(piece: &Piece<'_>) -> Option<Range<u64>> {
     let is_hole = piece.data.is_none() && piece.length >= REGION_BYTES;
     is_hole.then(|| piece.offset / REGION_BYTES..(piece.offset + piece.length) / REGION_BYTES)
 }
 
-/// The leaves of a piece that do not have their hashes.
+/// Returns the numbers of the leaves in `piece` that do not match their hashes.
 fn differing(piece: &Piece<'_>, leaves: &HashIndex) -> Result<Vec<u64>, Refusal> {
     let known = hole_regions(piece).map(|numbers| leaves.zero_regions(numbers.start)).transpose()?.unwrap_or(0);
     let mut found = Vec::new();
     for part in piece.regions().skip(known as usize) {
         let first = part.offset / LEAF_BYTES;
         let stored = leaves.stored(first, part.length.div_ceil(LEAF_BYTES))?;
-        // The files of earlier versions have the hash of every leaf of zeroes.
+        // Files written by earlier versions store an explicit hash for every zero leaf.
         let is_zeroes =
             |numbers: Range<u64>| stored[0] != UNKNOWN && tree::merged(&stored) == zeroes::region(numbers.start);
         if !hole_regions(&part).is_some_and(is_zeroes) {
@@ -95,7 +97,7 @@ fn differing(piece: &Piece<'_>, leaves: &HashIndex) -> Result<Vec<u64>, Refusal>
     Ok(found)
 }
 
-/// Leaves that cannot be read, and why.
+/// The error message for each unreadable leaf, by leaf number.
 type Unread = BTreeMap<u64, String>;
 
 fn read<T: Send>(

@@ -1,5 +1,5 @@
-//! A replica that is kept on more than one node: what is staged here and may be acknowledged, and how a copy comes to
-//! agree with its holder.
+//! Keeps the copies of a replica consistent: exposes the staged change set, which may have been acknowledged, and
+//! reconciles a second copy with the holder (replica host).
 
 use std::path::PathBuf;
 
@@ -15,52 +15,52 @@ use crate::folder::layout::{Pulse, STAGED};
 use crate::folder::manifest::PointEntry;
 use crate::folder::store::{Epochs, ReplicaStore};
 
-/// A change set that is staged whole: what it makes, and where its extents can be read again.
+/// A fully staged change set, and the log from which its extents can be read.
 #[derive(Clone, Debug)]
 pub struct StagedLog {
     /// The change set.
     pub set: ChangeSet,
-    /// How many extents it has.
+    /// The number of extents in the log.
     pub extents: u64,
-    /// Its redo log, sealed.
+    /// The path of the sealed redo log.
     pub path: PathBuf,
 }
 
 impl ReplicaStore {
-    /// What is staged whole and durable and not being applied yet: it may have been acknowledged.
+    /// Returns the change set that is durably staged but not yet being applied. It may have been acknowledged.
     pub fn staged_log(&self) -> Option<StagedLog> {
         let staging = self.staging.as_ref().filter(|staging| staging.is_whole())?;
         let path = self.layout().path(STAGED);
         Some(StagedLog { set: staging.set.clone(), extents: staging.staged().extents, path })
     }
 
-    /// The change set that makes `tip`, where it has begun here: what was said of it then still holds.
+    /// Returns the original header of the change set that produces `tip`, if its staging has started.
     pub fn begun(&self, tip: Tip) -> Option<&ChangeSet> {
         self.staging.as_ref().map(|staging| &staging.set).filter(|set| set.tip == tip)
     }
 
-    /// The newest sender that was seen here, at another assignment of the holder; `None` where nobody has ever sent.
+    /// Combines the newest known sender with the given `assignment` epoch. Returns `None` if no sender is known.
     pub fn epochs_at(&self, assignment: Epoch) -> Option<Epochs> {
         let seen = self.manifest().senders.last()?;
         Some(Epochs { assignment, cluster: seen.cluster, sender: seen.epoch })
     }
 
-    /// The progress of long work on this store, of which a waiting sender is notified.
+    /// Returns the progress counter of long operations, which is used to notify a waiting sender.
     pub fn pulse(&self) -> &Pulse {
         &self.layout().pulse
     }
 
-    /// Whether a reader wants nothing new to come just now.
+    /// Returns true if a reader has frozen the replica against new points.
     pub fn is_frozen(&self) -> bool {
         self.shared.is_frozen()
     }
 
-    /// Lets new points come again, whoever wanted none: their copies are not of the newest point from now on.
+    /// Cancels all freezes. Copies in progress may then lack the newest point.
     pub fn thaw(&self) {
         self.shared.thaw();
     }
 
-    /// Remembers, durably, who holds the replica and sends: from now on what is older is refused.
+    /// Durably records the current holder and sender epochs. Older epochs are rejected from now on.
     pub fn take_up(&mut self, epochs: &Epochs) -> Result<(), Refusal> {
         self.check_epochs(epochs)?;
         let before = self.manifest.clone();
@@ -75,9 +75,12 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Takes in, as a copy, who holds the replica and sends, and what the holder has: its `newest` point, and what it
-    /// has `staged` whole beyond it. What is staged here and is either of the two stays or is listed; anything else
-    /// that is staged was never acknowledged and is dropped. What this copy lists and has staged whole then.
+    /// Reconciles this copy with the holder's `epochs`, its `newest` point and its fully `staged` change set.
+    ///
+    /// A change set staged here is committed if it produces `newest`, and kept if it is `staged`. Any other complete
+    /// part (batch) is committed too. Everything else was never acknowledged and is dropped.
+    ///
+    /// Returns this copy's newest point and staged change set afterwards.
     pub fn agree(
         &mut self,
         epochs: &Epochs,
@@ -86,7 +89,7 @@ impl ReplicaStore {
     ) -> Result<(Option<Tip>, Option<Tip>), Refusal> {
         self.take_up(epochs)?;
         let here = self.staging.as_ref().filter(|staging| staging.is_whole()).map(|staging| staging.set.tip);
-        // A part promises nothing, so it needs no word of the holder.
+        // A part is not a recovery point, so it can be committed without the holder's confirmation.
         if self.applying.is_some()
             || here.is_some_and(|here| here == newest || (here.is_part() && Some(here) != staged))
         {
@@ -95,11 +98,11 @@ impl ReplicaStore {
             self.drop_staged()?;
         }
         let here = self.staging.as_ref().map(Staging::staged).map(|staged| staged.tip);
-        // Also where its content is in doubt: what is based on that is refused when it comes, and what is not mends it.
+        // Report even a doubted point: a change set based on it is rejected later, and a resync repairs it.
         Ok((self.manifest().newest().map(PointEntry::tip), here))
     }
 
-    /// Applies and lists what is staged whole, provided that it is `tip`; done already is as good.
+    /// Commits the fully staged change set, which must produce `tip`. Succeeds if it is already committed.
     pub fn apply(&mut self, tip: Tip) -> Result<(), Refusal> {
         if self.applying.is_none() && self.top().is_some_and(|point| point.tip() == tip) {
             return Ok(());

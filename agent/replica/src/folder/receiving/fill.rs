@@ -1,8 +1,8 @@
-//! A replica's newest content as something to compare with and, before there is a point, to write into.
+//! Receives an initial replication ("filling"), and maintains the hash index of a replica's newest content.
 //!
-//! First content is written straight into the base that the first point will have. It is no point, and never listed,
-//! until a change set without a base has verified the whole of it. After any break its index is made anew from what is
-//! there, and the sender compares. The same index, beside a chain, describes the newest point.
+//! Initial data is written directly into the future base image of the first point. It becomes a point only once a
+//! change set without a base has verified all of it. After an interruption, the index is rebuilt from the image and the
+//! sender resyncs against it. Once there are points, the same index describes the newest one.
 
 use std::io;
 
@@ -30,7 +30,7 @@ use crate::image::source::Readable;
 use crate::image::tree::{BLOCK_BYTES, Hash};
 use crate::image::zeroes;
 
-/// A clock that stands still: how long making an index takes is nobody's decision here.
+/// A stopped clock, for index builds whose duration does not matter.
 #[derive(Debug)]
 struct NoClock;
 
@@ -44,16 +44,16 @@ impl Clock for NoClock {
     }
 }
 
-/// The newest listed content of a disk, or what is being filled.
+/// The newest content that the replica has of a disk.
 pub(in crate::folder) enum Present {
-    /// Listed, or made by parts.
+    /// The disk in the newest point, or as modified by parts (batches).
     Point(DiskEntry),
-    /// First content.
+    /// The image of an initial replication in progress.
     Filling(DiskSpec),
 }
 
 impl ReplicaStore {
-    /// Takes the disks of a replica without points; a disk whose size is another now begins anew.
+    /// Sets the disks of a replica without points. Discards the data of any disk that was resized or removed.
     pub(in crate::folder) fn take_disks(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
         for old in self.manifest.filling.clone() {
             if !disks.contains(&old) {
@@ -71,15 +71,16 @@ impl ReplicaStore {
         durable::remove(&self.layout().filling(target))
     }
 
-    /// What there is of a disk; `None` where the replica does not know it.
+    /// Returns the newest content of a disk, or `None` if the replica does not know the disk.
     pub(in crate::folder) fn present(&self, target: &DiskTarget) -> Option<Present> {
         let listed = self.listed(target);
         let filled = || self.manifest.filling.iter().find(|disk| disk.target == *target).cloned();
         listed.map(Present::Point).or_else(|| filled().map(Present::Filling))
     }
 
-    /// The hashes of the newest content, for a Compare: none of a disk that was added to a replica with points. The
-    /// first one after a break reads that content through.
+    /// Returns hashes of a disk's newest content, for a resync. The result is empty for a newly added disk.
+    ///
+    /// The first call after an interruption may read the whole disk.
     pub fn hashes(
         &mut self,
         target: &DiskTarget,
@@ -91,12 +92,12 @@ impl ReplicaStore {
             return Ok(Vec::new());
         }
         let (index, node_bytes) = (self.content_index(target)?, u64::from(node_bytes));
-        // A sender whose disk has grown learns the old end by asking for what follows it.
+        // A sender whose disk has grown finds the old size by requesting the node past its end.
         if node_bytes > 0 && first == index.disk_bytes().div_ceil(node_bytes) {
             return Ok(Vec::new());
         }
         let mut hashes = index.node_hashes(node_bytes, first, count)?;
-        // A short last block is cleared when its disk grows. Older copies do not do that, and get it sent.
+        // Growing a disk zeroes its short last block. Older versions do not, so they are sent the block.
         let grown = self.announced.iter().find(|disk| disk.target == *target && disk.bytes > index.disk_bytes());
         let short = index.disk_bytes() / BLOCK_BYTES;
         if let Some(grown) = grown.filter(|_| node_bytes == BLOCK_BYTES && self.shared.has_parts())
@@ -107,7 +108,7 @@ impl ReplicaStore {
         Ok(hashes)
     }
 
-    /// The index of the newest content of a disk, made anew where it is missing or does not describe it.
+    /// Returns the index of a disk's newest content, rebuilding it if it is missing or out of date.
     pub(in crate::folder) fn content_index(&mut self, target: &DiskTarget) -> Result<HashIndex, Refusal> {
         match self.present(target) {
             None => Err(Refusal::not_found("disk", target.as_str()).remedy("send the VM's disks with the session")),
@@ -144,8 +145,8 @@ impl ReplicaStore {
         HashIndex::open(&path)?.ok_or_else(|| fault("read", &path, &io::Error::other("the hash index is damaged")))
     }
 
-    /// Reads the newest content of a disk and makes its index from what is really there. Where that is not what the
-    /// point lists, the replica is marked as doubted, durably: from then on its content is compared, never assumed.
+    /// Rebuilds a disk's index by reading its content, and returns the actual root hash. On a mismatch with `entry`,
+    /// durably marks the replica as doubted, which forces a resync.
     pub(in crate::folder) fn rebuild_index(&mut self, entry: &DiskEntry) -> Result<Root, Refusal> {
         let layout = self.layout().clone();
         let content = {
@@ -157,7 +158,7 @@ impl ReplicaStore {
             self.trusted.insert(entry.target.clone());
             root
         } else {
-            // The index belongs to the parts above.
+            // The index describes the parts on top of this point, so leave it alone.
             let found = read_back::root(&content, &mut |_, _| Beating(&layout.pulse).progress(0))?;
             Root(found.unwrap_or_default())
         };
@@ -171,8 +172,7 @@ impl ReplicaStore {
         Ok(root)
     }
 
-    /// Reads the newest content of every disk and says whether it is what the newest point lists. Blocks for as long
-    /// as reading the disks takes.
+    /// Reads every disk of the newest point and fails if one does not match its root hash. Performs blocking I/O.
     pub fn verify_newest(&mut self) -> Result<(), Refusal> {
         let Some(point) = self.manifest.newest().cloned() else { return Ok(()) };
         for disk in &point.disks {
@@ -187,12 +187,12 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// The first content of a disk, open, begun where it is missing, its index describing it.
+    /// Opens or creates a disk's initial replication image, with an up-to-date index.
     pub(super) fn filling_of(&mut self, disk: &DiskSpec) -> Result<&mut Filling, Refusal> {
         if !self.filling.contains_key(&disk.target) {
             let (path, index_path) = (self.layout().filling(&disk.target), self.layout().index(&disk.target));
             match path.exists() {
-                // A crash right before it became a point left it read-only.
+                // A crash just before the image became a point may have left it read-only.
                 true => durable::set_read_only(&path, false)?,
                 false => chain::create_base(&path, disk.bytes)?,
             }
@@ -209,7 +209,7 @@ impl ReplicaStore {
         }
     }
 
-    /// A sender that fills again has given up the change set with which it was closing the first copy.
+    /// Resumes initial replication, dropping any partly staged final change set, which the sender has abandoned.
     pub fn resume_filling(&mut self, epochs: &Epochs) -> Result<(), Refusal> {
         self.check_session(epochs)?;
         self.check_open()?;
@@ -217,7 +217,7 @@ impl ReplicaStore {
         if is_given_up { self.drop_staged() } else { Ok(()) }
     }
 
-    /// Writes content into a replica that has no point yet. It is durable, and a point, only by a change set later.
+    /// Writes initial replication data. It becomes durable, and a point, only when a later change set is committed.
     pub fn fill(&mut self, epochs: &Epochs, extent: &Extent) -> Result<(), Refusal> {
         self.resume_filling(epochs)?;
         if self.top().is_some() || self.staging.is_some() || self.applying.is_some() {
@@ -235,7 +235,7 @@ impl ReplicaStore {
         let filling = self.filling_of(&disk)?;
         let done = fill_one(filling, extent);
         if done.is_err() {
-            // What is there and what the index says may differ now: the next use reads it through.
+            // The image and its index may now disagree, so rebuild the index on next use.
             self.filling.remove(&disk.target);
             self.trusted.remove(&disk.target);
         }
@@ -251,7 +251,7 @@ pub(super) fn fill_one(filling: &mut Filling, extent: &Extent) -> Result<(), Ref
     patch(&mut filling.index, &Change::of(extent))
 }
 
-/// Brings an index to the content that a change makes.
+/// Applies `change` to a hash index.
 pub(in crate::folder) fn patch(index: &mut HashIndex, change: &Change) -> Result<(), Refusal> {
     match change.hashes.is_empty() {
         true => index.zero(change.blocks.clone()),
@@ -259,7 +259,7 @@ pub(in crate::folder) fn patch(index: &mut HashIndex, change: &Change) -> Result
     }
 }
 
-/// Shows that a pass goes on, and takes no extents.
+/// A sink that only signals progress, and discards extents.
 struct Beating<'a>(&'a Pulse);
 
 impl ExtentSink for Beating<'_> {
@@ -273,7 +273,7 @@ impl ExtentSink for Beating<'_> {
     }
 }
 
-/// Makes the index of disk `target` from `content`, and returns its root.
+/// Builds the index of disk `target` from `content`, and returns the root hash.
 pub(in crate::folder) fn make_index(
     layout: &Layout,
     target: &DiskTarget,

@@ -1,10 +1,15 @@
-//! Applying a staged change set and listing its point.
+//! Commits a staged change set: applies it to the disk files and lists its recovery point.
 //!
-//! The order is: the log gets the name that says "being applied"; each changed disk gets its overlay (or first base),
-//! complete before it has its name, several disks at once; the folder is synced; the manifest lists the point; the
-//! index is brought up to it; the trail gets the log, which loses its name; retention follows. Cut off anywhere, [`ReplicaStore::open`] goes
-//! through the same steps again: each finds out by itself whether it was done. If nobody needs the point before, its
-//! bases are overwritten instead (`rewrite.rs`).
+//! 1. Rename the log from `staged.log` to `applying.log`.
+//! 2. Write each changed disk's overlay or first base, several disks in parallel. A file gets its final name only when
+//!    it is complete.
+//! 3. Sync the folder and add the point to the manifest.
+//! 4. Update the indexes.
+//! 5. Link the log into the rewind journal and remove `applying.log`.
+//! 6. Apply retention.
+//!
+//! Every step is idempotent, and [`ReplicaStore::open`] repeats them after a crash. If the previous point is not
+//! needed, its base images are overwritten in place instead (see `rewrite.rs`).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -33,11 +38,13 @@ use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
 use crate::image::{durable, qcow2};
 
 impl ReplicaStore {
-    /// Applies and lists what is staged whole, then keeps retention. [`ChangeSet::stays`] says whether its point stays
-    /// listed once there is a newer one, or is just the head, whose changes become part of the next point: the holder
-    /// decides it before the first extent and passes it on, so that all copies list the same. Once a commit has begun
-    /// it is completed as it began, by this call, a later one, or [`ReplicaStore::open`]; the listed points are whole
-    /// whatever fails.
+    /// Applies the fully staged change set, lists its point and applies retention.
+    ///
+    /// [`ChangeSet::stays`] decides whether the point remains listed once a newer one exists, or is absorbed into that
+    /// point. The holder sets the flag before the first extent and forwards it, so all copies list the same points.
+    ///
+    /// A commit that has started is completed by this call, a later call or [`ReplicaStore::open`]. A failure leaves
+    /// the listed points intact, except that an in-place rewrite must complete before its point can be read.
     pub fn commit(&mut self) -> Result<Point, Refusal> {
         if self.applying.is_none() {
             self.check_untouched()?;
@@ -68,13 +75,13 @@ impl ReplicaStore {
         self.set_fault(landed.as_ref().err().filter(|_| self.applying.is_some()).cloned());
         let point = landed.inspect_err(|refusal| self.suspect_files(refusal))?;
         if let Err(refusal) = self.record_stamps().and_then(|()| self.retain()) {
-            // The point is listed: that older ones are merged late is a fault to show, not a failed commit.
+            // The point is already listed, so a delayed merge is reported but does not fail the commit.
             self.set_fault(Some(refusal));
         }
         Ok(point)
     }
 
-    /// Completes the commit that has begun.
+    /// Completes the commit in progress.
     pub(in crate::folder) fn land(&mut self) -> Result<Point, Refusal> {
         let Some(set) = self.applying.clone() else {
             return Err(Refusal::new(
@@ -120,7 +127,7 @@ impl ReplicaStore {
         let disks = self.land_disks(set, digest)?;
         durable::sync_folder(self.layout().folder())?;
         let changed = match self.manifest.points.is_empty() && !set.tip.is_part() {
-            // The first content came before its change set, which may be empty.
+            // Initial replication data arrives before its change set, which may be empty.
             true => self.base_bytes(&disks)?,
             false => digest.data_bytes + self.last_part().map_or(0, |part| part.bytes),
         };
@@ -151,7 +158,7 @@ impl ReplicaStore {
 
     fn base_bytes(&self, disks: &[DiskEntry]) -> Result<u64, Refusal> {
         let base = |disk: &DiskEntry| {
-            // A disk that has grown during its first copy has overlays.
+            // A disk that grew during initial replication has overlays.
             let name = chain::chain(self.layout(), &disk.file)?.pop().unwrap_or_default();
             let path = self.layout().path(&name);
             Base::open(&path, qcow2::inspect(&path)?.bytes.min(disk.bytes))?.stored_bytes()
@@ -159,8 +166,7 @@ impl ReplicaStore {
         disks.iter().map(base).sum()
     }
 
-    /// Gives each disk the file that shows it at the new point, as many at once as [`ReplicaStore::set_disks_at_once`]
-    /// allows.
+    /// Writes each disk's file for the new point, as many in parallel as [`ReplicaStore::set_disks_at_once`] allows.
     fn land_disks(&mut self, set: &ChangeSet, digest: &Digest) -> Result<Vec<DiskEntry>, Refusal> {
         let prepared =
             (0..set.disks.len()).map(|disk| self.prepare_disk(set, disk, digest)).collect::<Result<Vec<_>, _>>()?;
@@ -169,7 +175,7 @@ impl ReplicaStore {
         Ok(prepared.into_iter().map(|landing| landing.entry).collect())
     }
 
-    /// Says what a disk's file will be and makes its leaves; the file itself is written by [`Landing::write`].
+    /// Plans a disk's new file and writes its leaf hashes. [`Landing::write`] writes the file itself.
     fn prepare_disk(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<Landing, Refusal> {
         let (spec, root) = &set.disks[disk];
         let present = self.present(&spec.target);
@@ -182,7 +188,7 @@ impl ReplicaStore {
         }
         let file = point_name(&spec.target, set.tip.sequence);
         let leaves = self.landed_leaves(set, disk, digest)?;
-        // A file has its name only once it is complete.
+        // A file gets its final name only when complete, so an existing file needs no work.
         let onto = match present {
             _ if self.layout().path(&file).exists() => Onto::Nothing,
             Some(Present::Point(entry))
@@ -223,8 +229,8 @@ impl ReplicaStore {
         Err(Refusal::new(Class::Failed, Code::Damaged.word(), message).remedy("restore the replica from another copy"))
     }
 
-    /// Brings the index of a disk from the point `before` to the new one. One that is not right then is removed: it is
-    /// made anew when it is needed.
+    /// Updates a disk's index from the point `before` to the new point. An index that turns out to be wrong is removed,
+    /// and rebuilt on demand.
     fn advance_index(
         &mut self,
         set: &ChangeSet,
@@ -242,7 +248,7 @@ impl ReplicaStore {
         let before =
             before.and_then(|before| before.disk(&spec.target).or_else(|| before.disk(self.moved.get(&spec.target)?)));
         if before.is_some_and(|before| before.root == *root) && digest.changes(disk).next().is_none() && !filled {
-            // The index is still that of a fork's other side, and is turned when it is needed.
+            // The index still describes the content from before a fork, and is updated on demand.
             return Ok(());
         }
         let is_trusted = self.trusted.remove(&spec.target);
@@ -254,11 +260,11 @@ impl ReplicaStore {
             index.grow(spec.bytes)?;
         }
         digest.changes(disk).try_for_each(|change| patch(&mut index, &change?))?;
-        // After a crash the point before may be gone. Reading the index costs a 128th of reading the disk.
+        // After a crash, the previous point may be gone. Checking the index costs 1/128 of reading the disk.
         if !is_known && index.compute_root()? != Some(*root) {
             return durable::remove(&path);
         }
-        // The hashes first: a power cut must not leave the new root over old hashes.
+        // Sync the hashes first: a power failure must not leave the new root with the old hashes.
         index.sync()?;
         index.set_root(Some(*root))?;
         index.sync()?;
@@ -267,37 +273,37 @@ impl ReplicaStore {
     }
 }
 
-/// One disk of a change set on its way into its file.
+/// The planned write of one disk of a change set.
 struct Landing {
-    /// Its number in the change set.
+    /// The disk's index in the change set.
     disk: usize,
-    /// How the manifest will list it.
+    /// The disk's future manifest entry.
     entry: DiskEntry,
     onto: Onto,
 }
 
-/// What the changes of a disk are written onto.
+/// The file that receives a disk's changes.
 enum Onto {
-    /// Its file is there: it did not change, or it was complete before a crash.
+    /// No write is needed: the disk is unchanged, or its file was completed before a crash.
     Nothing,
-    /// A new overlay over this file.
+    /// A new overlay.
     Overlay {
-        /// The file of the point before.
+        /// The previous point's file.
         backing: String,
-        /// The size of the disk there.
+        /// The disk's size at the previous point.
         old_bytes: u64,
     },
-    /// The base of the point before, which nobody needs any more, or one that only parts have.
+    /// An existing base image that no point needs any more, or that only parts (batches) have written.
     OldBase {
-        /// Its file.
+        /// The base image's file name.
         name: String,
     },
-    /// Its first content, which becomes the base of its chain.
+    /// The initial replication image, which becomes the base of the disk's chain.
     Base,
 }
 
 impl Landing {
-    /// Writes the file: complete and synced before it has its name. The folder is for the caller to sync.
+    /// Writes and syncs the file, then gives it its final name. The caller must sync the folder.
     fn write(&self, layout: &Layout, digest: &Digest, filling: &BTreeMap<DiskTarget, Filling>) -> Result<(), Refusal> {
         let DiskEntry { target, bytes, file, .. } = &self.entry;
         let apply = |write: &dyn Fn(&Extent) -> Result<(), Refusal>| {
@@ -315,7 +321,7 @@ impl Landing {
                 let overlay = Overlay::create(layout, file, backing, *bytes)?;
                 let short = old_bytes % BLOCK_BYTES;
                 if old_bytes < bytes && short > 0 {
-                    // Its hash counts as that of zeroes once the disk has grown.
+                    // Once the disk has grown, its former short last block is hashed as zeroes.
                     overlay.write(old_bytes - short, &vec![0; short as usize])?;
                 }
                 apply(&|extent| overlay.apply(extent))?;
@@ -334,8 +340,8 @@ impl Landing {
     }
 }
 
-/// Does `work` for each of `items`, at most `limit` of them at a time: one at a time on this thread itself. Nothing new
-/// is begun after a failure, and the first one in the order of `items` is returned.
+/// Runs `work` on `items` with at most `limit` threads, or on the current thread if only one is needed. Starts no new
+/// item after a failure, and returns the error of the earliest failed item.
 fn at_once<T: Sync>(limit: usize, items: &[T], work: impl Fn(&T) -> Result<(), Refusal> + Sync) -> Result<(), Refusal> {
     let workers = limit.min(items.len());
     if workers <= 1 {

@@ -1,9 +1,9 @@
-//! Content that comes from this machine, not over the line: a seed that was carried here, and the disks of a VM that
-//! ran here until its replication was reversed.
+//! Imports content from this host rather than over the network: a seed, or the disks of a VM that ran here before its
+//! replication was reversed.
 //!
-//! A seed is first content like any that a sender fills in: no point, compared before anything is made of it. The disks
-//! of a VM that has been here are one instant, since the VM is off: they become a point, verified as every other, and a
-//! sender then names it as what it builds upon. Either way only what differs crosses the line.
+//! A seed is treated like any initial replication data: it is not a point, and the sender resyncs against it. The disks
+//! of a stopped VM are consistent, so they become a verified point that a sender can use as its base. In both cases,
+//! only the differences cross the network.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
@@ -24,10 +24,10 @@ use crate::image::scan::{Baseline, ExtentSink, scan};
 use crate::image::source::Readable;
 use crate::image::tree::{self, content_root_of};
 
-/// A disk and where its content is read.
+/// A local disk and a reader for its content.
 pub type Local<'a> = (DiskSpec, &'a dyn Readable);
 
-/// Takes extents, and hears how far the pass has got.
+/// An extent sink that forwards extents and progress to callbacks.
 struct Taking<'a, F> {
     extent: F,
     before: u64,
@@ -44,9 +44,9 @@ impl<F: FnMut(Extent) -> Result<(), Refusal>> ExtentSink for Taking<'_, F> {
     }
 }
 
-/// One disk that is being read.
+/// The inputs for scanning one disk.
 struct Pass<'a> {
-    /// Its number in the VM's disks.
+    /// The disk's index among the VM's disks.
     number: u16,
     spec: &'a DiskSpec,
     content: &'a dyn Readable,
@@ -54,7 +54,7 @@ struct Pass<'a> {
 }
 
 impl ReplicaStore {
-    /// Refuses a seed where it would replace something: a point, or a change set that may become one.
+    /// Fails if a seed would replace a point, or a staged change set that may become a point.
     pub fn check_unseeded(&self) -> Result<(), Refusal> {
         if self.manifest.points.is_empty() && self.state().staged.is_none_or(|staged| staged.tip.is_part()) {
             return Ok(());
@@ -67,9 +67,10 @@ impl ReplicaStore {
             .remedy("no action is needed: the differences are sent over the network"))
     }
 
-    /// Takes a seed as first content: each disk with the root that it must have. Where one has another nothing is kept
-    /// of it. Blocks for as long as reading and writing take; a crash meanwhile leaves content that is compared like
-    /// any.
+    /// Imports a seed as initial replication data. Each disk comes with its expected root hash.
+    ///
+    /// If any disk fails, the whole seed is discarded. Data left by a crash is resynced as usual. Performs blocking
+    /// I/O.
     pub fn take_seed(
         &mut self,
         disks: &[(Local<'_>, Root)],
@@ -78,7 +79,7 @@ impl ReplicaStore {
     ) -> Result<(), Refusal> {
         self.check_unseeded()?;
         self.check_open()?;
-        // A session that was admitted before describes what is not there any more.
+        // End any admitted session, whose view of the replica is about to become stale.
         self.overtaken = true;
         let specs: Vec<DiskSpec> = disks.iter().map(|((spec, _), _)| spec.clone()).collect();
         tree::check_disks(&specs)?;
@@ -101,7 +102,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Makes the first content of a disk anew from what is read, and returns its root.
+    /// Recreates a disk's initial replication image from local content, and returns its root hash.
     fn fill_from(&mut self, pass: &Pass<'_>, progress: Progress<'_>) -> Result<Root, Refusal> {
         let Pass { number, spec, content, clock } = *pass;
         self.drop_filling(&spec.target)?;
@@ -115,14 +116,14 @@ impl ReplicaStore {
         Ok(report.root)
     }
 
-    /// An index that nobody keeps: a pass over a disk writes one.
+    /// Creates a throwaway index, since a scan always writes one.
     fn scratch(&self, spec: &DiskSpec) -> Result<IndexWriter, Refusal> {
         IndexWriter::create_thin(&self.layout().path(&format!("{}.taken.index", spec.target)), spec.bytes)
     }
 
-    /// Makes a point of the disks of a VM that is off here, numbered `sequence` or one more than the newest. Where the
-    /// newest point has exactly their content it is that one. Blocks for as long as reading them takes; repeating it is
-    /// harmless.
+    /// Creates a point from the disks of a stopped local VM, numbered `sequence` or just above the newest point.
+    ///
+    /// Returns the newest point instead if it has the same content, so this is idempotent. Performs blocking I/O.
     pub fn take_in(
         &mut self,
         epochs: &Epochs,
@@ -133,7 +134,7 @@ impl ReplicaStore {
         let specs: Vec<DiskSpec> = disks.iter().map(|(spec, _)| spec.clone()).collect();
         self.check_epochs(epochs)?;
         self.drop_parts()?;
-        // What a crash cut off before it was whole is begun anew; what was whole is completed.
+        // After a crash, commit a fully staged change set and start over with a partial one.
         let state = self.admit(epochs, &specs, &[])?;
         if state.staged_whole {
             self.commit()?;
@@ -157,7 +158,7 @@ impl ReplicaStore {
         let newest = self.manifest.newest().map_or(0, |newest| newest.sequence);
         let tip = Tip { sequence: sequence.max(newest.saturating_add(1)), root };
         let base = self.state().newest;
-        // The last instant of a VM that ran here, which no change set of another side must fold away.
+        // This is the final state of a VM that ran here, so the other site's next change set must not absorb it.
         let (consistency, stays) = (Consistency::Off, true);
         let set = ChangeSet { base, tip, disks: roots, taken_at, consistency, stays, resume_at: 0 };
         self.begin(epochs, &set)?;
@@ -180,7 +181,7 @@ impl ReplicaStore {
         self.commit()
     }
 
-    /// The index of the newest content of a disk; `None` for one that the replica does not have.
+    /// Returns the index of a disk's newest content, or `None` if the replica does not have the disk.
     fn baseline(&mut self, target: &DiskTarget) -> Result<Option<HashIndex>, Refusal> {
         match self.present(target) {
             Some(_) => self.content_index(target).map(Some),
@@ -188,7 +189,7 @@ impl ReplicaStore {
         }
     }
 
-    /// Reads a disk beside what is here, and only says what its root is.
+    /// Computes a local disk's root hash without importing its data.
     fn root_of(&self, pass: &Pass<'_>) -> Result<Root, Refusal> {
         let Pass { number, spec, content, clock } = *pass;
         let extent = |_: Extent| Ok(());

@@ -1,4 +1,4 @@
-//! How content comes into a replica: a change set is staged, verified and applied, and its point is listed.
+//! Receives data into a replica: stages, verifies and applies each change set, and lists its recovery point.
 
 pub mod agreed;
 pub mod fill;

@@ -1,7 +1,7 @@
-//! Disks that have another name since the newest point: one that changes its bus (hda becomes vda) keeps its content.
+//! Tracks disks that were renamed since the newest point, so that a bus change (hda to vda) keeps the disk's data.
 //!
-//! Which disk is which is told by size and order alone, so that every node that has the point and the change set finds
-//! the same. Where that is wrong more of it differs, and is sent; nothing else follows.
+//! Disks are matched by size and order only, so every node with the same point and change set gets the same result. A
+//! wrong match only increases the amount of data to send.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 
 impl ReplicaStore {
-    /// Takes in what the disks of the VM are called now. The index of one that has another name goes with it.
+    /// Matches the VM's current disk names to the newest content, and renames the indexes of renamed disks.
     pub(in crate::folder) fn follow_names(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
         let moved = self.top().map(|newest| renamed(newest, disks)).unwrap_or_default();
         for (now, before) in moved.iter().filter(|(now, _)| !self.moved.contains_key(*now)) {
@@ -30,20 +30,20 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// A disk of the content on top, under whatever name.
+    /// Returns a disk's entry in the newest point or last part, following a rename.
     pub(in crate::folder) fn listed(&self, target: &DiskTarget) -> Option<DiskEntry> {
         let newest = self.top()?;
         let before = || newest.disk(self.moved.get(target)?);
         newest.disk(target).or_else(before).map(|entry| DiskEntry { target: target.clone(), ..entry.clone() })
     }
 
-    /// Whether a disk had another name at the newest point.
+    /// Returns true if the disk had a different name at the newest point.
     pub fn is_renamed(&self, target: &DiskTarget) -> bool {
         self.moved.contains_key(target)
     }
 }
 
-/// The disks that are new by their name, each with the name of one that is gone and was as large.
+/// Maps each new disk name to the name of a removed disk of the same size.
 fn renamed(newest: &PointEntry, disks: &[DiskSpec]) -> BTreeMap<DiskTarget, DiskTarget> {
     let is_gone = |entry: &&DiskEntry| !disks.iter().any(|disk| disk.target == entry.target);
     let mut gone: Vec<&DiskEntry> = newest.disks.iter().filter(is_gone).collect();

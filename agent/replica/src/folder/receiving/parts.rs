@@ -1,7 +1,8 @@
-//! The [parts](landfall_proto::message::part) that lie above the newest point, on the way to the next one.
+//! Stores the [parts](landfall_proto::message::part) (batches) of a large transfer on top of the newest point.
 //!
-//! They land as any change set does, but are recorded in a file of their own and never listed. A disk that a point has gets
-//! overlays; any other takes them into its base. So dropping them leaves every point as it was. Everything blocks.
+//! A part is applied like any change set, but is recorded in a separate file and never listed. A disk that belongs to a
+//! point gets overlays; any other disk is written directly to its base. Dropping the parts therefore leaves every point
+//! unchanged. All functions perform blocking I/O.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -18,20 +19,20 @@ use crate::folder::manifest::{DiskEntry, Manifest, PointEntry};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 
-/// What the parts so far have made.
+/// The result of the parts applied so far.
 #[derive(Clone, Debug)]
 pub(in crate::folder) struct Parts {
-    /// The point below them. Once another one is the newest, they are over.
+    /// The point that the parts build on. They are obsolete once a different point is the newest.
     upon: Option<Tip>,
     last: PointEntry,
 }
 
-/// Whether `set` builds on a part.
+/// Returns true if `set` is based on a part.
 pub(super) fn follows_part(set: &ChangeSet) -> bool {
     set.base.is_some_and(|base| base.is_part())
 }
 
-/// The refusal for what builds on parts that are no longer here.
+/// Returns the error for a change set that is based on parts which are missing or damaged.
 pub(super) fn parts_lost() -> Refusal {
     Refusal::new(
         Class::Refused,
@@ -42,7 +43,7 @@ pub(super) fn parts_lost() -> Refusal {
 }
 
 impl ReplicaStore {
-    /// Reads their record, which has the form of a manifest. Parts whose record is damaged are sent again.
+    /// Loads the parts record, which has the manifest format. If the record is damaged, the parts are sent again.
     pub(in crate::folder) fn load_parts(&mut self) {
         let record = Manifest::load(&self.layout().path(PARTS)).ok().flatten();
         self.parts = record.and_then(|mut record| {
@@ -51,7 +52,7 @@ impl ReplicaStore {
         });
     }
 
-    /// Records `last` as the last part, durably. Its files are complete.
+    /// Durably records `last` as the latest part. Its files must be complete.
     pub(super) fn record_part(&mut self, last: PointEntry) -> Result<(), Refusal> {
         let newest = self.manifest.newest();
         let points = newest.into_iter().chain([&last]).cloned().collect();
@@ -60,7 +61,7 @@ impl ReplicaStore {
         if std::mem::take(&mut self.manifest.filling).is_empty() { Ok(()) } else { self.save() }
     }
 
-    /// Removes the record of parts that a point has closed. The folder is for the caller to sync.
+    /// Removes the parts record once a point has completed the transfer. The caller must sync the folder.
     pub(super) fn forget_closed_parts(&mut self) -> Result<(), Refusal> {
         if self.parts.is_some() && self.last_part().is_none() {
             durable::remove(&self.layout().path(PARTS))?;
@@ -69,33 +70,34 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// The content after the last part, if parts are under way. Its `bytes` are those of all parts.
+    /// Returns the content after the latest part of an unfinished transfer. Its `bytes` is the total of all parts.
     pub fn last_part(&self) -> Option<&PointEntry> {
         let newest = self.manifest.newest().map(PointEntry::tip);
         self.parts.as_ref().filter(|parts| parts.upon == newest).map(|parts| &parts.last)
     }
 
-    /// What the next change set builds on: the last part, or else the newest point.
+    /// Returns the base for the next change set: the latest part, or else the newest point.
     pub(in crate::folder) fn top(&self) -> Option<&PointEntry> {
         self.last_part().or(self.manifest.newest())
     }
 
-    /// The listed points, and then the last part.
+    /// Returns the listed points, followed by the latest part.
     pub(in crate::folder) fn entries(&self) -> impl Iterator<Item = &PointEntry> {
         self.manifest.points.iter().chain(self.last_part())
     }
 
-    /// Whether the content on top must be compared. Parts above a doubted point were verified against what it really holds.
+    /// Returns true if the newest content needs a resync. Parts on top of a doubted point do not, because they were
+    /// verified against its actual content.
     pub(in crate::folder) fn is_top_doubted(&self) -> bool {
         self.manifest.doubted && self.last_part().is_none()
     }
 
-    /// Whether `set` builds on parts that are not here.
+    /// Returns true if `set` is based on parts that this replica does not have.
     pub fn lacks_parts_of(&self, set: &ChangeSet) -> bool {
         follows_part(set) && !self.has_landed(set) && set.base != self.last_part().map(PointEntry::tip)
     }
 
-    /// Whether `set` is on top already, or below it.
+    /// Returns true if `set` or a later change set has already been applied.
     pub(super) fn has_landed(&self, set: &ChangeSet) -> bool {
         self.manifest.newest().is_some_and(|point| point.sequence >= set.tip.point_number())
             || self.last_part().is_some_and(|part| match set.tip.is_part() {
@@ -104,15 +106,17 @@ impl ReplicaStore {
             })
     }
 
-    /// Whether the file of `disk` is a base that only parts have, so that it may be overwritten.
+    /// Returns true if the file of `disk` is a base image that no point uses, so it may be overwritten.
     pub(super) fn is_base_of_parts(&self, disk: &DiskEntry) -> Result<bool, Refusal> {
         let is_listed = self.manifest.points.iter().flat_map(|point| &point.disks).any(|one| one.file == disk.file);
         let is_spared = is_listed && !(planted::is(Bug::PartOverwritesPoint) && self.is_applying_part());
         Ok(!is_spared && chain::chain(self.layout(), &disk.file)?.len() == 1)
     }
 
-    /// The room of the parts that are to go if the next one does not fit. Those of a first copy stay, since they are all
-    /// that the replica has. So do all while a fold is under way, whose end frees room.
+    /// Returns the disk space that dropping the parts would free if the next part does not fit.
+    ///
+    /// Returns 0 during initial replication, when the parts are the replica's only data, and during a fold, which will
+    /// free space when it ends.
     pub fn room_of_parts(&self) -> u64 {
         let may_go = !self.manifest.points.is_empty() && !self.merging.is_folding();
         let Some(last) = self.last_part().filter(|_| may_go) else { return 0 };
@@ -128,7 +132,7 @@ impl ReplicaStore {
         self.applying.as_ref().is_some_and(|set| set.tip.is_part())
     }
 
-    /// Drops parts that cannot lead to a point of `disks`: a file is gone, or a disk has become smaller.
+    /// Drops the parts if they cannot lead to a point with `disks`, because a file is missing or a disk has shrunk.
     pub(in crate::folder) fn drop_useless_parts(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
         let is_useless = |entry: &DiskEntry| {
             disks.iter().any(|disk| disk.target == entry.target && disk.bytes < entry.bytes)
@@ -140,7 +144,7 @@ impl ReplicaStore {
         }
     }
 
-    /// Drops parts that were verified against content which has turned out to be damaged, and what builds on them.
+    /// Drops the parts, and any change set staged on them, after the content below them was found damaged.
     pub(in crate::folder) fn drop_unsound_parts(&mut self) -> Result<(), Refusal> {
         if self.staging.as_ref().is_some_and(|staging| follows_part(&staging.set)) {
             self.drop_staged()?;
@@ -148,8 +152,9 @@ impl ReplicaStore {
         self.drop_parts()
     }
 
-    /// Gives up all parts, and their room. It reads no data, so a failover need not wait.
-    /// They stay if the point that closes them is staged whole, because that may have been acknowledged.
+    /// Drops all parts and frees their space. Reads no data, so it does not delay a failover.
+    ///
+    /// Keeps the parts if their final change set is fully staged, because that may have been acknowledged.
     pub fn drop_parts(&mut self) -> Result<(), Refusal> {
         let staged = self.staging.as_ref().map(|staging| &staging.set);
         let under_way = self.applying.as_ref().or(staged);
@@ -158,7 +163,7 @@ impl ReplicaStore {
             return Ok(());
         }
         self.drop_staged()?;
-        // First, so that a base which is overwritten in part never counts as whole.
+        // Remove the record first, so that a partly overwritten base never counts as complete.
         durable::remove(&self.layout().path(PARTS))?;
         self.parts = None;
         self.trusted.clear();
@@ -168,11 +173,11 @@ impl ReplicaStore {
         if self.overwritten.is_empty() { self.collect() } else { Ok(()) }
     }
 
-    /// Gives up the commit that has begun, if one has. No file of a listed point may have been written for it.
+    /// Abandons the commit in progress, if any. It must not have modified a file of a listed point.
     pub(super) fn abandon_commit(&mut self) -> Result<(), Refusal> {
         let Some(set) = &self.applying else { return Ok(()) };
         let targets: Vec<DiskTarget> = set.disks.iter().map(|(disk, _)| disk.target.clone()).collect();
-        // Their indexes may be patched in part, under the old root.
+        // The disks' indexes may be partly updated while still carrying the old root.
         targets.iter().try_for_each(|target| self.withdraw_index(target))?;
         durable::remove(&self.layout().path(APPLYING))?;
         self.applying = None;

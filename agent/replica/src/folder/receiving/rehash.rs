@@ -1,9 +1,10 @@
-//! What a change set makes of a disk's hashes: without reading the disk.
+//! Computes a disk's leaf hashes and root hash after a change set, without reading the disk.
 //!
-//! The block hashes of the newest content and those of the changed blocks give the leaves of the new point, and these
-//! its root. Leaves that no change touches are taken from the newest point's. They are written over those of an earlier
-//! point ([`LeafWriter`]), so that the cost is that of the changes since then, and reading 64 bytes for each GiB of disk.
-//! [`UNKNOWN`] stands for zeroes here, whose hashes are computed only beside data. Blocks on disk IO.
+//! A changed leaf's hash is computed from the indexed block hashes and those of the changed blocks. Unchanged leaves
+//! are taken from the newest point. The result overwrites an earlier point's hash file ([`LeafWriter`]), so the cost is
+//! the changes since that point plus reading 64 bytes per GiB of disk.
+//!
+//! Here [`UNKNOWN`] stands for zeroes, whose real hashes are computed only next to data. Performs blocking I/O.
 
 use std::ops::Range;
 
@@ -25,11 +26,11 @@ use crate::image::zeroes;
 
 /// Blocks in a leaf.
 const LEAF_BLOCKS: u64 = LEAF_BYTES / BLOCK_BYTES;
-/// Once in so many points a page is written although it has not changed, so that damage in a spare does not last. A prime,
-/// so that it comes to each of the files that take turns.
+/// An unchanged page is rewritten once in this many points, so that damage in a recycled file does not persist. The
+/// number is prime so that the refresh reaches each of the files in rotation.
 pub(super) const REFRESH_EVERY: u64 = 251;
 
-/// The pages that the point `sequence` writes anew. They are a section at most, so a huge disk takes more turns.
+/// Returns the pages that point `sequence` refreshes: at most one section, so a huge disk takes more points.
 fn refreshed(pages: u64, sequence: u64) -> Range<u64> {
     let at_once = pages.div_ceil(REFRESH_EVERY).min(SECTION_PAGES);
     let turn = sequence % (pages.div_ceil(at_once) | 1).max(REFRESH_EVERY);
@@ -37,8 +38,7 @@ fn refreshed(pages: u64, sequence: u64) -> Range<u64> {
 }
 
 impl ReplicaStore {
-    /// Writes the leaf hashes that a disk has after a change set, and returns its root. A disk that the set does not
-    /// change keeps the leaves it has.
+    /// Writes a disk's leaf hashes as of after `set`, and returns its root hash. An unchanged disk keeps its file.
     pub(super) fn leaves_after(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<Root, Refusal> {
         let (spec, _) = &set.disks[disk];
         let mut changes = Changes::of(digest.changes(disk))?;
@@ -52,7 +52,7 @@ impl ReplicaStore {
         let index = self.content_index(&spec.target)?;
         let mut old = OldHashes::new(&index, self.old_leaves(spec)?, spec.bytes);
         let path = self.layout().path(&leaves_name(&spec.target, set.tip.sequence));
-        // A node that has just started may not know the level yet.
+        // A node that has just started may not know the format level yet.
         let thin = self.shared.has_new_forms() || old.leaves.as_ref().is_some_and(HashIndex::is_thin);
         let mut writer = LeafWriter::create(&path, spec.bytes, thin, &self.layout().path(&spare_name(&spec.target)))?;
         let count = tree::node_count(spec.bytes, LEAF_BYTES);
@@ -77,7 +77,7 @@ impl ReplicaStore {
         writer.finish()
     }
 
-    /// The leaves of the newest listed point, where they can stand in for blocks that did not change.
+    /// Opens the leaf hashes of the newest content, if they can be trusted for unchanged blocks.
     fn old_leaves(&self, spec: &DiskSpec) -> Result<Option<(HashIndex, Option<Sums>)>, Refusal> {
         let Some(Present::Point(entry)) = self.present(&spec.target).filter(|_| !self.is_top_doubted()) else {
             return Ok(None);
@@ -85,13 +85,13 @@ impl ReplicaStore {
         let leaves = HashIndex::open(&self.layout().path(&entry.leaves))?;
         let leaves = leaves.filter(|leaves| leaves.root() == Some(entry.root) && leaves.node_bytes() == LEAF_BYTES);
         let pages = leaves.as_ref().and_then(Sums::of);
-        // Without the hashes of its pages it can only be checked as a whole.
+        // Without page hashes, the file can only be verified as a whole.
         let leaves = if pages.is_some() { leaves } else { sound_leaves(self.layout(), &entry) };
         Ok(leaves.map(|leaves| (leaves, pages)))
     }
 }
 
-/// The changed blocks of one disk, in order.
+/// A cursor over the changed blocks of one disk, in ascending order.
 struct Changes<I> {
     left: I,
     next: Option<Change>,
@@ -102,7 +102,7 @@ impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
         Ok(Self { next: left.next().transpose()?, left })
     }
 
-    /// Writes the leaves of `page`, unless the file has them and they are not `due`. Pages come in order.
+    /// Writes the leaf hashes of `page`, unless the file has them and `refresh` is false. Call in ascending order.
     fn write_page(
         &mut self,
         page: u64,
@@ -125,12 +125,12 @@ impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
         writer.write(&mut leaves.map(|leaf| self.leaf(leaf, known.next(), old)).collect::<Result<Vec<_>, _>>()?)
     }
 
-    /// Whether a block before `end` changed, of those not asked for yet.
+    /// Returns true if an unconsumed change starts before block `end`.
     fn touches(&self, end: u64) -> bool {
         self.next.as_ref().is_some_and(|change| change.blocks.start < end)
     }
 
-    /// Whether one change makes all of `blocks` zeroes; then they count as asked for.
+    /// If a single change zeroes all of `blocks`, consumes those blocks and returns true.
     fn zeroes(&mut self, blocks: &Range<u64>) -> Result<bool, Refusal> {
         let covers = |change: &Change| change.blocks.start <= blocks.start && blocks.end <= change.blocks.end;
         let zeroes = self.next.as_ref().is_some_and(|change| change.hashes.is_empty() && covers(change));
@@ -140,7 +140,7 @@ impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
         Ok(zeroes)
     }
 
-    /// The new hash of `leaf`, whose old one may be `known`. Leaves are asked for in order.
+    /// Returns the new hash of `leaf`, given its old hash if `known`. Call in ascending order.
     fn leaf(&mut self, leaf: u64, known: Option<Hash>, old: &OldHashes<'_>) -> Result<Hash, Refusal> {
         let first = leaf * LEAF_BLOCKS;
         let end = (first + LEAF_BLOCKS).min(tree::node_count(old.bytes, BLOCK_BYTES));
@@ -164,7 +164,7 @@ impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
         Ok(merger.finish(old.bytes <= LEAF_BYTES).unwrap_or_default())
     }
 
-    /// The new hash of `block`, where it changed. Blocks are asked for in order.
+    /// Returns the new hash of `block`, or `None` if it is unchanged. Call in ascending order.
     fn block(&mut self, block: u64) -> Result<Option<Hash>, Refusal> {
         let Some(change) = self.next.as_ref().filter(|change| change.blocks.contains(&block)) else { return Ok(None) };
         let hash = change.hash(block);
@@ -175,16 +175,16 @@ impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
     }
 }
 
-/// The hashes of the content before, as if its disk had been as large as the new one.
+/// The hashes of the previous content, extended to the disk's new size.
 struct OldHashes<'a> {
     index: &'a HashIndex,
     leaves: Option<HashIndex>,
     sums: Option<Sums>,
     bytes: u64,
-    /// Whole leaves and whole blocks that mean the same in the new disk.
+    /// The number of leaves and of blocks whose old hashes are still valid at the new size.
     whole_leaves: u64,
     whole_blocks: u64,
-    /// The regions from the last question up to this one were zeroes.
+    /// The regions from the last query up to this region number are known to be zero.
     zero_until: u64,
 }
 
@@ -198,7 +198,7 @@ impl<'a> OldHashes<'a> {
             leaves,
             sums: sums.flatten(),
             bytes,
-            // The hash of a disk of one leaf is its root, which a larger disk does not contain.
+            // A single-leaf disk stores its root hash, which is not valid as a leaf hash of a larger disk.
             whole_leaves: match (same, old <= LEAF_BYTES) {
                 (true, _) => tree::node_count(old, LEAF_BYTES),
                 (false, true) => 0,
@@ -209,7 +209,7 @@ impl<'a> OldHashes<'a> {
         }
     }
 
-    /// Whether a page or section was all zeroes, as far as that is quickly known. They are asked for in order.
+    /// Returns true if a page or section is cheaply known to have been all zeroes. Call in ascending order.
     fn is_zero(&mut self, page: &Range<u64>) -> Result<bool, Refusal> {
         let (first, end) = (page.start * LEAF_BYTES / REGION_BYTES, (page.end * LEAF_BYTES).div_ceil(REGION_BYTES));
         if self.zero_until < end {
@@ -218,7 +218,7 @@ impl<'a> OldHashes<'a> {
         Ok(end <= self.zero_until || page.start * LEAF_BLOCKS >= self.whole_blocks)
     }
 
-    /// The leaves of a page whose hash is `hash`: as many from its beginning as can be relied on.
+    /// Returns the still valid prefix of a page's old leaf hashes, verified against the page's `hash`.
     fn leaves(&self, page: &Range<u64>, hash: Option<Hash>) -> Result<Vec<Hash>, Refusal> {
         let Some(leaves) = &self.leaves else { return Ok(Vec::new()) };
         let mut found = leaves.stored(page.start, page.end.min(self.whole_leaves).saturating_sub(page.start))?;

@@ -1,8 +1,8 @@
-//! Applies a change set straight to the bases if nobody needs the point before: each byte is written twice, not thrice.
+//! Applies a change set directly to the base images when the previous point is not needed.
 //!
-//! From the first write until the new point is listed, the listed point is not whole. So the log is read back and the
-//! room is reserved first, a marker is made durable, and readers are refused while it exists. After a crash the same
-//! extents are written again, which gives the same bytes.
+//! Each byte is then written twice (log and base) instead of three times. The listed point is inconsistent from the
+//! first write until the new point is listed. The log is therefore verified and disk space is reserved beforehand, and
+//! a durable marker file keeps readers out. After a crash, writing the same extents again gives the same result.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -21,21 +21,21 @@ use crate::folder::store::ReplicaStore;
 use crate::image::digest::Digest;
 use crate::image::durable;
 
-/// What stays free beside the changed bytes: a file system that copies on write cannot reserve room, and says it does.
+/// Free space required beyond the changed bytes. A copy-on-write file system only pretends to reserve space.
 const SLACK_BYTES: u64 = 1 << 20;
 
-/// A base's tables, and the hashes of its disk, take less than this part of the disk's size.
+/// A base's tables and its disk's hashes take less than the disk size divided by this number.
 const TABLES_PART: u64 = 64;
-/// What `statfs(2)` calls ext4, XFS and tmpfs.
+/// The `statfs(2)` magic numbers of ext4, XFS and tmpfs.
 const IN_PLACE: [u64; 3] = [0xef53, 0x5846_5342, 0x0102_1994];
 
-/// Whether the file system of `folder` needs no new block for one that is overwritten.
+/// Returns true if the file system of `folder` overwrites blocks without allocating new ones.
 fn overwrites_in_place(folder: &Path) -> bool {
     rustix::fs::statfs(folder).is_ok_and(|found| IN_PLACE.contains(&(found.f_type as u64)))
 }
 
 impl ReplicaStore {
-    /// Decides whether `set` overwrites the bases, and makes that durable. A rewrite that has begun goes on.
+    /// Decides whether `set` overwrites the bases in place, and records that durably. A started rewrite continues.
     pub(super) fn begin_rewrite(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
         let marker = self.layout().path(REWRITING);
         if !self.rewriting {
@@ -52,19 +52,19 @@ impl ReplicaStore {
         durable::sync_folder(self.layout().folder())
     }
 
-    /// Ends a rewrite once its point is listed. The folder is for the caller to sync.
+    /// Ends a rewrite once its point is listed. The caller must sync the folder.
     pub(super) fn end_rewrite(&mut self) -> Result<(), Refusal> {
         self.rewriting = false;
         durable::remove(&self.layout().path(REWRITING))
     }
 
-    /// Finds a rewrite that a crash has cut off; a marker without its log is left over.
+    /// Detects a rewrite that a crash interrupted. Removes a stale marker that has no log.
     pub(in crate::folder) fn recover_rewrite(&mut self) -> Result<(), Refusal> {
         self.rewriting = self.layout().path(REWRITING).exists();
         if self.layout().path(APPLYING).exists() { Ok(()) } else { self.end_rewrite() }
     }
 
-    /// Refuses to read the listed point while its bases are overwritten in part.
+    /// Fails while the base images of the listed point are partly overwritten.
     pub(in crate::folder) fn check_whole(&self) -> Result<(), Refusal> {
         if !self.rewriting {
             return Ok(());
@@ -81,7 +81,7 @@ impl ReplicaStore {
         ))
     }
 
-    /// The changed disks by their number in `set`, if each is a base that nobody else needs.
+    /// Returns the changed disks with their indexes in `set`, if all can be rewritten in place and space allows.
     fn bases_to_rewrite(&self, set: &ChangeSet, digest: &Digest) -> Result<Option<Vec<(usize, DiskEntry)>>, Refusal> {
         let Some(bases) = self.rewritable(set)? else { return Ok(None) };
         let folder = self.layout().folder();
@@ -90,7 +90,7 @@ impl ReplicaStore {
         Ok(Some(bases).filter(|bases| has_room && !bases.is_empty()))
     }
 
-    /// The most that applying `set` adds to the replica, if that is less than its size may be: what its bases can grow by.
+    /// Returns the most that the replica can grow by if `set` is applied in place, or `None` if it cannot be.
     pub fn growth_by(&self, set: &ChangeSet) -> Option<u64> {
         let bases = self.rewritable(set).ok()?.filter(|_| overwrites_in_place(self.folder()))?;
         let unallocated = |(_, entry): &(usize, DiskEntry)| {
@@ -122,7 +122,7 @@ impl ReplicaStore {
         Ok(Some(bases))
     }
 
-    /// Reads the extents of one disk back, and reserves their room in its base.
+    /// Verifies one disk's extents in the log, and reserves space for them in its base image.
     fn reserve(&self, disk: usize, entry: &DiskEntry, digest: &Digest) -> Result<(), Refusal> {
         let (layout, path) = (self.layout(), self.layout().path(&entry.file));
         durable::set_read_only(&path, false)?;

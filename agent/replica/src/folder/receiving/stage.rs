@@ -1,8 +1,8 @@
-//! Staging a change set: taken extent by extent into the redo log, verified against the root it is to make, durable.
+//! Stages a change set: appends its extents to the redo log, verifies the resulting root hash and syncs the log.
 //!
-//! Nothing that is listed is touched here. Staging is whole once base and extents were found to give the end root and
-//! log and folder are synced; what becomes of it then is the caller's word: [`ReplicaStore::commit`] or
-//! [`ReplicaStore::drop_staged`].
+//! Staging never modifies a listed point. A change set is *fully staged* ("whole") once its base plus its extents have
+//! been shown to give the expected root, and the log and folder are synced. The caller then chooses
+//! [`ReplicaStore::commit`] or [`ReplicaStore::drop_staged`].
 
 use std::path::Path;
 
@@ -25,22 +25,22 @@ use crate::image::durable;
 use crate::image::extent::{self, Order};
 use crate::image::tree;
 
-/// What is to be done about a disk that shrank: what a smaller disk was made into may have been a mistake.
+/// The remedy for a disk that has shrunk, which is rejected because the shrinking may have been a mistake.
 pub const SHRUNK_REMEDY: &str = "restore the disk's old size. To keep the new size, run `landfall vm disable`, move the replica's directory \
      away on the replica host, and run `landfall vm enable`. Recovery points of a larger disk cannot be retained";
 
-/// How a change set began.
+/// The result of starting a change set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Begun {
-    /// Go on from this extent, which is [`ChangeSet::resume_at`].
+    /// The sender continues from this extent, which is [`ChangeSet::resume_at`].
     Staging(u64),
-    /// It is staged whole already: nothing has to be sent.
+    /// The change set is already fully staged, so nothing has to be sent.
     Whole,
-    /// Its point is the newest listed one already: an answer got lost.
+    /// The change set has already been applied. An earlier response was lost.
     Listed,
 }
 
-/// A change set under way.
+/// A change set that is being staged or is fully staged.
 #[derive(Debug)]
 pub(in crate::folder) struct Staging {
     pub(in crate::folder) set: ChangeSet,
@@ -62,8 +62,7 @@ impl Staging {
         self.whole
     }
 
-    /// What an earlier process left staged. A log that says nothing usable, or that is behind what is listed, is
-    /// removed.
+    /// Recovers the change set that an earlier process left staged. Removes an unreadable or outdated log.
     pub(in crate::folder) fn recover(layout: &Layout, manifest: &Manifest) -> Result<Option<Self>, Refusal> {
         let path = layout.path(STAGED);
         if !path.exists() {
@@ -80,7 +79,7 @@ impl Staging {
     }
 }
 
-/// Whether two change sets are one, sent in two sessions.
+/// Returns true if two change sets are equal apart from their resume position.
 fn same(one: &ChangeSet, other: &ChangeSet) -> bool {
     ChangeSet { resume_at: 0, ..one.clone() } == ChangeSet { resume_at: 0, ..other.clone() }
 }
@@ -94,8 +93,9 @@ fn refused(code: &str, message: String, remedy: &str) -> Refusal {
 }
 
 impl ReplicaStore {
-    /// Begins a change set, or goes on with one that an earlier session left. A different one that is only staged in
-    /// part is dropped; one that is staged whole must be committed or dropped first.
+    /// Starts staging a change set, or resumes it from an earlier session.
+    ///
+    /// A different, partly staged change set is dropped. A fully staged one must be committed or dropped first.
     pub fn begin(&mut self, epochs: &Epochs, set: &ChangeSet) -> Result<Begun, Refusal> {
         self.check_session(epochs)?;
         if self.rewriting && self.applying.is_some() {
@@ -130,7 +130,7 @@ impl ReplicaStore {
                     "wait for the replica host to apply or discard that recovery point",
                 ));
             }
-            // The usual case after a break: the log is still open, and is not read again.
+            // The usual case after a reconnect: the log is still open and need not be read again.
             Some(staging) if same(&staging.set, set) && set.resume_at == staging.writer.counts().extents => {
                 self.staging = Some(staging);
                 return Ok(Begun::Staging(set.resume_at));
@@ -157,7 +157,7 @@ impl ReplicaStore {
             let message = format!("the interrupted transfer cannot be resumed at extent {}", set.resume_at);
             return Err(refused(Code::BadResume.word(), message, "send the change set again from extent 0"));
         }
-        // A commit that was given up may have had this number, and a file that exists counts as complete.
+        // An abandoned commit may have used this number, and its files would be mistaken for complete ones.
         let files = set.disks.iter().map(|(disk, _)| point_name(&disk.target, set.tip.sequence));
         for file in files.filter(|file| !self.overwritten.contains(file)) {
             durable::remove(&self.layout().path(&file))?;
@@ -169,7 +169,7 @@ impl ReplicaStore {
         Ok(Begun::Staging(0))
     }
 
-    /// Refuses a set that cannot be applied to what is here, whatever its extents are.
+    /// Fails if the header of `set` shows that it cannot be applied to this replica. Registers any new disks.
     fn check_set(&mut self, set: &ChangeSet) -> Result<(), Refusal> {
         let disks: Vec<DiskSpec> = set.disks.iter().map(|(disk, _)| disk.clone()).collect();
         tree::check_disks(&disks)?;
@@ -211,7 +211,7 @@ impl ReplicaStore {
         self.begin_new_disks(&disks)
     }
 
-    /// Begins first content for disks that the replica does not have yet.
+    /// Starts initial replication for the disks that the replica does not have yet.
     fn begin_new_disks(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
         let before = self.manifest.filling.clone();
         for disk in disks {
@@ -247,8 +247,8 @@ impl ReplicaStore {
         })
     }
 
-    /// What applying the next `extent` takes beside its data: in the overlay of a large disk, a lone block takes a whole
-    /// cluster, and another for its table.
+    /// Returns the disk space that applying the next `extent` takes beyond its data. In the overlay of a large disk, a
+    /// single block takes a whole cluster, and another for its table.
     pub fn padding_of(&self, extent: &Extent) -> u64 {
         let Some(staging) = &self.staging else { return 0 };
         let Some((disk, _)) = staging.set.disks.get(usize::from(extent.disk)) else { return 0 };
@@ -258,7 +258,7 @@ impl ReplicaStore {
         }
         let data = extent::data_length(extent);
         let ends = [extent.offset, extent.offset.saturating_add(extent::length(extent))];
-        // Zeroes take only the clusters that they cover in part.
+        // Zeroes take space only in the clusters that they cover partly.
         let most =
             if data > 0 { u64::MAX } else { ends.iter().filter(|end| !end.is_multiple_of(cluster)).count() as u64 };
         let clusters = staging.order.new_units(extent, cluster).min(most);
@@ -266,12 +266,12 @@ impl ReplicaStore {
         ((clusters + tables).saturating_mul(cluster)).saturating_sub(data)
     }
 
-    /// The same of all that this process has staged of the present change set.
+    /// Returns the total padding of the extents that this process has staged for the current change set.
     pub fn staged_padding(&self) -> u64 {
         self.staging.as_ref().map_or(0, |staging| staging.padding)
     }
 
-    /// Takes the next extent. It is durable only once [`ReplicaStore::finish`] has returned.
+    /// Appends the next extent to the log. It is durable only once [`ReplicaStore::finish`] has returned.
     pub fn append(&mut self, epochs: &Epochs, extent: &Extent) -> Result<(), Refusal> {
         self.check_session(epochs)?;
         self.check_frozen()?;
@@ -291,15 +291,16 @@ impl ReplicaStore {
         let appended =
             appended.and_then(|()| staging.digest.iter_mut().try_for_each(|digest| digest.push(extent, &change)));
         if appended.is_err() {
-            // Half a record may be in the file: what is whole is found again, or nothing is kept.
+            // The log may end in a partial record. Recover the complete records, or keep nothing.
             self.staging = None;
             self.staging = Staging::recover(self.layout(), &self.manifest).ok().flatten();
         }
         appended
     }
 
-    /// Completes staging: verifies that base and extents give the end root, and makes it durable. Repeating it is
-    /// harmless. A set that does not give its root is dropped.
+    /// Completes staging: verifies that base and extents give the expected root hash, and syncs the log.
+    ///
+    /// Idempotent. A change set that fails verification is dropped.
     pub fn finish(&mut self, epochs: &Epochs, extents: u64) -> Result<Staged, Refusal> {
         self.check_session(epochs)?;
         self.check_frozen()?;
@@ -325,7 +326,7 @@ impl ReplicaStore {
         }
         let staging = self.staging_mut()?;
         if let Err(refusal) = staging.writer.seal(None) {
-            // After a failed sync nobody knows what is on the disk: a later one would report success for lost pages.
+            // After a failed sync, the file's content is unknown: a retry would report success for lost pages.
             self.drop_staged()?;
             return Err(refusal);
         }
@@ -345,7 +346,7 @@ impl ReplicaStore {
         Digest::of(&path, open(&path)?, &sizes, &|| self.layout().pulse.beat())
     }
 
-    /// Makes first content that was filled in durable; what a failed sync leaves is not kept.
+    /// Syncs a disk's initial replication image. Discards the image and the change set if the sync fails.
     fn sync_filling(&mut self, spec: &DiskSpec) -> Result<(), Refusal> {
         if !matches!(self.present(&spec.target), Some(Present::Filling(_))) {
             return Ok(());
@@ -363,7 +364,7 @@ impl ReplicaStore {
         if self.leaves_after(set, disk, digest)? == *wanted || planted::is(Bug::RootNotVerified) {
             return Ok(());
         }
-        // The index may be what is wrong: once, it is made anew from what is really there.
+        // The index itself may be wrong. Rebuild it once from the disk's content and retry.
         if let Some(Present::Point(entry)) = self.present(&spec.target)
             && !self.trusted.contains(&spec.target)
         {
@@ -382,13 +383,13 @@ impl ReplicaStore {
         ))
     }
 
-    /// The length of the log of a change set that is staged in part, if there is one.
+    /// Returns the log size of a partly staged change set, if there is one.
     pub fn partly_staged_bytes(&self) -> Option<u64> {
         self.staging.as_ref().filter(|staging| !staging.whole)?;
         Some(std::fs::metadata(self.layout().path(STAGED)).map_or(0, |log| log.len()))
     }
 
-    /// Drops what is staged; no error where nothing is.
+    /// Drops the staged change set, if any.
     pub fn drop_staged(&mut self) -> Result<(), Refusal> {
         (self.staging, self.digest) = (None, None);
         durable::remove(&self.layout().path(STAGED))

@@ -1,4 +1,4 @@
-//! Brings a holder's index back to the content on top, after a fork or after parts were dropped. Everything blocks.
+//! Realigns a disk's index with the newest content after a fork or dropped parts. Performs blocking I/O.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
@@ -16,7 +16,7 @@ use crate::image::{HashIndex, Readable};
 const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
 
 impl ReplicaStore {
-    /// Has the index of `target` describe nothing until it is turned.
+    /// Durably clears the root hash of the index of `target`, which marks the index as out of date.
     pub(in crate::folder) fn withdraw_index(&mut self, target: &DiskTarget) -> Result<(), Refusal> {
         self.trusted.remove(target);
         let Some(mut index) = HashIndex::open_writable(&self.layout().index(target))? else { return Ok(()) };
@@ -24,7 +24,7 @@ impl ReplicaStore {
         index.sync()
     }
 
-    /// Reads only the leaves of `disk` that its index has otherwise. Returns whether the index describes it then.
+    /// Updates the index of `disk` by reading only the leaves that differ. Returns true if the index then matches.
     pub(super) fn turn_index(&mut self, disk: &DiskEntry) -> Result<bool, Refusal> {
         self.withdraw_index(&disk.target)?;
         let layout = self.layout();
@@ -52,7 +52,7 @@ impl ReplicaStore {
         if index.compute_root()? != Some(disk.root) {
             return Ok(false);
         }
-        // The hashes first: a power cut must not leave the new root over old hashes.
+        // Sync the hashes first: a power failure must not leave the new root with the old hashes.
         index.sync()?;
         index.set_root(Some(disk.root))?;
         index.sync().map(|()| true)

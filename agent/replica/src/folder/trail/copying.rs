@@ -1,6 +1,7 @@
-//! A copy of a replica carries its trail. A listing names the records of each leg, and these name the logs.
+//! Transfers the rewind journal (trail) as part of a replica copy.
 //!
-//! Nothing pins a trail. What has gone meanwhile reads as zeroes, and the next listing no longer has its leg.
+//! The listing includes each segment's record file, and the records name the logs to fetch. The journal is not pinned:
+//! a file deleted during the copy reads as zeroes, and its segment is absent from the next listing.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -14,30 +15,30 @@ use super::{CUT, Leg, Tick, Trail};
 use crate::folder::copying::import::Import;
 use crate::image::durable;
 
-/// How many logs are asked for in one go.
+/// Maximum number of logs requested per batch.
 const BATCH: usize = 1024;
 
-/// How far the logs of a copy are.
+/// The progress of copying the journal's logs.
 #[derive(Debug, Default)]
 pub(in crate::folder) struct CopiedLogs {
-    /// The newest tick whose log is here, or is being fetched.
+    /// The sequence number of the newest rewind point whose log has been fetched or requested.
     until: u64,
-    /// The logs that are being fetched, and their leg.
+    /// The rewind points whose logs are being fetched, and their segment.
     asked: Option<(Leg, Vec<Tick>)>,
 }
 
-/// Whether `name` is that of a log, from the replica's folder.
+/// Returns true if `name` is the path of a journal log, relative to the replica's folder.
 pub(in crate::folder) fn is_log(name: &str) -> bool {
     let is_one = |(leg, tick): (&str, &str)| leg::base_of(leg).is_some() && tick.parse::<u64>().is_ok();
     name.split_once('/').is_some_and(is_one)
 }
 
-/// Whether `name` is that of the records of a leg, or of the last cut.
+/// Returns true if `name` is journal metadata: a segment's records or the time of the last truncation.
 pub(in crate::folder) fn is_records(name: &str) -> bool {
     name == CUT || leg::base_of(name).is_some()
 }
 
-/// Fills `piece` from a file of a trail, as far as that can be read.
+/// Reads a journal file into `piece`. Errors are only logged.
 pub(in crate::folder) fn read(path: &Path, offset: u64, piece: &mut [u8]) {
     if let Err(error) = File::open(path).and_then(|file| file.read_exact_at(piece, offset)) {
         tracing::info!(path = %path.display(), %error, "skipped an unreadable part of the rewind journal while copying the replica");
@@ -45,7 +46,7 @@ pub(in crate::folder) fn read(path: &Path, offset: u64, piece: &mut [u8]) {
 }
 
 impl Trail {
-    /// The files of its records, with their lengths.
+    /// Returns the names and sizes of the journal's metadata files.
     pub(in crate::folder) fn files(&self) -> impl Iterator<Item = (String, u64)> {
         let cut = self.cut_at().and_then(|_| fs::metadata(self.folder.join(CUT)).ok());
         let legs = self.legs.iter().map(|leg| (leg::name(leg.base, TICKS), leg.records * RECORD_BYTES as u64));
@@ -58,8 +59,9 @@ fn is_whole(leg: &Leg, tick: &Tick) -> bool {
 }
 
 impl Import {
-    /// Once nothing is left to ask for: checks the logs that have come, and adds the next ones to the steps. Returns
-    /// whether there are any. Logs that this node still has are taken over.
+    /// Verifies the journal logs received so far and queues the next batch. Returns false if no logs remain.
+    ///
+    /// Call once all requests have been answered. Intact logs that this node already has are hard-linked, not fetched.
     pub fn next_logs(&mut self) -> Result<bool, Refusal> {
         self.complete()?;
         if let Some((leg, asked)) = self.logs.asked.take() {

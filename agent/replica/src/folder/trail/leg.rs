@@ -1,4 +1,4 @@
-//! The files of one leg.
+//! The files of one leg (segment) of the rewind journal.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -23,20 +23,20 @@ pub(super) const TICKS: &str = "ticks";
 pub(super) const LOGS: &str = "logs";
 const DAMAGED: &str = "damaged";
 
-/// The most damaged logs that are recorded of one leg. Any other is found when it is used.
+/// Maximum number of damaged logs recorded per segment. Further damage is detected when a log is used.
 const DAMAGED_MAX: usize = 1024;
 
 pub(super) fn name(base: u64, kind: &str) -> String {
     format!("{base:020}.{kind}")
 }
 
-/// The base of the leg that a file or folder of this name belongs to.
+/// Parses the sequence number of a segment's base point from one of its file or folder names.
 pub(super) fn base_of(name: &str) -> Option<u64> {
     let (digits, kind) = name.split_once('.')?;
     digits.parse().ok().filter(|_| digits.len() == 20 && [TICKS, LOGS, DAMAGED].contains(&kind))
 }
 
-/// Removes the files of a leg. Its records go first: without them the rest is only left over.
+/// Deletes a segment's files. The records are deleted first, which turns the rest into leftovers.
 fn remove(folder: &Path, base: u64) -> Result<(), Refusal> {
     durable::remove(&folder.join(name(base, TICKS)))?;
     durable::sync_folder(folder)?;
@@ -44,29 +44,29 @@ fn remove(folder: &Path, base: u64) -> Result<(), Refusal> {
     leftover::remove(&folder.join(name(base, LOGS))).map(drop)
 }
 
-/// Removes the files of a leg that is of no use any more. After a failure, the next change set tries again.
+/// Deletes the files of an unusable segment. Errors are logged, and the next change set retries.
 pub(super) fn clear_remains(folder: &Path, base: u64) {
     if let Err(refusal) = remove(folder, base) {
         tracing::warn!(%refusal, "failed to remove old rewind journal files; retrying in the next replication cycle");
     }
 }
 
-/// A listed point, and the ticks that follow it.
+/// A segment of the rewind journal: a listed point and the ticks (rewind points) that follow it.
 #[derive(Clone, Debug)]
 pub struct Leg {
     folder: PathBuf,
-    /// The number of that point.
+    /// The sequence number of the segment's base point.
     pub base: u64,
-    /// The first record that can be read: that of the point, unless it is damaged.
+    /// The first readable record, which is the base point's unless that record is damaged.
     pub first: Tick,
-    /// The newest tick.
+    /// The newest rewind point.
     pub last: Tick,
-    /// The records up to that one. A crash may have left a torn one behind them.
+    /// The number of records up to and including `last`. A crash may have left a torn record after them.
     pub(super) records: u64,
 }
 
 impl Leg {
-    /// `None` if it has no record.
+    /// Loads the segment that starts at point `base`, or returns `None` if it has no valid record.
     pub(super) fn read(folder: &Path, base: u64) -> Result<Option<Self>, Refusal> {
         let path = folder.join(name(base, TICKS));
         let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
@@ -82,7 +82,7 @@ impl Leg {
         Ok(Some(Self { folder: folder.to_owned(), base, first: first.1, last, records: number + 1 }))
     }
 
-    /// Begins one at the listed point `first`.
+    /// Creates a segment that starts at the listed point `first`.
     pub(super) fn begin(folder: &Path, first: Tick) -> Result<Self, Refusal> {
         let leg = Self { folder: folder.to_owned(), base: first.tip.sequence, first, last: first, records: 1 };
         leg.make_folder()?;
@@ -93,7 +93,7 @@ impl Leg {
         fs::create_dir_all(self.path(LOGS)).map_err(|error| fault("create", &self.path(LOGS), &error))
     }
 
-    /// The room that its logs take.
+    /// Returns the disk space used by the segment's logs.
     pub fn stored_bytes(&self) -> u64 {
         self.last.stored
     }
@@ -102,12 +102,12 @@ impl Leg {
         self.folder.join(name(self.base, kind))
     }
 
-    /// The log of `tick`, from the replica's folder.
+    /// Returns the path of the log of `tick`, relative to the replica's folder.
     pub(super) fn log_name(&self, tick: &Tick) -> String {
         format!("{}/{}", name(self.base, LOGS), tick.tip.sequence)
     }
 
-    /// Adds `tick`, which the sealed `log` makes of the last one. The log gets a second name, so no byte is written again.
+    /// Appends `tick`, the result of applying the sealed `log` to the last tick. The log is hard-linked, not copied.
     pub(super) fn append(&mut self, mut tick: Tick, log: &Path) -> Result<(), Refusal> {
         tick.stored = self.last.stored;
         if tick.tip.root != self.last.tip.root {
@@ -117,7 +117,7 @@ impl Leg {
             let file = linked.and_then(|()| fs::metadata(&kept)).map_err(|error| fault("link", &kept, &error))?;
             durable::sync_folder(&self.path(LOGS))?;
             tick.log_bytes = file.len();
-            // ZFS counts the blocks of a new file only seconds later.
+            // ZFS reports the blocks of a new file only after some seconds.
             tick.stored += file.len().max(file.blocks() * 512);
         }
         let path = self.path(TICKS);
@@ -130,7 +130,7 @@ impl Leg {
         Ok(())
     }
 
-    /// Its records in order; `None` for one that cannot be read.
+    /// Returns the segment's records in order, with `None` for each unreadable record.
     pub(super) fn ticks(&self) -> impl Iterator<Item = Option<Tick>> + use<> {
         let mut file = File::open(self.path(TICKS)).ok().map(|file| BufReader::with_capacity(64 << 10, file));
         (0..self.records).map(move |_| {
@@ -149,7 +149,7 @@ impl Leg {
         }
     }
 
-    /// Reads the log of `tick` from the extent `first` on, until `budget` is spent. Returns the next extent if any is left.
+    /// Verifies the log of `tick` from extent `first` until `budget` is spent. Returns the extent to resume at, if any.
     pub(super) fn check_log(&self, tick: &Tick, first: u64, budget: &mut u64) -> Result<Option<u64>, Refusal> {
         let mut log = self.open_log(tick)?;
         log.skip_to(first)?;
@@ -162,7 +162,7 @@ impl Leg {
         Ok(Some(next))
     }
 
-    /// The ticks whose logs are known to be damaged.
+    /// Returns the sequence numbers of the rewind points whose logs are known to be damaged.
     pub fn damaged(&self) -> BTreeSet<u64> {
         serde_json::from_slice(&fs::read(self.path(DAMAGED)).unwrap_or_default()).unwrap_or_default()
     }
@@ -179,9 +179,9 @@ impl Leg {
         remove(&self.folder, self.base)
     }
 
-    /// Removes it before its time, which is recorded. After a refusal it is still whole.
+    /// Prunes the segment before it expires, and records the truncation. On error, the segment is still intact.
     pub fn give_way(&self, now: UnixMillis) -> Result<(), Refusal> {
-        // First, so that a crash hides no loss. A full storage has the room for that only afterwards.
+        // Record first, so that a crash cannot hide the loss. On full storage, that succeeds only after the deletion.
         let is_recorded = write_cut(&self.folder, now).is_ok();
         durable::remove(&self.path(TICKS))?;
         clear_remains(&self.folder, self.base);
@@ -192,7 +192,7 @@ impl Leg {
     }
 }
 
-/// Where the reading back of a trail goes on.
+/// The position at which the scrub of the rewind journal resumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::folder) struct LogCursor {
     tick: u64,
@@ -200,7 +200,7 @@ pub(in crate::folder) struct LogCursor {
 }
 
 impl Trail {
-    /// Reads the logs that had arrived by `until` back, until `budget` is spent. Returns where to go on, if anywhere.
+    /// Verifies the logs received up to time `until`, within `budget`. Returns the position to resume at, if any.
     pub(in crate::folder) fn read_back(
         &self,
         from: LogCursor,

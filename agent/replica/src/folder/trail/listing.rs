@@ -1,4 +1,4 @@
-//! Which ticks of a trail can be made, and where it has gaps. Memory does not grow with their number.
+//! Lists the usable rewind points (ticks) and the gaps of a rewind journal, without loading all ticks into memory.
 
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::data::Tip;
@@ -7,24 +7,24 @@ use landfall_proto::message::rewind::{Gap, ROWS_MAX, TickRow, TrailFigures, Wind
 use super::tick::RECORD_BYTES;
 use super::{Leg, Tick, Trail};
 
-/// The most gaps that are shown.
+/// Maximum number of gaps reported.
 const GAPS_MAX: usize = 100;
 
-/// Whether a clock that dated an arrival `at` was wrong, by the instant that the sender has claimed. Such a date must not
-/// make all later ones look out of order.
+/// Returns true if the arrival time `at` is over a day after the sender's `taken_at`, which indicates a wrong clock.
+/// Such a timestamp must not make all later ones appear out of order.
 pub fn is_far_ahead(at: UnixMillis, taken_at: UnixMillis) -> bool {
     at.0.saturating_sub(taken_at.0) > 24 * 3_600_000
 }
 
 struct Dated {
     tick: Tick,
-    /// Whether no tick with a lower number has a later date.
+    /// Whether no earlier tick has a later timestamp.
     is_in_order: bool,
     can_be_made: bool,
 }
 
 impl Leg {
-    /// Each tick, with the newest of the `sound` points from which its logs lead to it; `None` behind a damaged one.
+    /// Pairs each tick with the newest `intact` point from which it can be replayed, or `None` if damage prevents that.
     pub(super) fn with_starts<'a>(&self, sound: &'a [Tip]) -> impl Iterator<Item = (Tick, Option<Tip>)> + use<'a> {
         let (damaged, mut start) = (self.damaged(), None);
         self.ticks().filter_map(move |tick| {
@@ -39,7 +39,7 @@ impl Leg {
 }
 
 impl Trail {
-    /// The ticks in the order of their numbers, and what is known of each.
+    /// Returns the ticks in sequence order, each with its status.
     fn dated<'a>(&'a self, sound: &'a [Tip]) -> impl Iterator<Item = Dated> + 'a {
         let mut latest = UnixMillis(0);
         self.legs.iter().flat_map(|leg| leg.with_starts(sound)).map(move |(tick, start)| {
@@ -51,21 +51,21 @@ impl Trail {
         })
     }
 
-    /// The newest tick that had arrived by `time`, that can be made of the `sound` points, and whose number `counts`. One that
-    /// arrived while the clock was behind has no known time.
+    /// Returns the newest tick received by `time` that can be replayed from an `intact` point and whose sequence number
+    /// passes `filter`. Skips ticks received while the clock was set back, since their time is unknown.
     pub fn before(&self, time: UnixMillis, sound: &[Tip], counts: impl Fn(u64) -> bool) -> Option<Tick> {
         let usable = self.dated(sound).filter(|one| one.is_in_order && one.can_be_made).map(|one| one.tick);
         usable.filter(|tick| tick.at <= time && counts(tick.tip.sequence)).last()
     }
 
-    /// Whether the clock has shown `time` a second time. Ticks come at most `pause_ms` apart.
+    /// Returns true if `time` is ambiguous because the clock was set back. Ticks are at most `pause_ms` apart.
     pub fn has_shown_twice(&self, time: UnixMillis, pause_ms: u64) -> bool {
         let is_just_before = |tick: Tick| (time.0.saturating_sub(pause_ms)..=time.0).contains(&tick.at.0);
         let last_near = self.dated(&[]).filter(|one| is_just_before(one.tick)).last();
         last_near.is_some_and(|one| !one.is_in_order)
     }
 
-    /// What it holds. More than `pause_ms` without a tick are a gap.
+    /// Returns the journal's statistics. More than `pause_ms` without a tick counts as a gap.
     pub fn figures(&self, window: Window, sound: &[Tip], pause_ms: u64) -> TrailFigures {
         let stored_bytes = self
             .legs
@@ -94,12 +94,12 @@ impl Trail {
         figures
     }
 
-    /// Hands each tick that can be made to `each`, and returns the newest gaps between them.
+    /// Calls `visit` for each tick that can be replayed, and returns the most recent gaps between them.
     fn walk(&self, sound: &[Tip], pause_ms: u64, mut each: impl FnMut(&Tick)) -> Vec<Gap> {
         let (mut gaps, mut before, mut damaged_until) = (Vec::new(), None::<Tick>, None);
         for leg in &self.legs {
             for (tick, start) in leg.with_starts(sound) {
-                // A leg that follows another without a gap begins with that one's last tick.
+                // A segment that directly follows another starts with the previous segment's last tick.
                 if before.is_some_and(|before| before.tip == tick.tip) {
                     continue;
                 }

@@ -1,16 +1,17 @@
-//! The trail of a replica: the logs of its change sets, kept so that the state after each one can become a point.
+//! The rewind journal ("trail"): keeps the logs of change sets, so that the state after each can become a point.
 //!
-//! Such a state is a *tick*. A *leg* is a listed point, its *base*, with the ticks that follow it without a gap:
+//! Such a state is a *tick* (rewind point). A *leg* (segment) is a listed point, its *base*, with the ticks that follow
+//! it without a gap:
 //!
 //! ```text
-//!   00000000000000000007.ticks    one record for point 7, and one for each tick after it
-//!   00000000000000000007.logs/9   the log that makes tick 9; an idle tick has none
+//!   00000000000000000007.ticks    one record for point 7, and one for each later tick
+//!   00000000000000000007.logs/9   the log that produces tick 9; a tick without changes has none
 //!   00000000000000000007.damaged  the ticks whose logs were found damaged
-//!   trail-cut                     when the trail last lost something before its time
+//!   trail-cut                     when the journal last lost data before it expired
 //! ```
 //!
-//! The files are all the state, so a trail is read and shortened without its store. A leg goes as a whole, because a log
-//! is of no use without those before it. Everything here blocks.
+//! All state is in these files, so the journal can be read and pruned without an open store. A leg is only deleted as a
+//! whole, because each log depends on the earlier ones. All functions perform blocking I/O.
 
 pub(super) mod copying;
 mod leg;
@@ -36,18 +37,18 @@ use crate::image::durable;
 
 const CUT: &str = "trail-cut";
 
-/// The trail in a replica's folder, as it was when it was read.
+/// A snapshot of the rewind journal in a replica's folder.
 #[derive(Clone, Debug)]
 pub struct Trail {
     folder: PathBuf,
-    /// Its legs, oldest first.
+    /// The journal's segments, oldest first.
     pub legs: Vec<Leg>,
-    /// The bases of legs that have files, but no record that can be read.
+    /// The base points of segments that have files but no valid record.
     remains: Vec<u64>,
 }
 
 impl Trail {
-    /// Reads the first and the last record of each leg.
+    /// Loads the journal in `folder`, reading only the first and last record of each segment.
     pub fn of(folder: &Path) -> Self {
         let names = fs::read_dir(folder).into_iter().flatten().flatten();
         let mut bases: Vec<u64> = names.filter_map(|entry| leg::base_of(entry.file_name().to_str()?)).collect();
@@ -66,13 +67,14 @@ impl Trail {
         trail
     }
 
-    /// The room that the logs in `folder` take, if it is that of a leg. It is known without a look at each.
+    /// Returns the disk space used by `folder` if it is a segment's log folder, without inspecting each log.
     pub fn bytes_of_logs(folder: &Path) -> Option<u64> {
         let base = leg::base_of(folder.file_name()?.to_str()?)?;
         Some(Leg::read(folder.parent()?, base).ok()??.last.stored)
     }
 
-    /// The legs that take room. One that has ended does so even without logs: its base keeps what was overwritten since.
+    /// Returns the segments that use disk space. A closed segment does so even without logs, because its base point
+    /// retains data that was overwritten since.
     pub fn legs_that_take_room(&self) -> &[Leg] {
         match self.legs.split_last() {
             Some((newest, ended)) if newest.stored_bytes() == 0 => ended,
@@ -80,22 +82,22 @@ impl Trail {
         }
     }
 
-    /// When it last gave way, or could not be written.
+    /// Returns when the journal was last pruned early or could not be written.
     pub fn cut_at(&self) -> Option<UnixMillis> {
         fs::read_to_string(self.folder.join(CUT)).ok()?.parse().ok().map(UnixMillis)
     }
 
-    /// Removes all of it. Its bases go with the next change set.
+    /// Deletes the whole journal. Its base points are released by the next change set.
     pub fn remove(&self) -> Result<(), Refusal> {
         self.legs.iter().try_for_each(Leg::remove)?;
         durable::remove(&self.folder.join(CUT))
     }
 }
 
-/// In place and at one width: the store, which works beside this, would clear a temporary file away.
+/// Records the time of a truncation, in place and at fixed width, since the store might delete a temporary file.
 fn write_cut(folder: &Path, now: UnixMillis) -> io::Result<()> {
     let path = folder.join(CUT);
-    // It is read-only if it has come with a copy, and missing before the first cut.
+    // The file is read-only if it came with a replica copy, and missing before the first truncation.
     _ = durable::set_read_only(&path, false);
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
     file.write_all(format!("{:020}", now.0).as_bytes())?;

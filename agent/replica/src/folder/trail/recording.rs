@@ -1,6 +1,7 @@
-//! Keeps the log of each change set that is applied, and lets legs go when their time is over.
+//! Adds each applied change set to the rewind journal, and deletes expired segments (legs).
 //!
-//! All of it is decided by the dates of the ticks. So copies agree, and the trail of a dead primary stays.
+//! Expiry depends only on the timestamps of the rewind points, not on the current time. All copies therefore agree, and
+//! the journal of a dead primary does not expire.
 
 use std::time::UNIX_EPOCH;
 
@@ -14,18 +15,19 @@ use crate::folder::layout::APPLYING;
 use crate::folder::manifest::PointEntry;
 use crate::folder::store::ReplicaStore;
 
-/// Into how many legs the time of `rewind` is cut at most. Each base makes the chains one file deeper.
+/// Maximum number of segments into which the `rewind` window is divided. Each adds one file to the chains.
 const LEGS: u64 = 8;
-/// The most legs, with those that gaps begin.
+/// Maximum number of segments, including those started by gaps.
 const LEGS_MAX: usize = 12;
-/// A clock that goes back by less stands still instead. By more, it begins a leg, so that the dates of each are in order.
+/// If the clock goes back by at most this much, the previous timestamp is reused. A larger step starts a new segment,
+/// so that timestamps within each segment are ordered.
 const CLOCK_SLACK_MS: u64 = 60_000;
-/// A pause ages the trail by at most this part of `rewind`: it may be a clock that has jumped ahead.
+/// A long pause ages the journal by only `rewind` divided by this number, since the clock may have jumped ahead.
 const PAUSE_PART: u64 = 4;
-/// A longer pause begins a leg, if it is also longer than this.
+/// Minimum length of a long pause, which starts a new segment.
 const LONG_PAUSE_MS: u64 = 3_600_000;
 
-/// How many of the oldest `legs` are older than `rewind_ms`, by the time that the later ones cover.
+/// Returns how many of the oldest `legs` have expired, because the later ones already cover `rewind_ms`.
 fn expired(legs: &[Leg], rewind_ms: u64) -> usize {
     let mut age: u64 = 0;
     for (older, pair) in legs.windows(2).enumerate().rev() {
@@ -44,34 +46,35 @@ fn is_long(pause_ms: u64, rewind_ms: u64) -> bool {
 }
 
 impl ReplicaStore {
-    /// The change set that makes `tip` began to arrive `at`.
+    /// Records that the change set for `tip` started to arrive at time `at`.
     pub fn date(&mut self, tip: Tip, at: UnixMillis) {
         self.dated = Some((tip, at));
     }
 
-    /// That date, as long as this process knows it.
+    /// Returns when the change set for `tip` started to arrive, if this process still knows.
     pub fn date_of(&self, tip: Tip) -> Option<UnixMillis> {
         self.dated.filter(|(dated, _)| *dated == tip).map(|(_, at)| at)
     }
 
-    /// Its trail.
+    /// Loads the replica's rewind journal.
     pub fn trail(&self) -> Trail {
         Trail::of(self.folder())
     }
 
-    /// Whether the log of `set` alone makes its point of the newest one. The content of an added disk comes beside it.
+    /// Returns true if the log of `set` alone turns the newest point into the new point. This is false if, for example,
+    /// the data of an added disk was sent separately.
     pub(in crate::folder) fn is_all_in_log(&self, set: &ChangeSet) -> bool {
         let has_disks = |newest: &PointEntry| set.disks.iter().all(|(disk, _)| newest.disk(&disk.target).is_some());
         !self.manifest.doubted && self.last_part().is_none() && self.manifest.newest().is_some_and(has_disks)
     }
 
-    /// Adds the point of `set`, which has just been listed and changed `bytes` of the point `before`. A failure only leaves
-    /// a gap: the point matters more. Repeating it is harmless.
+    /// Adds a rewind point for the newly listed `set`, which changed `bytes` of the point `before`. Idempotent. A
+    /// failure only leaves a gap in the journal, and does not fail the commit.
     pub(in crate::folder) fn record_tick(&mut self, set: &ChangeSet, before: Option<Tip>, bytes: u64) {
         if self.shared.rewind().is_none_or(|rewind| rewind.is_zero()) && !self.shared.has_trail() {
             return;
         }
-        // After a crash the log tells when it was complete.
+        // After a crash, fall back to the log's modification time.
         let written = || {
             let time = std::fs::metadata(self.layout().path(APPLYING)).ok()?.modified().ok()?;
             time.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok().map(UnixMillis)
@@ -92,7 +95,7 @@ impl ReplicaStore {
             return self.trail().remove();
         }
         let mut legs = self.trail().legs;
-        // They may be the clean history, so the ticks of the failed-over VM do not age them.
+        // Segments from before a failover may be the only clean history, so newer ticks do not age them.
         legs.retain(|leg| !self.shared.is_held_for(leg.base, |reason| reason == HoldReason::BeforeFailover));
         let goes_on = |leg: &&mut Leg| {
             let has_gone_back = leg.last.at.0 > tick.at.0.saturating_add(CLOCK_SLACK_MS);
@@ -105,20 +108,20 @@ impl ReplicaStore {
             if leg.last.tip != tick.tip {
                 leg.append(tick, &self.layout().path(APPLYING))?;
             }
-            // A point that stays anyhow is worth waiting for.
+            // Wait up to twice as long for a base point that retention keeps anyway.
             is_base = tick.at.0 - leg.first.at.0 >= rewind_ms / LEGS * if stays { 1 } else { 2 };
         }
         if is_base && legs.last().is_none_or(|leg| leg.base != tick.tip.sequence) {
             legs.push(Leg::begin(self.folder(), tick)?);
         }
         legs.drain(..expired(&legs, rewind_ms)).try_for_each(|leg| leg.remove())?;
-        // The shortest: a primary that makes gap after gap then loses only the legs between them.
+        // Prune the shortest segment, so that a primary with repeated gaps loses only the segments between those gaps.
         let ended = legs.iter().rev().skip(1).filter(|_| legs.len() > LEGS_MAX);
         let shortest = ended.min_by_key(|leg| leg.last.at.0.saturating_sub(leg.first.at.0));
         shortest.map_or(Ok(()), |leg| leg.give_way(tick.at))
     }
 
-    /// Retains the bases of the legs, and removes legs that have none any more.
+    /// Retains the base point of each segment, and deletes segments whose base is no longer listed.
     pub(in crate::folder) fn reconcile_trail(&self) {
         let Trail { legs, remains, .. } = self.trail();
         let (bases, lost): (Vec<u64>, _) =

@@ -1,6 +1,8 @@
-//! Makes a point of a tick: an overlay on the point before, the logs written into it, and the result held against its root.
+//! Builds a recovery point from a rewind point (tick).
 //!
-//! The overlay stands beside the chain of the later points, which so gets no deeper. The store is free meanwhile.
+//! The journal's logs are replayed into an overlay on the preceding point, and the result is verified against the
+//! tick's root hash. The overlay is not part of the later points' chain, so that chain does not get deeper. The store
+//! remains usable during the replay.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,10 +28,10 @@ use crate::image::room::Allowance;
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 use crate::image::{Ranges, Readable, durable, extent};
 
-/// What the names of the files of such a point contain. A later point may still need those that it once had.
+/// Marks the file names of a replayed point. A later point may still use the tick's original file names.
 pub(in crate::folder) const TICK: &str = ".tick.";
 
-/// How many such points are listed at a time, unless more are in use.
+/// Maximum number of replayed points listed at a time, unless more are in use.
 const LISTED_MAX: usize = 4;
 
 fn file_name(target: &DiskTarget, sequence: u64, kind: &str) -> String {
@@ -37,13 +39,13 @@ fn file_name(target: &DiskTarget, sequence: u64, kind: &str) -> String {
 }
 
 impl PointEntry {
-    /// Whether it was made of a tick.
+    /// Returns true if the point was built by replaying the rewind journal.
     pub(in crate::folder) fn is_replayed(&self) -> bool {
         self.disks.first().is_some_and(|disk| disk.file == file_name(&disk.target, self.sequence, "qcow2"))
     }
 }
 
-/// A tick that is about to be made.
+/// A prepared replay of one rewind point.
 #[derive(Debug)]
 pub struct Replay {
     leg: Leg,
@@ -52,7 +54,7 @@ pub struct Replay {
     _replaying: Replaying,
 }
 
-/// Its verified files, which nothing lists yet.
+/// The verified files of a replayed point, which is not listed yet.
 #[derive(Debug)]
 pub struct Replayed {
     replay: Replay,
@@ -73,12 +75,13 @@ fn damaged(tick: &Tick, why: &str) -> Refusal {
 }
 
 impl ReplicaStore {
-    /// The listed points of which no damage is known.
+    /// Returns the listed points that have no known damage.
     pub fn sound_points(&self) -> Vec<Tip> {
         self.manifest.points.iter().filter(|point| !self.is_damaged(point)).map(PointEntry::tip).collect()
     }
 
-    /// Begins to make the tick `sequence`; `None` if it is a listed point. One is made at a time.
+    /// Prepares to replay the rewind point `sequence`, or returns `None` if it is already listed. Only one replay can
+    /// run at a time.
     pub fn begin_replay(&mut self, sequence: u64) -> Result<Option<Replay>, Refusal> {
         if self.manifest.point(sequence).is_some() {
             return Ok(None);
@@ -110,7 +113,7 @@ impl ReplicaStore {
             self.change_points(|points| points.retain(|point| point.sequence != *unused))?;
             self.retain()?;
         }
-        // The next change set must still find a place.
+        // Leave a slot for the next change set's point.
         if self.manifest.points.len() + 2 >= POINTS_MAX {
             return Err(Refusal::new(
                 Class::Failed,
@@ -122,18 +125,18 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// The listed points that stand beside the chain.
+    /// Returns the sequence numbers of the replayed points that are outside the main chain.
     pub(in crate::folder) fn asides(&self) -> impl Iterator<Item = u64> {
         let older = self.manifest.points.split_last().map_or(&[][..], |(_, older)| older);
         older.iter().filter(|point| point.is_replayed()).map(|point| point.sequence)
     }
 
-    /// Lists a tick that was made. It goes with the next change set, unless somebody reads or retains it.
+    /// Lists a replayed point. The next change set unlists it unless it is pinned or held.
     pub fn list_replayed(&mut self, Replayed { replay, disks }: Replayed) -> Result<(), Refusal> {
         self.check_untouched()?;
         let point = replay.tick.point();
         let (sequence, root, taken_at, consistency) = (point.sequence, point.root, point.taken_at, point.consistency);
-        // What it changed counts with the next point.
+        // The changed bytes are already counted in the next point.
         let entry = PointEntry { sequence, root, taken_at, consistency, bytes: 0, stays: false, disks };
         let at = self.manifest.points.partition_point(|point| point.sequence < sequence);
         if self.manifest.points.get(at).is_none_or(|next| next.sequence == sequence) {
@@ -145,13 +148,13 @@ impl ReplicaStore {
 }
 
 impl Replay {
-    /// The ticks whose logs lead from the point to it.
+    /// Returns the ticks whose logs lead from the start point to the target.
     fn logs(&self) -> impl Iterator<Item = Tick> {
         let numbers = self.start.tip().sequence + 1..=self.tick.tip.sequence;
         self.leg.ticks().flatten().filter(move |tick| tick.log_bytes > 0 && numbers.contains(&tick.tip.sequence))
     }
 
-    /// Records that the log of `tick` cannot be read.
+    /// Marks the log of `tick` as damaged and returns the error for the replay.
     fn lost(&self, tick: &Tick, why: &Refusal) -> Refusal {
         if let Err(refusal) = self.leg.record_damage(tick.tip.sequence) {
             tracing::warn!(%refusal, "failed to mark a rewind journal file as damaged");
@@ -165,7 +168,7 @@ impl Replay {
         Ok(log.change_set().map(|set| set.disks.clone()).unwrap_or_default())
     }
 
-    /// Writes its files. Blocks for as long as reading its logs takes.
+    /// Replays the logs into new overlays and verifies the result. Performs blocking I/O.
     pub fn run(self) -> Result<Replayed, Refusal> {
         let (layout, wanted) = (self.start.layout(), self.disks()?);
         let (mut overlays, mut disks) = (BTreeMap::new(), Vec::new());
@@ -223,12 +226,12 @@ impl Replay {
         Ok(())
     }
 
-    /// Reads the leaves that were `written` back, takes the hashes of the others from `below`, and returns the root.
+    /// Writes a disk's leaf hashes and returns its root. Hashes the `written` leaves and copies the rest from `below`.
     fn write_leaves(&self, disk: &DiskEntry, below: &DiskEntry, written: &[Range<u64>]) -> Result<Root, Refusal> {
         let (layout, content) = (self.start.layout(), self.start.open(disk)?);
         let count = tree::node_count(disk.bytes, LEAF_BYTES);
         let old = sound_leaves(layout, below);
-        // The last leaf of a disk that has grown may be short, or its root.
+        // If the disk has grown, its old last leaf may have been short, or hashed as the root.
         let same = if disk.bytes == below.bytes { count } else { (below.bytes - 1) / LEAF_BYTES };
         let path = layout.path(&disk.leaves);
         let mut writer = LeafWriter::create(&path, disk.bytes, true, &path.with_extension("none"))?;

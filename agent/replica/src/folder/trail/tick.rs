@@ -1,31 +1,31 @@
-//! The record of one tick. All have one length, so that the last is found without reading the others.
+//! The on-disk record of a tick (rewind point). Records have a fixed size, so the last can be read directly.
 
 use landfall_proto::id::{Root, UnixMillis};
 use landfall_proto::message::control::{Consistency, Point, PointState};
 use landfall_proto::message::data::Tip;
 
-/// Seven numbers, the root, and a checksum.
+/// The size of a record: seven 64-bit numbers, the root hash and a checksum.
 pub(super) const RECORD_BYTES: usize = 96;
 const ROOT_AT: usize = 56;
 const CHECK_AT: usize = 88;
 const CONSISTENCIES: [Consistency; 3] = [Consistency::Crash, Consistency::Off, Consistency::Application];
 
-/// The state of a VM after one change set.
+/// A rewind point: the state of a VM's disks after one change set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tick {
-    /// Its number and content.
+    /// The sequence number and root hash.
     pub tip: Tip,
-    /// When its change set began to arrive, by the holder's clock. Its root was known then.
+    /// When the change set started to arrive, by the replica host's clock. The root hash was already fixed then.
     pub at: UnixMillis,
-    /// Its instant, as the sender claims.
+    /// When the disks were captured, according to the sender.
     pub taken_at: UnixMillis,
-    /// What that instant was.
+    /// The consistency level of the captured disks.
     pub consistency: Consistency,
-    /// The bytes of data that it changed, without zeroes.
+    /// The bytes of data that the change set wrote, excluding zeroes.
     pub bytes: u64,
-    /// The length of its log; 0 if it has none.
+    /// The size of the tick's log, or 0 if it has none.
     pub(super) log_bytes: u64,
-    /// The room that the logs of its leg take, up to its own.
+    /// The disk space used by the segment's logs up to and including this tick.
     pub(super) stored: u64,
 }
 
@@ -45,7 +45,7 @@ impl Tick {
         record
     }
 
-    /// `None` if it is torn or damaged.
+    /// Decodes a record, or returns `None` if it is torn or damaged.
     pub(super) fn decode(record: &[u8; RECORD_BYTES]) -> Option<Self> {
         if record[CHECK_AT..] != checksum(record) {
             return None;
@@ -63,7 +63,7 @@ impl Tick {
         })
     }
 
-    /// The point that it would be. Its instant cannot be later than its arrival, whatever its sender says.
+    /// Describes the tick as a recovery point. The capture time is capped at the arrival time.
     pub fn point(&self) -> Point {
         Point {
             sequence: self.tip.sequence,
