@@ -1,8 +1,8 @@
-//! Which VMs are here, and what they are.
+//! A cache of the VMs on this host, with their parsed XML and disk images.
 //!
-//! libvirt is asked for the list every few seconds, and for the XML of what is new or has changed, which its events tell.
-//! They are no record: when their stream ends, everything is asked for again, and each VM that is off counts as one that
-//! may have run. Everything is also asked for every half minute, in case events do not come at all.
+//! The catalog lists the domains every few seconds, and rereads the XML of those that are new or that an event reports
+//! as changed. libvirt does not replay events: if the stream breaks, every VM is reread, and a stopped VM is assumed to
+//! have run meanwhile. Every VM is also reread twice a minute, in case no events arrive at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
@@ -29,42 +29,42 @@ use super::replicas::{hook, launching};
 use super::tracking::endings::Endings;
 use crate::service::{Image, VmReport, VmRole, VmState};
 
-/// How often the list is asked for.
+/// The interval between two polls of libvirt's domain list.
 pub(super) const POLL_EVERY: Duration = Duration::from_secs(5);
-/// How many polls it takes until every VM's XML is asked for again.
+/// The number of polls after which the XML of every VM is reread.
 const REREAD_EVERY: u64 = 6;
-/// The most VMs that one call asks for: an argument has at most 128 KiB.
+/// The maximum number of VMs in one `virsh` call. Linux limits an argument to 128 KiB.
 const AT_A_TIME: usize = 256;
 
-/// A VM as it was last seen.
+/// The cached state of one VM.
 #[derive(Debug)]
 pub(super) struct Entry {
-    /// What its XML says.
+    /// The parsed domain XML.
     pub domain: Domain,
-    /// [`VmReport::run`].
+    /// A number that changes whenever the VM starts or stops; see [`VmReport::run`].
     pub run: u64,
-    /// What was found of its disks.
+    /// The result of inspecting each disk's image.
     pub images: Vec<Result<DiskImage, Refusal>>,
-    /// What it is beside its disks, as one or two more; none of a replica or a test, which are not sent.
+    /// The synthetic `machine` and `boot` disks. Empty for replicas and test VMs, which are not replicated.
     machine: Vec<Image>,
-    /// Held by each thread that reads the headers of its images.
+    /// Cloned by each thread that reads the VM's image headers, so the reference count reveals a hung thread.
     looking: Arc<()>,
 }
 
-/// The VMs.
+/// The cached state of all VMs on this host.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
-    /// How the VMs end that are being shut down.
+    /// Tracks whether the VMs that Landfall is shutting down stop cleanly.
     pub endings: Endings,
     vms: Mutex<BTreeMap<VmId, Arc<Entry>>>,
-    /// What must be asked for again, and whether it may have run since.
+    /// The VMs to reread at the next poll. The value is true if the VM may have run since it was last read.
     invalid: Mutex<BTreeMap<VmId, bool>>,
-    /// For each running VM the first instant since which no event was missed, and nothing was pulled into an image.
-    /// `None` while no events come.
+    /// For each running VM, the number of the first point-in-time view since which no event was missed and no block
+    /// pull has happened. `None` while the event stream is down.
     watched: Mutex<Option<BTreeMap<VmId, u64>>>,
-    /// The VMs whose guests may have booted anew since that was last asked.
+    /// The VMs whose guests may have rebooted since the last call of `take_rebooted`.
     rebooted: Mutex<BTreeSet<VmId>>,
-    /// When each guest that runs was seen to begin its boot.
+    /// The time at which each running guest was seen to start booting.
     booted: Mutex<BTreeMap<VmId, Instant>>,
     polling: tokio::sync::Mutex<()>,
     wake: Notify,
@@ -73,32 +73,32 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    /// The VM as it was last seen.
+    /// Returns the cached state of `vm`.
     pub(super) fn get(&self, vm: VmId) -> Result<Arc<Entry>, Refusal> {
         self.vms.lock().get(&vm).cloned().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
     }
 
-    /// Every VM.
+    /// Returns the cached state of every VM.
     pub(super) fn all(&self) -> Vec<Arc<Entry>> {
         self.vms.lock().values().cloned().collect()
     }
 
-    /// Done when it is time to ask libvirt again.
+    /// Waits until the poll interval has passed or an event requests a poll.
     pub(super) async fn due(&self) {
         _ = tokio::time::timeout(POLL_EVERY, self.wake.notified()).await;
     }
 
-    /// Changes with each poll.
+    /// Subscribes to the count of completed polls.
     pub(super) fn polls(&self) -> watch::Receiver<u64> {
         self.polls.subscribe()
     }
 
-    /// Changes with each poll that has read a VM anew.
+    /// Returns a receiver that is notified after each poll that has reread a VM.
     pub(super) fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
-    /// Asks libvirt which VMs there are, and what has changed.
+    /// Lists libvirt's domains, and rereads those that are new or have changed.
     pub(super) async fn poll(&self, host: &Arc<Host>) -> Result<(), Refusal> {
         let _one = self.polling.lock().await;
         let (lists, failure) = host.virsh.each(ASK, &[&["list", "--all", "--uuid"], &["list", "--uuid"]]).await?;
@@ -121,14 +121,14 @@ impl Catalog {
                 || before.get(vm).is_none_or(|known| known.domain.run.is_some() != running.contains(vm))
         };
         let changed: Vec<VmId> = all.iter().copied().filter(changed).collect();
-        // What was not read is still to be read.
+        // If the read fails, keep the VMs flagged for the next poll.
         let restore = |_: &Refusal| invalid.iter().for_each(|(vm, ran)| self.mark(*vm, *ran));
         let mut fresh = read(host, &changed).await.inspect_err(restore)?;
         let looks = all.iter().filter_map(|vm| {
             let known = before.get(vm);
             let domain = fresh.remove(vm).or_else(|| known.map(|known| known.domain.clone()))?;
             let ran = invalid.get(vm).is_some_and(|ran| *ran);
-            // What the first poll finds may have run for months.
+            // A VM found by the first poll may have booted months ago.
             if *self.polls.borrow() > 0 && known.and_then(|known| known.domain.run) != domain.run {
                 self.booted.lock().insert(*vm, Instant::now());
             }
@@ -144,11 +144,11 @@ impl Catalog {
         Ok(())
     }
 
-    /// Takes in one line of `virsh event`. Gives the VM that was stopped because its disk cannot be written.
+    /// Handles one line of `virsh event`. Returns the VM if the event reports an I/O error on one of its disks.
     fn event(&self, line: &str) -> Option<VmId> {
         let (kind, rest) = line.strip_prefix("event '")?.split_once("' for domain '")?;
         let about = |known: &&Arc<Entry>| {
-            // Some events say nothing more.
+            // Some events end right after the domain name.
             rest.strip_prefix(known.domain.name.as_str())
                 .is_some_and(|rest| rest.starts_with("': ") || rest == "':" || rest == "'")
         };
@@ -161,13 +161,13 @@ impl Catalog {
             );
         }
         let says = |words: &[&str]| words.iter().any(|word| rest.contains(word));
-        // Who sees a VM off twice must learn that it ran between.
+        // Record the start, in case the VM stops again before the next poll.
         let ran = kind == "lifecycle" && says(&["': Started"]);
         let is_change = match kind {
             "lifecycle" => ran || says(&["': Defined", "': Undefined", "': Stopped", "': Crashed"]),
             "device-added" | "device-removed" | "disk-change" => true,
             "block-job" => says(&[" completed"]) && !says(&["': Backup"]),
-            // The marks change with each instant. All that matters here is whether there are any.
+            // Every cycle rewrites the tracking marks, but the catalog only needs to know whether any exist.
             "metadata-change" => {
                 !says(&[super::tracking::marks::MARKS])
                     || known.as_ref().is_some_and(|known| known.domain.marks.is_empty())
@@ -201,17 +201,17 @@ impl Catalog {
         known.filter(|_| stopped).map(|known| known.domain.id)
     }
 
-    /// Follows libvirt's events for as long as the service runs. `virsh` ends when the daemon does. `stopped` gets each VM
-    /// that was stopped because its disk cannot be written.
+    /// Follows libvirt's events forever, and reconnects when the daemon restarts. Calls `on_io_error` for each VM that
+    /// reports an I/O error, which usually pauses it.
     pub(super) async fn listen(&self, host: &Host, stopped: impl Fn(VmId)) {
         loop {
             if let Ok(mut child) = host.virsh.events().stdout(Stdio::piped()).stderr(Stdio::null()).spawn()
                 && let Some(output) = child.stdout.take()
             {
-                // It would not notice that nobody reads it any more.
+                // `virsh event` would outlive this process, so register it for cleanup.
                 let armed = Armed::Server(child.id().unwrap_or_default().cast_signed(), "--loop".to_owned());
                 _ = host.guard.arm(&armed);
-                // Events were missed: the next poll asks for everything again.
+                // Events may have been missed, so the next poll rereads every VM.
                 self.all().iter().for_each(|known| self.mark(known.domain.id, true));
                 self.rebooted.lock().extend(self.all().iter().map(|known| known.domain.id));
                 self.wake.notify_one();
@@ -231,17 +231,17 @@ impl Catalog {
         }
     }
 
-    /// The number of the instant since which `vm` is watched; from now on it is, since the instant `now` at the latest.
+    /// Returns the number of the view since which no event of `vm` was missed, starting at `now` on the first call.
     pub(super) fn watch(&self, vm: VmId, now: u64) -> Option<u64> {
         self.watched.lock().as_mut().map(|watched| *watched.entry(vm).or_insert(now))
     }
 
-    /// The VMs whose guests may have booted anew since the last call.
+    /// Returns the VMs whose guests may have rebooted since the last call.
     pub(super) fn take_rebooted(&self) -> BTreeSet<VmId> {
         std::mem::take(&mut self.rebooted.lock())
     }
 
-    /// How long ago the guest of `vm` began to boot, if that was seen.
+    /// Returns the time since the guest of `vm` started to boot, if the boot was observed.
     pub(super) fn since_boot(&self, vm: VmId) -> Option<Duration> {
         self.booted.lock().get(&vm).map(Instant::elapsed)
     }
@@ -251,7 +251,7 @@ impl Catalog {
         _ = self.polls().wait_for(|_| !self.get(vm).is_ok_and(|known| known.domain.run.is_some())).await;
     }
 
-    /// The next poll asks for the VM again.
+    /// Makes the next poll reread `vm`.
     pub(super) fn invalidate(&self, vm: VmId) {
         self.mark(vm, false);
     }
@@ -261,7 +261,7 @@ impl Catalog {
     }
 }
 
-/// What the VMs are. One that has gone meanwhile is left out.
+/// Reads and parses the XML of `vms`. Skips VMs that have disappeared or cannot be parsed.
 async fn read(host: &Host, vms: &[VmId]) -> Result<BTreeMap<VmId, Domain>, Refusal> {
     let mut domains = BTreeMap::new();
     for some in vms.chunks(AT_A_TIME) {
@@ -292,15 +292,15 @@ async fn write_machine(host: &Host, vm: VmId) -> Result<Vec<Image>, Refusal> {
 
 async fn refresh(host: &Arc<Host>, before: Option<Arc<Entry>>, domain: Domain, ran: bool) -> Result<Entry, Refusal> {
     let run = match &before {
-        // The event of a start may come after the list that shows it.
+        // A start event can arrive after the poll that already showed the VM as running.
         Some(known) if known.domain.run == domain.run && (domain.run.is_some() || !ran) => known.run,
         _ => host.numbers.next()?,
     };
     let looking = before.as_ref().map_or_else(Arc::default, |known| known.looking.clone());
     let images = match &before {
-        // A replica's disks are not where its XML says: that keeps it from being started.
+        // A replica's XML deliberately names nonexistent disks, so that it cannot be started.
         _ if domain.role == VmRole::Replica => Vec::new(),
-        // Two for the VM as it was and this call: a third one is still looking, and a second look would hang as well.
+        // The old entry and this call hold two references. A third is a hung inspection, so do not start another.
         Some(known) if Arc::strong_count(&looking) > 2 => known.images.clone(),
         _ => host.look(&domain, Some(looking.clone())).await,
     };
@@ -308,7 +308,7 @@ async fn refresh(host: &Arc<Host>, before: Option<Arc<Entry>>, domain: Domain, r
         VmRole::Primary | VmRole::FailedOver => host.machine(domain.id)?,
         VmRole::Replica | VmRole::Test => Vec::new(),
     };
-    // Each instant writes it anew; until then it has to be there for whoever asks what the disks take.
+    // Each cycle rewrites the `machine` disk, but size queries need the file before the first cycle.
     if machine.iter().any(|machine| !machine.path.exists()) {
         match write_machine(host, domain.id).await {
             Ok(written) => machine = written,
@@ -321,7 +321,7 @@ async fn refresh(host: &Arc<Host>, before: Option<Arc<Entry>>, domain: Domain, r
 }
 
 impl Entry {
-    /// The VM, for the agent.
+    /// Builds the VM's report for the agent.
     pub(super) fn report(&self) -> Result<VmReport, Refusal> {
         let Self { domain, run, images, machine, .. } = self;
         let found = images.iter().flatten().map(|found| &found.image);

@@ -1,4 +1,4 @@
-//! What a domain's XML says of a VM. Nothing is written here, and no disk is opened.
+//! Parses libvirt's domain XML into the facts that the VM service needs. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -22,49 +22,49 @@ use crate::xml::{child, content};
 /// The name of the channel of QEMU's guest agent.
 pub(super) const AGENT: &str = "org.qemu.guest_agent.0";
 
-/// A VM as libvirt describes it.
+/// The parsed XML of a libvirt domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Domain {
-    /// Its identity.
+    /// The domain's UUID.
     pub id: VmId,
-    /// libvirt's name for it.
+    /// The domain's name in libvirt.
     pub name: String,
-    /// The number of its run; `None` while it is off.
+    /// libvirt's domain ID, which changes with each start. `None` while the VM is off.
     pub run: Option<u32>,
-    /// Its part on this node.
+    /// The VM's role on this host.
     pub role: VmRole,
-    /// Its disks without CD-ROMs and floppies, ordered by target.
+    /// The disks, excluding CD-ROMs and floppies, ordered by target.
     pub disks: Vec<Disk>,
-    /// Its adapters.
+    /// The network adapters.
     pub adapters: Vec<Adapter>,
-    /// The devices of this host that it uses and that no other host has, for people.
+    /// Human-readable descriptions of the devices that tie the VM to this host.
     pub bound: Vec<String>,
-    /// Those of them that can be looked for.
+    /// The passthrough devices whose presence on the host can be checked.
     pub host_devices: Vec<HostDevice>,
-    /// Whether it has memory whose content outlives it.
+    /// Whether the VM has persistent memory.
     pub nvdimm: bool,
-    /// Whether it is set up for Windows, and has no `<genid>`.
+    /// Whether the VM is configured for Windows but has no `<genid>`.
     pub lacks_generation: bool,
-    /// What it takes of its host.
+    /// The memory, CPUs and networks that the VM needs.
     pub resources: VmResources,
-    /// Whether it has a channel for QEMU's guest agent.
+    /// Whether the VM has a channel for the QEMU guest agent.
     pub has_agent: bool,
-    /// Whether that agent gives the guest the addresses of `adapters` at each boot.
+    /// Whether the guest agent is used to set the IP addresses in `adapters` after each boot.
     pub is_readdressed: bool,
-    /// For a copy in a drill: the hardware address of each adapter, and the port of its cable.
+    /// For a test VM in a drill: the MAC address of each adapter, and the loopback port that it connects to.
     pub cables: Vec<(String, u16)>,
-    /// The instants that are remembered.
+    /// The change tracking marks stored in the domain's metadata.
     pub marks: Vec<Recorded>,
 }
 
-/// virt-manager names the guest's system, and gives only Windows enlightenments.
+/// Detects Windows by the OS ID or the Hyper-V enlightenments that virt-manager writes.
 fn is_for_windows(root: Node<'_, '_>) -> bool {
     let names_it = |node: Node<'_, '_>| node.attribute("id").is_some_and(|id| id.contains("microsoft.com/win"));
     root.descendants().any(|node| names_it(node) || (node.has_tag_name("hyperv") && node.has_children()))
 }
 
 impl Domain {
-    /// Reads what `virsh dumpxml` prints.
+    /// Parses the output of `virsh dumpxml`.
     pub(super) fn parse(xml: &str) -> Result<Self, Refusal> {
         let unreadable = |why: String| {
             Refusal::new(Class::Failed, codes::UNREADABLE_DOMAIN, format!("a VM's libvirt XML is unreadable: {why}"))
@@ -102,7 +102,7 @@ impl Domain {
         })
     }
 
-    /// Its name as Landfall takes it: what it cannot hold is cut or replaced.
+    /// Converts the domain name into a valid `VmName`, truncating it and replacing invalid characters.
     pub(super) fn vm_name(&self) -> Result<VmName, Refusal> {
         let fits = |letter: char| if letter.is_control() || matches!(letter, '/' | '\\') { '_' } else { letter };
         let name: String = self.name.chars().map(fits).take(VM_NAME_MAX).collect();
@@ -119,7 +119,7 @@ fn adapter(number: usize, node: Node<'_, '_>, given: &BTreeMap<String, Addresses
     let is_synthetic = model.starts_with("virtio") || model == "vmxnet3";
     let mac = child(node, "mac").and_then(|mac| mac.attribute("address")).unwrap_or_default().to_ascii_lowercase();
     Adapter {
-        // libvirt's own word for it while the VM runs.
+        // This matches the alias that libvirt gives the adapter of a running VM.
         name: format!("net{number}"),
         kind: if is_synthetic { AdapterKind::Synthetic } else { AdapterKind::Legacy },
         network: given.get(&mac).cloned().unwrap_or_default(),
@@ -132,7 +132,7 @@ fn cable(adapter: Node<'_, '_>) -> Option<(String, u16)> {
     Some((network(adapter).0, source.attribute("port")?.parse().ok()?))
 }
 
-/// The hardware address of an adapter, and its network with its VLAN.
+/// Returns an adapter's MAC address, and its network name with any VLAN or port group.
 fn network(adapter: Node<'_, '_>) -> (String, String) {
     let of = |element, attribute| child(adapter, element).and_then(|element| element.attribute(attribute));
     let name = ["network", "bridge", "dev"].into_iter().find_map(|kind| of("source", kind)).unwrap_or_default();
@@ -141,7 +141,7 @@ fn network(adapter: Node<'_, '_>) -> (String, String) {
     (of("mac", "address").unwrap_or_default().to_ascii_lowercase(), network)
 }
 
-/// A device that stays with this host, in words that follow "its".
+/// Describes the device for a message, if it is tied to this host.
 fn bound(node: Node<'_, '_>) -> Option<String> {
     let source = child(node, "source");
     let target = child(node, "target").and_then(|target| target.attribute("dir"));

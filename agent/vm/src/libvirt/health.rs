@@ -1,4 +1,4 @@
-//! Whether this host can do what the service needs, and the command that mends what is missing.
+//! Checks the host's prerequisites for the libvirt VM service. Each error says how to fix the problem.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -17,13 +17,13 @@ use super::host::{Host, field};
 use crate::codes;
 use crate::config::LibvirtConfig;
 
-/// How long libvirt may take to say what it can do: after an update it asks each QEMU of the host.
+/// The timeout of the version query. After an upgrade, libvirt first probes every QEMU binary on the host.
 const FIRST: Duration = Duration::from_secs(180);
-/// The oldest libvirt and QEMU whose backup jobs are good enough: those of Ubuntu 22.04.
+/// The oldest libvirt and QEMU versions with usable backup jobs, as shipped in Ubuntu 22.04.
 const LIBVIRT_LEAST: (u32, u32) = (8, 0);
 const QEMU_LEAST: (u32, u32) = (6, 2);
 
-/// Everything that this host lacks for a `libvirt` service, found without changing anything.
+/// Returns an error for each prerequisite of the `libvirt` service that this host lacks. Changes nothing.
 pub async fn missing(config: &LibvirtConfig) -> Vec<Refusal> {
     let found = [check_libvirt(&Virsh::new(&config.uri)).await.map(drop), check_qemu_nbd().await, check_hooks()];
     found.into_iter().filter_map(Result::err).collect()
@@ -42,7 +42,7 @@ fn check_hooks() -> Result<(), Refusal> {
     })
 }
 
-/// Has this host's libvirt daemon read its hooks, as `systemctl reload` does. VMs do not notice that.
+/// Sends SIGHUP to the libvirt daemon, so that it reloads its hooks. Running VMs are not affected.
 pub(super) fn reload_daemon() {
     for name in ["libvirtd", "virtqemud"] {
         let pid = fs::read_to_string(format!("/run/{name}.pid")).ok().and_then(|pid| pid.trim().parse::<i32>().ok());
@@ -55,7 +55,7 @@ pub(super) fn reload_daemon() {
     }
 }
 
-/// Gives the version of the daemon.
+/// Checks the libvirt and QEMU versions, and returns the libvirt daemon's version.
 async fn check_libvirt(virsh: &Virsh) -> Result<(u32, u32), Refusal> {
     let versions = virsh.run(FIRST, &["version", "--daemon"]).await?;
     let versions = versions.as_str();
@@ -65,7 +65,7 @@ async fn check_libvirt(virsh: &Virsh) -> Result<(u32, u32), Refusal> {
     Ok(version(libvirt))
 }
 
-/// The first two numbers of a version. One that cannot be read is newer than this program.
+/// Parses the major and minor version. An unparsable version is treated as newer than all others.
 pub(super) fn version(text: &str) -> (u32, u32) {
     let mut numbers = text.split('.').map(|number| number.trim().parse::<u32>().ok());
     numbers.next().flatten().zip(numbers.next().flatten()).unwrap_or((u32::MAX, u32::MAX))
@@ -76,17 +76,17 @@ async fn check_qemu_nbd() -> Result<(), Refusal> {
     nbd.map(drop).map_err(|error| qemu::missing(QEMU_NBD, &error))
 }
 
-/// Refused with what keeps VMs from being read.
+/// Fails if a problem with this host prevents reading VM disks.
 pub(super) async fn check(host: &Host) -> Result<(), Refusal> {
     let version = check_libvirt(&host.virsh).await?;
     *host.version.lock() = Some(version);
     check_qemu_nbd().await?;
-    // libvirt gives this folder to the user as which it runs QEMU.
+    // This directory is owned by the user that libvirt runs QEMU as.
     let owner = fs::metadata(&host.domains).map(|folder| (folder.uid(), folder.gid()));
     owner.map_or(Ok(()), |owner| host.scratch.check_reachable(owner))
 }
 
-/// Refuses a version below `least`.
+/// Fails if the version `found` is older than `minimum`.
 fn too_old(what: &str, found: &str, least: (u32, u32)) -> Result<(), Refusal> {
     if version(found) >= least {
         return Ok(());

@@ -1,4 +1,4 @@
-//! What the service works with on its host, and what it asks of a VM.
+//! The state that all parts of the libvirt service share, and the common queries and updates of a domain.
 
 use std::fs;
 use std::io::Write;
@@ -31,49 +31,49 @@ use crate::codes;
 use crate::vm_path::numbers::Numbers;
 use crate::vm_path::unreadable;
 
-/// How long the images of a VM may take to answer before that is a fault.
+/// The timeout for reading the image headers of one VM.
 const INSPECT_SLOW: Duration = Duration::from_secs(5);
 
-/// The host.
+/// The service's shared handles and caches for this host.
 #[derive(Debug)]
 pub(super) struct Host {
-    /// Its node.
+    /// The name of this host.
     pub node: NodeName,
-    /// The way to libvirt.
+    /// The libvirt client.
     pub virsh: Virsh,
-    /// What ends things where this process cannot.
+    /// The process that cleans up if this service dies or hangs.
     pub guard: Guard,
-    /// The room for what guests overwrite.
+    /// The scratch space for data that guests overwrite during a backup job.
     pub scratch: Scratch,
-    /// Numbers that are never used twice.
+    /// A generator of unique numbers.
     pub numbers: Numbers,
-    /// The folder of this service's own files.
+    /// The directory for this service's internal files.
     pub private: PathBuf,
-    /// Where libvirt keeps the folder of each running VM. QEMU may have sockets there and nowhere else.
+    /// The parent of libvirt's per-VM runtime directories, the only place where QEMU may create sockets.
     pub domains: PathBuf,
-    /// Whether commands may go to a VM's QEMU past libvirt.
+    /// Whether QMP commands may be sent directly to QEMU.
     pub uses_monitor: bool,
-    /// What VMs have written last before they were shut down.
+    /// The dirty bitmaps that were saved while VMs were shut down.
     pub last_writes: LastWrites,
-    /// The VMs whose next start begins their bitmaps.
+    /// The VMs whose in-memory bitmaps must be created at their next start.
     pub unstarted: Unstarted,
-    /// The guest agents that have yet to start.
+    /// The startup state of each guest agent.
     pub agents: AgentStarts,
-    /// The sizes of indirect disks.
+    /// The disk sizes that only QEMU can report.
     pub sizes: Sizes,
-    /// The names that helpers have.
+    /// The names in use by helper domains.
     pub helper_names: HelperNames,
     /// The version of libvirt's daemon, once it has answered.
     pub version: Mutex<Option<(u32, u32)>>,
-    /// Time.
+    /// The source of time.
     pub clock: Arc<dyn Clock>,
 }
 
-/// A file with XML for one call of `virsh`, which reads no other way.
+/// A temporary file, deleted on drop, that passes XML to one `virsh` call.
 pub(super) struct XmlFile(PathBuf);
 
 impl XmlFile {
-    /// Its path, which begins at the VM path and is UTF-8 as the node's file is.
+    /// Returns the path. It is valid UTF-8, because it is derived from the configuration file.
     pub(super) fn path(&self) -> String {
         self.0.to_string_lossy().into_owned()
     }
@@ -85,25 +85,25 @@ impl Drop for XmlFile {
     }
 }
 
-/// A VM as it is just now.
+/// The state of a VM, freshly queried from libvirt.
 #[derive(Debug)]
 pub(super) struct DomainState {
-    /// What its XML says.
+    /// The parsed domain XML.
     pub domain: Domain,
-    /// The checkpoints that are Landfall's: none, unless something has broken off.
+    /// Landfall's libvirt checkpoints. Empty between cycles, unless one was interrupted.
     pub checkpoints: Vec<String>,
-    /// Whether libvirt keeps the VM when it is off.
+    /// Whether the domain remains defined when it is off.
     pub persistent: bool,
-    /// Its state and the reason, such as `shut off (saved)`.
+    /// The state and its reason, such as `shut off (saved)`.
     pub state: String,
-    /// Whether its guest's agent has opened its channel.
+    /// Whether the guest agent has opened its channel.
     pub is_agent_connected: bool,
-    /// What travels with its disks.
+    /// The definition that is replicated with the disks.
     pub description: Description,
 }
 
 impl Host {
-    /// Asks what `vm` is. Refused while it has a job of somebody else's: ours would have to wait for it.
+    /// Queries the current state of `vm`. Fails if it has another libvirt job, which would block a backup job.
     pub(super) async fn query(&self, vm: VmId) -> Result<DomainState, Refusal> {
         let id = vm.to_string();
         let questions: [&[&str]; 6] = [
@@ -115,7 +115,7 @@ impl Host {
             &Description::question(&id),
         ];
         let (answers, failure) = self.virsh.each(ASK, &questions).await?;
-        // A VM that is off has no jobs, which is an error to `virsh`.
+        // `domjobinfo` fails for a stopped VM, which is expected.
         if let Some(failure) = failure.filter(|failure| failure.trouble != Trouble::NotRunning) {
             return Err(failure.into());
         }
@@ -123,7 +123,7 @@ impl Host {
             return Err(unclear(vm));
         };
         let mut domain = self.domain(xml).await?;
-        // A VM that was restored runs with the marks that it was saved with. Those set meanwhile are in its definition.
+        // A restored VM has the marks from its saved state. Newer marks are only in the persistent definition.
         let defined = Domain::parse(described).map(|defined| defined.marks).unwrap_or_default();
         domain.marks.retain(|live| defined.iter().all(|defined| defined.mark != live.mark));
         domain.marks.extend(defined);
@@ -144,7 +144,7 @@ impl Host {
         })
     }
 
-    /// Refuses if the VM has other disks by now than when it was `seen`.
+    /// Fails if the VM's current disks differ from those in `expected`.
     pub(super) async fn confirm_disks(&self, seen: &Domain) -> Result<(), Refusal> {
         let now = self.domain(&self.virsh.run(ASK, &["dumpxml", &seen.id.to_string()]).await?).await?;
         if now.disks == seen.disks {
@@ -155,7 +155,7 @@ impl Host {
         Err(Refusal::new(Class::Failed, codes::VM_BUSY, message).field("vm").remedy("Landfall retries automatically"))
     }
 
-    /// The VM that `xml` describes, with the paths of its disks.
+    /// Parses the domain `xml`, and resolves its pool volumes to paths.
     pub(super) async fn domain(&self, xml: &str) -> Result<Domain, Refusal> {
         let mut domain = Domain::parse(xml)?;
         for disk in &mut domain.disks {
@@ -164,12 +164,12 @@ impl Host {
         Ok(domain)
     }
 
-    /// Looks at the images of a VM's disks as they are now.
+    /// Inspects the images of a VM's disks, refreshing any sizes that its QEMU reports.
     pub(super) async fn images(self: &Arc<Self>, domain: &Domain) -> Vec<Result<DiskImage, Refusal>> {
         self.look(domain, None).await
     }
 
-    /// The disks that can be read. Another one may be a disk that is not replicated, so only the lack of all is refused.
+    /// Returns the readable disks. Fails only if none is readable, since the others may be excluded from replication.
     pub(super) async fn readable(self: &Arc<Self>, domain: &Domain) -> Result<Vec<DiskImage>, Refusal> {
         let looked = self.images(domain).await;
         match looked.iter().any(Result::is_ok) {
@@ -178,7 +178,7 @@ impl Host {
         }
     }
 
-    /// As [`Host::images`]. A poll gives what is `held` as long as that takes, also if nobody waits any more, and asks no QEMU twice.
+    /// Like [`Host::images`]. A poll passes a `token`, which selects cached sizes and is held until the I/O ends.
     pub(super) async fn look(
         self: &Arc<Self>,
         domain: &Domain,
@@ -192,7 +192,7 @@ impl Host {
         self.inspect(domain, held).await.into_iter().map(|disk| disk.and_then(checked)).collect()
     }
 
-    /// As [`Host::look`], with the disks that must get no job.
+    /// Like [`Host::look`], but accepts disks whose backing chain is too long for a backup job.
     pub(super) async fn inspect(
         self: &Arc<Self>,
         domain: &Domain,
@@ -227,11 +227,11 @@ impl Host {
         }
     }
 
-    /// Writes `text` into a file that goes with the answer.
+    /// Writes `text` to a temporary file, which is deleted when the result is dropped.
     pub(super) async fn xml_file(&self, text: String) -> Result<XmlFile, Refusal> {
         let file = XmlFile(self.private.join(format!("{}.xml", self.numbers.next()?)));
         let path = file.0.clone();
-        // A VM's description has the passwords of its display.
+        // Use mode 0600, because a definition can contain display passwords.
         let write = move || {
             fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(text.as_bytes())
         };
@@ -246,7 +246,7 @@ impl Host {
         Ok(self.virsh.run(CHANGE, &["define", &file.path()]).await.map(drop)?)
     }
 
-    /// Asks libvirt for the path of a disk that its XML names by pool and volume.
+    /// Resolves a disk that is specified by pool and volume to its path.
     async fn locate(&self, disk: &mut Disk) {
         if let Source::Volume { pool, volume } = &disk.source
             && let Ok(path) = self.virsh.run(ASK, &["vol-path", "--pool", pool, "--vol", volume]).await
@@ -255,7 +255,7 @@ impl Host {
         }
     }
 
-    /// Has `marks` remembered with the VM.
+    /// Stores the change tracking `marks` in the VM's metadata.
     pub(super) async fn write_marks(
         &self,
         vm: VmId,
@@ -275,7 +275,7 @@ impl Host {
     }
 }
 
-/// What `virsh` prints behind `name`.
+/// Returns the value after the label `name` in the output of `virsh`.
 pub(super) fn field<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
     answer.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }

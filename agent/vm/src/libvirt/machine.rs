@@ -1,4 +1,5 @@
-//! The `machine` and `boot` disks of a VM: what the VM is beside its disks, written anew for each instant.
+//! Builds the synthetic `machine` and `boot` disks, which replicate a VM's definition, firmware state and boot files.
+//! They are refreshed for each point-in-time view.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,32 +27,32 @@ use crate::retired::REPLICAS;
 use crate::service::{BOOT_FILES, Image, ImageFormat};
 use crate::vm_path::{durable, unreadable};
 
-/// The folder of these disks within that of the service's own files.
+/// The directory of the synthetic disks, within the service's private directory.
 const FOLDER: &str = "machines";
 
-/// A VM as libvirt keeps it.
+/// A VM's live and persistent libvirt definitions.
 #[derive(Clone, Debug)]
 pub(super) struct Description {
-    /// As it runs.
+    /// The live XML.
     running: String,
-    /// As it would start next.
+    /// The persistent XML, which applies at the next start.
     stored: String,
-    /// Whether it starts with its host.
+    /// Whether the VM starts when its host boots.
     autostart: bool,
 }
 
 impl Description {
-    /// The words by which `virsh` gives the XML of `vm` that another host needs.
+    /// Returns the `virsh` command that prints the persistent XML of `vm`, including passwords.
     pub(super) fn question(vm: &str) -> [&str; 4] {
         ["dumpxml", "--inactive", "--security-info", vm]
     }
 
-    /// The VM as it runs, or as it would start if it is off.
+    /// Returns the live XML, which for a stopped VM is the persistent XML.
     pub(super) fn present(&self) -> &str {
         &self.running
     }
 
-    /// Why the VM is busy, if one of its disks is being copied or committed. Such a job does not end by itself.
+    /// Returns a busy error if a disk has a block copy or active commit. Such a job does not finish on its own.
     pub(super) fn block_job(&self, vm: VmId) -> Option<Refusal> {
         let domain =
             Some(&self.running).filter(|xml| xml.contains("<mirror")).and_then(|xml| Element::domain(xml).ok())?;
@@ -67,9 +68,9 @@ impl Description {
         Some(Refusal::new(landfall_proto::Class::Failed, codes::VM_BUSY, message).field("vm").remedy(remedy))
     }
 
-    /// Out of what a plain `dumpxml` prints, that XML, and what `dominfo` prints.
+    /// Combines the live XML, the persistent XML and the output of `virsh dominfo`.
     pub(super) fn of(running: &str, stored: &str, information: &str) -> Self {
-        // libvirt must not start a failed-over VM with its host, so its role remembers that.
+        // libvirt must not autostart a failed-over VM, so the setting is kept in its role metadata.
         let role = crate::xml::read(stored).ok().and_then(|domain| Role::of(domain.root_element()));
         let autostart = field(information, "Autostart:") == Some("enable") || role.is_some_and(|role| role.autostart);
         Self { running: running.to_owned(), stored: stored.to_owned(), autostart }
@@ -81,7 +82,7 @@ impl Host {
         self.private.join(FOLDER).join(format!("{vm}.{extension}"))
     }
 
-    /// The `machine` disk of `vm`, whether it is written already or not, and its `boot` disk if it has one.
+    /// Returns the `machine` disk of `vm`, even if it is not written yet, and the `boot` disk if it exists.
     pub(super) fn machine(&self, vm: VmId) -> Result<Vec<Image>, Refusal> {
         let boot = (boot_disk::TARGET, self.machine_file(vm, "boot"), boot_disk::BYTES);
         let machine = (machine_disk::TARGET, self.machine_file(vm, "img"), machine_disk::BYTES);
@@ -91,7 +92,7 @@ impl Host {
             .collect()
     }
 
-    /// Which files of its host were in the last instant of `vm`.
+    /// Returns a note that lists the host files last replicated with `vm`.
     pub(super) fn boot_note(&self, vm: VmId) -> Option<Note> {
         let carried = fs::read_to_string(self.machine_file(vm, "carried")).ok().filter(|text| !text.is_empty())?;
         Some(Note {
@@ -102,7 +103,7 @@ impl Host {
         })
     }
 
-    /// Asks libvirt what `vm` is.
+    /// Queries the definitions and the autostart setting of `vm`.
     pub(super) async fn describe(&self, vm: VmId) -> Result<Description, Refusal> {
         let id = vm.to_string();
         let running = self.virsh.run(ASK, &["dumpxml", &id]).await?;
@@ -111,7 +112,7 @@ impl Host {
         Ok(Description::of(&running, &stored, &information))
     }
 
-    /// Writes the disks of a VM that is so described.
+    /// Writes the `machine` and `boot` disks of `vm`, and returns them.
     pub(super) async fn write_machine(&self, vm: VmId, description: Description) -> Result<Vec<Image>, Refusal> {
         let mut domain = Element::domain(&description.stored)?;
         match_running(&mut domain, &Element::domain(&description.running)?);
@@ -121,7 +122,7 @@ impl Host {
         blocking(move || {
             let folder = path.parent().unwrap_or(Path::new("/"));
             durable::create_folder(folder).map_err(|error| unreadable(&folder.display().to_string(), &error))?;
-            // Files are read by the paths of this host's domain: those in the definition may be another site's choice.
+            // Use the local domain's paths: those in the original definition may come from an untrusted site.
             let mut machine = machine_disk::gather(Path::new("/"), &domain.to_string(), description.autostart)?;
             let zone = clock::zone_of(&domain, time_zone(Path::new("/")));
             let features = processor::of_guest(Path::new("/"), &domain);
@@ -154,7 +155,7 @@ impl Host {
     }
 }
 
-/// Brings the `boot` disk up to date. Gives the names of all files that travel, for people. Blocks.
+/// Updates the `boot` disk, and returns a readable list of all replicated boot files. Performs blocking I/O.
 fn write_boot(path: &Path, mut domain: Element, machine: &Machine) -> Result<String, Refusal> {
     let (mut large, mut labels) = (BTreeMap::new(), Vec::new());
     files::each(&mut domain, |file, path| {

@@ -1,23 +1,25 @@
-//! The `libvirt` VM service: the VMs that libvirt runs on this host.
+//! The VM service for VMs that libvirt runs on this host.
 //!
-//! A VM that runs is read through a backup job of libvirt, one that is off through `qemu-nbd` or a helper. All serve the disks over
-//! NBD, with what was written since an instant that was marked before. The marks are in the VM's metadata and their
-//! bitmaps in its images, so they go where it goes; a raw disk has them in QEMU's memory. In the VM path is only what the service itself remembers, and room
-//! for what guests overwrite while they are read.
+//! The agent reads a VM through an *instant*: a point-in-time view of its disks, served over NBD. A running VM is
+//! served by a libvirt backup job, and a stopped VM by `qemu-nbd` or a helper domain.
 //!
-//! A disk is compared unless it is certain that the bitmap covers all since the mark. libvirt knows a checkpoint of Landfall's
-//! only during a cycle, so other backup programs work beside it. A failure of `virsh` is judged by the VM's state, never by the
-//! daemon's words, which may be translated.
+//! A *mark* names the dirty bitmaps that track writes since an earlier instant. Marks are stored in the VM's metadata
+//! and bitmaps in its images, so both move with the VM; raw disks have their bitmaps in QEMU's memory. The service's
+//! own directory holds only its internal state and scratch files.
 //!
-//! | folder | what it is for |
+//! A disk is resynced unless its bitmap certainly covers every write since the mark. Landfall's libvirt checkpoints
+//! exist only during a cycle, so other backup programs keep working. A `virsh` failure is classified by the VM's state,
+//! because the daemon's messages may be translated.
+//!
+//! | module | purpose |
 //! |---|---|
-//! | `daemon` | calls of libvirt |
-//! | `disks` | what a VM's disks are made of |
-//! | `reading` | instants of a VM |
-//! | `tracking` | what was written between two instants |
-//! | `guests` | the system inside a VM |
-//! | `replicas` | replicas and failovers as domains, and the hook |
-//! | `pacemaker` | the VMs that Pacemaker runs |
+//! | `daemon` | calls to libvirt, and cleanup after a crash |
+//! | `disks` | inspection of disk images |
+//! | `capture` | point-in-time views of a VM |
+//! | `tracking` | change tracking between two views |
+//! | `guests` | interaction with the guest OS |
+//! | `replicas` | domains for replicas and failovers, and the hook that blocks starts |
+//! | `pacemaker` | VMs that Pacemaker manages |
 
 mod catalog;
 mod daemon;

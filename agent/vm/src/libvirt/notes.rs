@@ -1,4 +1,4 @@
-//! What people should know of a VM that can be replicated.
+//! Advisory notes about a VM's configuration, for conditions that do not prevent replication.
 
 use landfall_proto::refusal::quoted;
 use landfall_replica::image::indirect::{network_name, stored_in};
@@ -10,7 +10,7 @@ use crate::codes;
 use crate::instant::Note;
 use crate::service::VmRole;
 
-/// The notes of one VM.
+/// Returns the notes for one VM.
 pub(super) fn of(known: &Entry) -> Vec<Note> {
     let domain = &known.domain;
     match domain.role {
@@ -59,7 +59,7 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
     bound.chain(absent).chain(generation).chain(snapshots).chain(whole).chain(resting).collect()
 }
 
-/// Snapshots in the overlays of a failover end when the VM leaves those overlays, even if the failover is final.
+/// Warns that snapshots in a failover's overlays are lost when the VM moves, even if the failover is final.
 fn ending_snapshots(known: &Entry) -> Option<Note> {
     let vm = known.domain.id;
     let mut with_snapshots = known.images.iter().flatten().filter(|found| found.snapshots > 0);
@@ -76,7 +76,7 @@ fn ending_snapshots(known: &Entry) -> Option<Note> {
     })
 }
 
-/// What internal snapshots cost, or what keeps the VM from being reverted to them.
+/// Returns notes on disks with internal snapshots, which either need full reads or cannot be reverted.
 fn of_snapshots(known: &Entry) -> impl Iterator<Item = Note> {
     let domain = &known.domain;
     let vm = domain.id;
@@ -84,7 +84,7 @@ fn of_snapshots(known: &Entry) -> impl Iterator<Item = Note> {
         let has = format!("disk {} has internal snapshots", quoted(found.image.target.as_str()));
         let is_marked = domain.marks.iter().any(|mark| mark.disks.contains_key(found.image.target.as_str()));
         let is_stored = is_marked || !found.stored().is_empty();
-        // A crash leaves bitmaps that only a running QEMU removes unasked.
+        // Bitmaps left by a crash are removed automatically only while the VM runs.
         let is_left = domain.run.is_none() && found.stored().iter().any(|(_, is_complete)| !is_complete);
         if !(is_stored && (found.tracked || is_left)) {
             let message = format!(

@@ -1,4 +1,4 @@
-//! What a `libvirt` service is made of.
+//! The options of the `libvirt` VM service.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,32 +10,32 @@ use landfall_proto::seam::Clock;
 use super::daemon::guard::GuardProgram;
 use crate::config::{LibvirtConfig, StorageConfig};
 
-/// Where libvirt keeps the folder of each running VM.
+/// The default parent of libvirt's per-VM runtime directories.
 const DOMAINS: &str = "/var/lib/libvirt/qemu";
 
-/// What a `libvirt` service is made of.
+/// The options for opening a `libvirt` VM service.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The node it serves.
+    /// The name of this host.
     pub node: NodeName,
-    /// The folder of its own files; created where it is missing.
+    /// The directory for the service's files. It is created if missing.
     pub path: PathBuf,
     /// The storage locations for replicas.
     pub storage: Vec<StorageConfig>,
-    /// Where libvirt's daemon answers.
+    /// The URI of the libvirt daemon.
     pub uri: String,
-    /// The networks that have another name here than at the primary.
+    /// Maps network names at the primary site to their names on this host.
     pub networks: BTreeMap<String, String>,
-    /// Where libvirt keeps the folder of each running VM.
+    /// The parent of libvirt's per-VM runtime directories.
     pub domains: PathBuf,
-    /// Time.
+    /// The source of time.
     pub clock: Arc<dyn Clock>,
-    /// How this program is run as a guard.
+    /// The command that starts the cleanup process.
     pub guard: GuardProgram,
 }
 
 impl Options {
-    /// Those of a node.
+    /// Creates the options from a host's configuration, with defaults for `domains` and `guard`.
     pub fn new(
         node: NodeName,
         path: PathBuf,

@@ -1,14 +1,14 @@
-//! Replicas in libvirt: registered, failed over, made this node's own, set aside, and kept from being started.
+//! Manages the libvirt domains of replicas and failovers, and the *locks* (start blocks) that keep a VM from starting.
 //!
-//! | the replica | its domain |
+//! | state | libvirt domain |
 //! |---|---|
-//! | only receives | defined, with disks in a folder that does not exist: nobody can start it (`replica_xml`) |
-//! | is tested | as above, and beside it one with a UUID of its own that is on no network |
-//! | is failed over | its UUID and name, derived from the definition in the recovery point ([`definition`]) |
-//! | is this node's own | the same without the role |
+//! | receiving | a placeholder whose disks do not exist, so it cannot be started (`replica_xml`) |
+//! | test failover | the placeholder, plus an isolated domain with its own UUID |
+//! | failed over | the VM's UUID and name, derived from the definition in the recovery point ([`definition`]) |
+//! | adopted as a primary | the failed-over domain without its role metadata |
 //!
-//! Defining the domain is the last step of each registration, and its role says which images it was made for: what a
-//! crash cut off is done again, and what is done is left alone, with all that people have changed in it since.
+//! Defining the domain is the last step of a registration, and its role metadata names the images that it is for. So an
+//! interrupted registration is repeated, while a completed one is left alone, including any later edits.
 
 pub(super) mod addresses;
 mod archive;
@@ -65,21 +65,21 @@ use crate::service::{Registration, Terms, VmRole};
 #[doc(hidden)]
 pub use crate::{launching, retired::retired_definition};
 
-/// The folder of the locks, within that of the service.
+/// The directory of start block files, within the replica directory.
 const LOCKS: &str = "locked";
-/// How long a failed-over VM may take to shut down before it is switched off: its caller waits for 30 s.
+/// How long a failed-over VM may take to shut down before it is forced off. The caller times out after 30 s.
 const SHUTDOWN: Duration = Duration::from_secs(15);
 
-/// The remedy if libvirt cannot open as many files as a disk has.
+/// The remedy for a backing chain that is too long for libvirt.
 const TOO_MANY_FILES: &str = "this libvirt cannot open a backing chain with so many recovery points. Landfall merges their files if the \
      storage has free space and every host of this site runs version 0.4.0 or newer. Otherwise, cancel this test \
      or failover, and choose an older recovery point with --point";
-/// How often it is asked whether it is off.
+/// How often a VM's state is polled during its shutdown.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the hook is looked at. If libvirt may no longer run it, no VM of this host starts.
+/// How often the hook is checked for changes. If libvirt cannot execute it, no VM on this host can start.
 const HOOK_CHECK: Duration = Duration::from_secs(2);
 
-/// The replicas of a node whose VMs run in libvirt.
+/// Manages the replicas and failed-over VMs of a libvirt host.
 #[derive(Debug)]
 pub struct Replicas {
     domains: Domains,
@@ -87,7 +87,7 @@ pub struct Replicas {
     networks: BTreeMap<String, String>,
     root: PathBuf,
     hook: Hook,
-    /// Under what the hook was last proven to work, since this service runs; or why it must stay away.
+    /// The conditions under which this process last verified the hook, or the reason not to reinstall it.
     proven: Mutex<Result<Option<Conditions>, Refusal>>,
     usual: OnceCell<Host>,
 
@@ -99,14 +99,14 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// `folder` is the service's own: it has the locks, and the descriptions of VMs that were set aside. `networks` gives
-    /// the names that the networks of other sites have here.
+    /// Creates the manager. `folder` stores the start blocks and the definitions of retired VMs. `networks` maps the
+    /// network names of other sites to local names.
     pub fn new(virsh: Virsh, folder: PathBuf, networks: BTreeMap<String, String>) -> Self {
         Self::rooted(virsh, folder, networks, PathBuf::from("/"))
     }
 
-    /// As [`Replicas::new`], where libvirt's daemon has the root `root`, as `/proc/PID/root` shows it. It must see
-    /// `folder` and the replicas by the same paths.
+    /// Like [`Replicas::new`], for a libvirt daemon whose file system root is `root`, such as `/proc/PID/root`. The
+    /// daemon must see `folder` and the replicas at the same paths as this process.
     pub fn rooted(virsh: Virsh, folder: PathBuf, networks: BTreeMap<String, String>, root: PathBuf) -> Self {
         Self {
             trials: trial::Trials::new(virsh.clone(), folder.join("trial")),
@@ -123,7 +123,7 @@ impl Replicas {
         }
     }
 
-    /// Registers a replica, or what a failover starts of it. Repeating it is harmless.
+    /// Defines the domain for a replica, a test or a failover. Idempotent.
     pub async fn register(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         let id = registration.vm.id;
         let found = self.domains.find(id).await?;
@@ -161,7 +161,7 @@ impl Replicas {
         self.domains.define(id, xml).await
     }
 
-    /// Forgets a replica, or what a failover has registered of it; its files stay. No error where there is none.
+    /// Forces off and undefines the domain of a replica, test or failover, if any. Its images remain.
     pub async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
         if let Some(found) = self.domains.find(vm).await?.filter(|found| found.role.is_some()) {
             self.domains.switch_off(vm).await?;
@@ -171,12 +171,12 @@ impl Replicas {
         self.forget(vm).await
     }
 
-    /// Starts what a failover has registered.
+    /// Starts `vm`. Fails if it is a replica or has a start block.
     pub async fn start(&self, vm: VmId) -> Result<(), Refusal> {
         self.start_with(vm, &self.domains.virsh, &[]).await
     }
 
-    /// The same through `virsh`, with these `options` of `virsh start`.
+    /// Starts `vm` through the given `virsh`, passing `options` to `virsh start`.
     pub(super) async fn start_with(&self, vm: VmId, virsh: &Virsh, options: &[&str]) -> Result<(), Refusal> {
         let found = self.domains.found(vm).await?;
         let refused = |code, why: &str, remedy: &str| {
@@ -213,7 +213,7 @@ impl Replicas {
         if self.domains.is_running(vm).await? || (found.role.is_some() && self.start_adapted(&found).await?) {
             return Ok(());
         }
-        // These words are json-c's, and are not translated.
+        // This message comes from json-c, so it is never translated.
         if Phrase::ChainTooLong.is_in(&failure.said) {
             return Err(Refusal::from(failure).field("vm").remedy(TOO_MANY_FILES));
         }
@@ -225,15 +225,15 @@ impl Replicas {
         })
     }
 
-    /// Stops what a failover runs. A test is switched off. A failed-over VM may shut down before that, and what it is at
-    /// its end stays beside its images, of which a branch may be kept.
+    /// Stops a test or failed-over VM. A test is forced off. A failed-over VM first gets time to shut down, and its
+    /// final definition and firmware state are saved next to its images, which may be kept as a branch.
     pub async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
         let found = self.domains.found(vm).await?;
         let Some(role) = found.role.filter(|role| role.part == VmRole::FailedOver) else {
             return self.domains.switch_off(vm).await;
         };
         if self.domains.is_running(vm).await? {
-            // A guest that does not listen is switched off anyway.
+            // Ignore errors: an unresponsive guest is forced off below.
             drop(self.domains.virsh.run(ASK, &["shutdown", &vm.to_string()]).await);
             let off = async {
                 while self.domains.is_running(vm).await? {
@@ -248,7 +248,7 @@ impl Replicas {
         blocking(move || run_files::keep(&root, &xml, &origin, Path::new(&role.folder), role.autostart)).await
     }
 
-    /// Makes a failed-over VM one of this node's own, whether it runs or not.
+    /// Turns a failed-over VM, running or not, into a primary VM of this host.
     pub async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
         let found = self.domains.found(vm).await?;
         let Some(role) = &found.role else { return Ok(()) };
@@ -258,7 +258,7 @@ impl Replicas {
                 .field("vm")
                 .remedy("run `landfall failover status` to see where it is failed over"));
         }
-        // Before the role goes, after which this is not done again.
+        // Do this before removing the role, because a retry then returns early.
         self.restore_snapshots(&found).await?;
         let id = vm.to_string();
         if role.autostart {
@@ -272,9 +272,9 @@ impl Replicas {
         self.forget(vm).await
     }
 
-    /// Forgets a VM of this node that is off, because it runs elsewhere since the promotion `id`. Its images, UEFI
-    /// variables and TPM state stay; its description is then `retired/VM.PROMOTION.xml` in the service's folder, for
-    /// `virsh define`. Its snapshots wait for its return.
+    /// Undefines a stopped primary VM that runs elsewhere since the failover `id`. Its images, UEFI variables and TPM
+    /// state remain. Its definition is saved for `virsh define` as `retired/VM.PROMOTION.xml` in the service's
+    /// directory, and its snapshot metadata is saved for a failback.
     pub async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
         let found = self.domains.find(vm).await?.filter(|found| found.role.is_none());
         let Some(found) = found else { return Ok(()) };
@@ -292,12 +292,12 @@ impl Replicas {
         self.forget_origin(vm).await
     }
 
-    /// Keeps a VM from being started on this host, whoever asks, or gives it free. Refused while libvirt does not heed it.
+    /// Sets or clears the start block of `vm` on this host. Setting it fails if libvirt does not run the hook.
     pub async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         self.lock_with(vm, locked, self.start(vm)).await
     }
 
-    /// The same, with another way to `start` a VM that is off only because it was locked.
+    /// Like `lock`, but uses `start` to restart a VM that was stopped only because of its start block.
     pub(super) async fn lock_with(
         &self,
         vm: VmId,
@@ -318,7 +318,7 @@ impl Replicas {
         blocking(move || remove(&stopped)).await.and(started)
     }
 
-    /// Has a VM that is about to be shut down start again when its lock goes, as after a failover that is cancelled.
+    /// Flags a running, blocked VM for a restart when its block is cleared, as after a cancelled failover.
     pub(super) async fn restart_when_unlocked(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.hook.is_locked(vm) || !self.domains.is_running(vm).await? {
             return Ok(());
@@ -327,10 +327,10 @@ impl Replicas {
         blocking(move || hook::write(&file, "", 0o644)).await
     }
 
-    /// Installs what [`Replicas::lock`] stands on, and proves that it works; again whenever its conditions have changed.
+    /// Installs the libvirt hook that [`Replicas::lock`] relies on, and verifies it unless nothing has changed.
     pub async fn prove_lock(&self) -> Result<(), Refusal> {
         let (mut proven, hook) = (self.proven.lock().await, self.hook.clone());
-        // Each further try would keep the host's own VMs from starting for a moment.
+        // Do not retry a forbidden hook: each attempt would briefly keep all VMs on the host from starting.
         let was_proven = proven.clone()?;
         let conditions = blocking(move || hook.install().map(|_| hook.conditions())).await?;
         if was_proven.as_ref() == Some(&conditions) {
@@ -345,7 +345,7 @@ impl Replicas {
         proof
     }
 
-    /// Done once the last proof of the hook may no longer hold.
+    /// Waits until the hook file or the SELinux state changes, which invalidates the last verification.
     pub(super) async fn hook_changed(&self) {
         let before = self.hook.conditions();
         while self.hook.conditions() == before {
@@ -353,7 +353,7 @@ impl Replicas {
         }
     }
 
-    /// What a failover has changed in the VMs that it runs here, and would change in the replicas.
+    /// Returns notes on what a failover has changed, or would change, in the definitions of this host's VMs.
     pub async fn notes(&self) -> Result<Vec<Note>, Refusal> {
         let folder = self.folder.clone();
         blocking(move || {
@@ -382,7 +382,7 @@ impl Replicas {
         .await
     }
 
-    /// Forgets what is known of a VM as a replica, or as one that is failed over.
+    /// Drops the cached preflight result, the huge page claim and the notes of `vm`.
     async fn forget(&self, vm: VmId) -> Result<(), Refusal> {
         self.rehearsed().remove(&vm);
         self.huge_pages.release(vm);
@@ -402,24 +402,24 @@ impl Replicas {
         blocking(move || origin.remove()).await
     }
 
-    /// The user that QEMU runs as.
+    /// Returns the UID that QEMU runs as.
     pub(super) async fn qemu_user(&self) -> Result<u32, Refusal> {
         Ok(self.usual().await?.user)
     }
 
-    /// What does not change while this service runs: its kinds of domains, and QEMU's user.
+    /// Returns host capabilities that are read once. Use only the stable ones, such as domain types and QEMU's user.
     async fn usual(&self) -> Result<&Host, Refusal> {
         let any = Element::default();
         self.usual.get_or_try_init(|| Host::read(&self.domains.virsh, &self.root, &self.networks, &any)).await
     }
 }
 
-/// Whether `vm` is locked by the service whose folder of replicas is `folder`.
+/// Returns true if `vm` has a start block. `folder` is the service's replica directory.
 pub(super) fn is_locked(folder: &Path, vm: VmId) -> bool {
     Hook::new(Path::new("/"), folder.join(LOCKS)).is_locked(vm)
 }
 
-/// Whether that service has shut `vm` down for its lock.
+/// Returns true if the service has shut `vm` down because of its start block.
 pub(super) fn is_stopped_for_lock(folder: &Path, vm: VmId) -> bool {
     Hook::new(Path::new("/"), folder.join(LOCKS)).stopped_file(vm).exists()
 }

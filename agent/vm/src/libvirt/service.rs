@@ -1,4 +1,4 @@
-//! The service's answers to the agent.
+//! The libvirt implementation of the `VmService` trait, which the agent calls.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,10 +46,10 @@ use crate::vm_path::sight::{Home, refuse_second};
 use crate::vm_path::{durable, settings, unreadable};
 use crate::{codes, retired};
 
-/// How long the first list may take before the service answers without it.
+/// How long startup waits for the first list of VMs.
 const FIRST_POLL: Duration = Duration::from_secs(10);
 
-/// The `libvirt` service. Dropping it ends every instant; VMs that run go on running.
+/// The `libvirt` VM service. Dropping it ends all point-in-time views; running VMs are not affected.
 pub struct Libvirt {
     inner: Arc<Inner>,
     tasks: Vec<AbortHandle>,
@@ -68,9 +68,9 @@ pub(super) struct Inner {
     pub cables: Arc<Cables>,
     opened: Opened,
     uses: LastUses,
-    /// Why this host cannot do what is needed.
+    /// The problem, if any, that prevents this host from reading VMs.
     pub fault: Mutex<Option<Refusal>>,
-    /// Why VMs cannot be locked here, which a planned failover needs.
+    /// The reason, if any, why start blocks do not work here. Planned failovers need them.
     pub unlocked: Mutex<Option<Note>>,
     home: Home,
     pub locations: Vec<Arc<Location>>,
@@ -78,27 +78,26 @@ pub(super) struct Inner {
 }
 
 impl Libvirt {
-    /// Takes over `options.path`, and begins to watch the VMs. Where libvirt does not answer yet, [`VmService::probe`]
-    /// says so.
+    /// Claims `options.path` and starts to monitor the VMs. [`VmService::probe`] reports an unreachable libvirt.
     ///
-    /// Refused where the path belongs to another node or another service has it.
+    /// Fails if the path belongs to another host or is in use by another service.
     pub async fn open(options: Options) -> Result<Self, Refusal> {
         Self::open_with(options, true).await
     }
 
-    /// The same; without `uses_monitor` no command goes to QEMU past libvirt, and raw disks are read whole.
+    /// Like `open`. If `uses_monitor` is false, no QMP commands are sent, and raw disks are read in full.
     pub(crate) async fn open_with(options: Options, uses_monitor: bool) -> Result<Self, Refusal> {
         let inner = Arc::new(blocking(move || Inner::open(options, uses_monitor)).await?);
         inner.probe_locations().await;
         let tasks = upkeep::start(&inner, crate::attach::listen(&crate::cable::socket(&inner.path)).ok());
-        // A libvirt that hangs does not hold up the answer that it does.
+        // Start even if libvirt hangs, so that the service can report the hang.
         let mut polls = inner.catalog.polls();
         _ = timeout(FIRST_POLL, polls.wait_for(|polls| *polls > 0)).await;
         Ok(Self { inner, tasks })
     }
 
-    /// Done once the VM path shows another folder and no VM is being read. A service that begins anew finds what was
-    /// remembered in the folder that is there.
+    /// Waits until the service's directory has been replaced, for example by a mount, and no VM is being read. A
+    /// restarted service then uses the state in the new directory.
     pub(crate) async fn displaced(&self) {
         loop {
             sleep(POLL_EVERY).await;
@@ -113,7 +112,7 @@ impl Libvirt {
 
 impl Drop for Libvirt {
     fn drop(&mut self) {
-        // The guard ends what is open.
+        // The guard process cleans up any open jobs.
         self.tasks.iter().for_each(AbortHandle::abort);
     }
 }
@@ -184,7 +183,7 @@ impl Inner {
         started
     }
 
-    /// Listens at the ports to which a copy's adapters connect, also after a restart of this service.
+    /// Listens on the ports that a drill VM's adapters connect to. Also needed after a service restart.
     pub(super) async fn hold_cables(&self, vm: VmId) -> Result<(), Refusal> {
         for (mac, port) in self.catalog.get(vm).map(|known| known.domain.cables.clone()).unwrap_or_default() {
             self.cables.listen(vm, &mac, port, self.replicas.qemu_user().await?)?;
@@ -192,7 +191,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Looks at a VM that has just changed.
+    /// Rereads a VM that has just changed into the catalog.
     async fn follow(&self, vm: VmId) {
         self.catalog.invalidate(vm);
         self.poll().await;
@@ -208,7 +207,7 @@ impl VmService for Libvirt {
 
     async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
         if *self.inner.catalog.polls().borrow() == 0 {
-            // An empty list would say that the VMs are gone.
+            // An empty list would wrongly imply that the VMs were deleted.
             let unknown = || {
                 Refusal::new(
                     Class::Unreachable,
@@ -231,7 +230,7 @@ impl VmService for Libvirt {
     }
 
     async fn start(&self, vm: VmId) -> Result<(), Refusal> {
-        // A caller that gives up must not leave the VM paused.
+        // Spawn a task, so that a cancelled caller cannot leave the VM paused.
         let inner = Arc::clone(&self.inner);
         let starting = tokio::spawn(async move { inner.start(vm).await });
         starting.await.unwrap_or_else(|error| Err(Refusal::new(Class::Failed, codes::LIBVIRT, error.to_string())))
@@ -281,7 +280,7 @@ impl VmService for Libvirt {
     }
 
     async fn check_released(&self, vm: VmId) -> Result<(), Refusal> {
-        // The jobs of an earlier service are ended before the first poll.
+        // Jobs left by a previous service process are aborted before the first poll.
         if *self.inner.catalog.polls().borrow() > 0 && !self.inner.host.guard.has_job(vm) {
             return Ok(());
         }
@@ -343,7 +342,7 @@ impl VmService for Libvirt {
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
         self.inner.home.check()?;
         if reservation.terms.in_place {
-            // No stamp shows what is written to a network volume.
+            // Writes to a network volume cannot be detected, so drop the cached state.
             self.inner.instants.untouched.forget(vm);
             self.inner.host.last_writes.forget(vm);
         }
@@ -414,7 +413,7 @@ impl VmService for Libvirt {
     }
 
     async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
-        // First: the agent repeats this only as long as the VM is failed over.
+        // Hand over first, because the agent retries only while the VM is still failed over.
         self.inner.pacemaker.hand_over(vm).await?;
         let adopted = self.inner.replicas.adopt(vm).await;
         self.inner.follow(vm).await;

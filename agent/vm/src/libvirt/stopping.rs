@@ -1,5 +1,4 @@
-//! Shuts a VM down from whatever state it is in, and names beforehand the states in which a planned failover would
-//! lose something.
+//! Shuts down a VM from any state, and reports in advance the states in which a planned failover would lose something.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,14 +24,14 @@ use crate::service::{ASK_AGAIN, MIGRATED_AWAY, VmRole};
 
 /// How long a guest may take to shut down.
 const SHUTDOWN: Duration = Duration::from_secs(120);
-/// The most VMs that one call asks about: an argument has at most 128 KiB.
+/// The maximum number of VMs in one `virsh` call. Linux limits an argument to 128 KiB.
 const AT_A_TIME: usize = 128;
 
 /// Asks the guest of `vm` to shut down, and waits until it is off.
 pub(super) async fn shut_down(service: &Arc<Inner>, vm: VmId) -> Result<(), Refusal> {
     let (_wanted, given_up) = oneshot::channel::<()>();
     let service = service.clone();
-    // In a task of its own: also after a caller has given up, the VM's cycles must go on as soon as it is off.
+    // Spawn a task, so that replication resumes once the VM is off, even if the caller is cancelled.
     let whole = tokio::spawn(async move {
         service.instants.stopping.lock().insert(vm);
         let job = service.instants.over_shutdown(vm, SHUTDOWN + CHANGE).await;
@@ -55,7 +54,7 @@ pub(super) async fn shut_down(service: &Arc<Inner>, vm: VmId) -> Result<(), Refu
 
 async fn until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
     let (host, catalog) = (&service.host, &service.catalog);
-    // Pacemaker has the first turn: it stops what depends on the VM before.
+    // Let Pacemaker try first, so that it stops dependent resources before the VM.
     let mut is_asked = service.pacemaker.stop(vm).await?;
     let name = catalog.get(vm)?.domain.name.clone();
     let mut refused = None;
@@ -68,7 +67,7 @@ async fn until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
             if timeout(ASK_AGAIN, catalog.until_off(vm)).await.is_ok() {
                 return Ok(());
             }
-            // A guest that is ending does not answer, and neither does libvirt for 30 s if the VM had a job.
+            // Later errors are expected: a stopping guest does not respond, nor does libvirt for 30 s after a job.
             was_accepted |= asked.is_ok();
             match asked {
                 Err(refusal) if refused.is_some() && !was_accepted => return Err(refusal),
@@ -78,7 +77,7 @@ async fn until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
     };
     let off = timeout(SHUTDOWN, off).await;
     off.unwrap_or_else(|_| {
-        // Then the guest is not known to be at fault.
+        // If the last request failed, report that instead of blaming the guest.
         refused.map_or(Ok(()), Err)?;
         let message = format!("VM {name} did not shut down within {} s", SHUTDOWN.as_secs());
         Err(Refusal::new(Class::Failed, codes::VM_DOES_NOT_STOP, message).field("vm").remedy(format!(
@@ -97,9 +96,9 @@ async fn ask(host: &Host, vm: VmId, only_wakes: bool) -> Result<(), Refusal> {
     }
     let shutdown: &[&str] = &["shutdown", &id, "--mode", "agent,acpi"];
     let commands: &[&[&str]] = match field(&information, "State:") {
-        // If a guest powers off while a backup job begins, libvirt stays "in shutdown" for 30 s and refuses to be asked.
+        // After a power-off during the start of a backup job, libvirt stays "in shutdown" for 30 s and rejects calls.
         Some("shut off" | "in shutdown") => return Ok(()),
-        // Its guest is dead, and its QEMU is kept for a debugger.
+        // The guest has crashed, and QEMU is only kept for debugging.
         Some("crashed") => &[&["destroy", &id, "--graceful"]],
         Some("paused") => &[&["resume", &id], shutdown],
         Some("pmsuspended") => &[&["dompmwakeup", &id], shutdown],
@@ -112,8 +111,8 @@ async fn ask(host: &Host, vm: VmId, only_wakes: bool) -> Result<(), Refusal> {
     Ok(host.virsh.run_all(CHANGE, &commands).await.map(drop)?)
 }
 
-/// Ends the QEMU of `vm`, which has not answered, if its guest has powered off. QEMU 10.0 can hang for ever if it exits
-/// while it creates the scratch image of a job, and then nobody can start the VM.
+/// Kills the unresponsive QEMU of `vm` if its guest has powered off. QEMU 10.0 can hang forever if it exits while
+/// creating a backup job's scratch image, and the VM then cannot be started.
 pub(super) async fn end_hung_exit(virsh: &Virsh, vm: VmId) {
     let id = vm.to_string();
     if virsh.run(ASK, &["domstate", &id]).await.is_ok_and(|state| state.trim() == "in shutdown") {
@@ -122,12 +121,12 @@ pub(super) async fn end_hung_exit(virsh: &Virsh, vm: VmId) {
     }
 }
 
-/// What keeps this node's own VMs from a planned failover, as it was last found.
+/// The cached obstacles to a planned failover of this host's VMs.
 #[derive(Debug, Default)]
 pub(super) struct Obstacles(Mutex<Vec<Note>>);
 
 impl Obstacles {
-    /// Asks libvirt whenever a VM has changed, for as long as the service runs.
+    /// Runs forever, and refreshes the obstacles whenever a VM changes.
     pub(super) async fn follow(&self, host: &Host, catalog: &Catalog) {
         let mut changes = catalog.changes();
         loop {
@@ -149,7 +148,7 @@ impl Obstacles {
     }
 }
 
-/// What libvirt says of these VMs now.
+/// Queries libvirt for the current obstacles to a planned failover of `vms`.
 pub(super) async fn obstacles(host: &Host, vms: &[VmId]) -> Result<Vec<Note>, Refusal> {
     let own: Vec<(VmId, String)> = vms.iter().map(|vm| (*vm, vm.to_string())).collect();
     let mut notes = Vec::new();
@@ -165,7 +164,7 @@ pub(super) async fn obstacles(host: &Host, vms: &[VmId]) -> Result<Vec<Note>, Re
         });
         let questions: Vec<Vec<&str>> = questions.collect();
         let questions: Vec<&[&str]> = questions.iter().map(Vec::as_slice).collect();
-        // A VM that has gone meanwhile has empty answers.
+        // A VM that has disappeared yields empty output.
         let (answers, _) = host.virsh.each_undiagnosed(ASK, &questions).await?;
         for ((vm, _), answers) in some.iter().zip(answers.chunks(4)) {
             if let [information, state, live, next] = answers {
@@ -214,8 +213,8 @@ fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
     Some(Note { vm, code: code.to_owned(), message: message.to_owned(), remedy })
 }
 
-/// The disks of the running VM that it does not have at its next start. The agent finds each by its name, which the
-/// message begins with.
+/// Returns a note for each attached disk that the persistent definition lacks. The agent relies on the message starting
+/// with the disk's name.
 fn of_disks(vm: VmId, live: &str, next: &str) -> Vec<Note> {
     let (Ok(live), Ok(next)) = (Domain::parse(live), Domain::parse(next)) else { return Vec::new() };
     let place = |disk: &super::domain::Disk| (disk.target.clone(), disk.source.clone());

@@ -1,4 +1,4 @@
-//! The tasks that keep the service's answers true.
+//! The service's background tasks: polling, events, health checks, bitmap relocation and Pacemaker coordination.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,16 +21,16 @@ use super::tracking::change_over;
 use crate::instant::Note;
 use crate::vm_path::location;
 
-/// How often it is checked whether this host can do what the service needs, where it could.
+/// The interval between health checks while the host is healthy.
 const HEALTH_EVERY: Duration = Duration::from_secs(60);
-/// How often Pacemaker is asked while one of its VMs is read. LVM tries for 5 s to deactivate a volume that is open.
+/// How often Pacemaker is polled while one of its VMs is read. LVM tries for 5 s to deactivate an open volume.
 const GIVE_WAY_EVERY: Duration = Duration::from_millis(500);
-/// How long it is until bitmaps that have not followed a snapshot are tried again.
+/// The delay before retrying a bitmap relocation.
 const CHANGE_OVER_AGAIN: Duration = Duration::from_secs(30);
-/// How long the image of a VM that is off is left alone after a snapshot: a script's `virsh start` would meet our lock.
+/// How long to leave a stopped VM's image alone after a snapshot, so that a scripted `virsh start` finds it unlocked.
 const SETTLES_IN: Duration = Duration::from_secs(4);
 
-/// Starts them. Without the socket for `cables`, only drills fail.
+/// Spawns the background tasks. If the `cables` listener is missing, only drills fail.
 pub(super) fn start(inner: &Arc<Inner>, cables: Option<UnixListener>) -> Vec<AbortHandle> {
     let tasks = [
         tokio::spawn(events(inner.clone())),
@@ -47,7 +47,7 @@ pub(super) fn start(inner: &Arc<Inner>, cables: Option<UnixListener>) -> Vec<Abo
 }
 
 impl Inner {
-    /// Ends the jobs that an earlier service left open and its guard could not end, and removes their files.
+    /// Aborts the jobs left by a previous service process and its guard, and deletes their scratch files.
     async fn end_leftovers(&self) -> Result<(), Failure> {
         let used = end_leftover(&self.host.virsh).await?;
         self.host.scratch.sweep(&used);
@@ -64,7 +64,7 @@ impl Inner {
         self.blame(health::check(&self.host).await.err());
     }
 
-    /// Takes over why this host cannot do what is needed; said once, not each time.
+    /// Sets or clears the host's error, and logs only changes.
     fn blame(&self, refusal: Option<Refusal>) {
         let mut fault = self.fault.lock();
         match &refusal {
@@ -82,14 +82,14 @@ impl Inner {
 
 async fn poll_forever(inner: Arc<Inner>) {
     freezing::thaw_leftovers(&inner.host);
-    // No VM is known before that, so none is read: what is open is of an earlier service.
+    // No VM can be read before the first poll, so any open job belongs to a previous service process.
     while let Err(failure) = inner.end_leftovers().await {
         inner.blame(Some(failure.into()));
         sleep(POLL_EVERY).await;
     }
     inner.poll().await;
     for known in inner.catalog.all() {
-        // A start is refused if that fails.
+        // Errors can be ignored: starting the VM retries this and reports them.
         _ = inner.hold_cables(known.domain.id).await;
     }
     loop {
@@ -101,7 +101,7 @@ async fn poll_forever(inner: Arc<Inner>) {
 async fn check_forever(inner: Arc<Inner>) {
     let mut may_reload = inner.host.virsh.is_system();
     loop {
-        // The first time, libvirt asks every QEMU what it can do, which may take a minute.
+        // On the first call, libvirt probes every QEMU binary, which can take a minute.
         inner.check().await;
         let is_good = inner.fault.lock().is_none();
         let unlocked = if is_good { inner.replicas.prove_lock().await.err() } else { None };
@@ -137,7 +137,7 @@ async fn events(inner: Arc<Inner>) {
     tokio::join!(inner.catalog.listen(&inner.host, unblock), inner.obstacles.follow(&inner.host, &inner.catalog));
 }
 
-/// Has the bitmaps follow internal snapshots between cycles too: somebody may revert at any moment.
+/// Relocates bitmaps as soon as internal snapshots change, because a user can revert before the next cycle.
 async fn follow_snapshots(inner: Arc<Inner>) {
     let mut polls = inner.catalog.polls();
     let mut waits = BTreeMap::new();
@@ -160,7 +160,7 @@ async fn follow_snapshots(inner: Arc<Inner>) {
     }
 }
 
-/// The time until a VM's bitmaps are changed over. It ends if the VM starts or stops, or its snapshots change.
+/// The delay before a VM's bitmaps are relocated. It is reset if the VM starts or stops, or its snapshots change.
 struct Wait {
     until: Instant,
     run: u64,
@@ -185,12 +185,12 @@ async fn follow_pacemaker(inner: Arc<Inner>) {
     let mut polls = inner.catalog.polls();
     while polls.changed().await.is_ok() {
         inner.pacemaker.follow(&inner.catalog).await;
-        // Each event causes a poll.
+        // Limit the rate, since libvirt events trigger extra polls.
         sleep(Duration::from_secs(1)).await;
     }
 }
 
-/// Pacemaker fences a host on which it cannot stop a resource, and it cannot stop storage that is open.
+/// Closes stopped VMs' disks when Pacemaker stops storage. An open volume would fail the stop and fence the host.
 async fn give_way_to_pacemaker(inner: Arc<Inner>) {
     loop {
         sleep(GIVE_WAY_EVERY).await;

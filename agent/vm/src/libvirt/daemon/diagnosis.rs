@@ -1,7 +1,7 @@
-//! Why a call of `virsh` has failed, by the state of its VM afterwards.
+//! Classifies a failed `virsh` call by querying the VM's state afterwards.
 //!
-//! libvirt's daemon words its errors in the language of its host, so they decide nothing. What `virsh` prints itself, such
-//! as the names of states, is English, and so is what QEMU's guest agent says.
+//! The libvirt daemon translates its error messages, so they cannot be matched reliably. Text that `virsh` prints
+//! itself, such as state names, is always English, and so are the errors of the QEMU guest agent.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::xml::child;
 /// The channel to QEMU's guest agent.
 const AGENT: &str = "org.qemu.guest_agent.0";
 
-/// `failure` of `commands` with its kind, if they are about one VM.
+/// Fills in the cause of an unclassified `failure`, if `commands` name exactly one VM.
 pub(in crate::libvirt) async fn of(virsh: &Virsh, commands: &[&[&str]], failure: Failure) -> Failure {
     let words = commands.concat();
     let vms: BTreeSet<VmId> = words.iter().filter_map(|word| word.parse().ok()).collect();
@@ -25,7 +25,7 @@ pub(in crate::libvirt) async fn of(virsh: &Virsh, commands: &[&[&str]], failure:
     Failure { trouble, ..failure }
 }
 
-/// The answers to questions that must not fail.
+/// Runs `queries` and returns their outputs. Fails if any query fails.
 async fn ask<const N: usize>(virsh: &Virsh, questions: [&[&str]; N]) -> Result<[String; N], Failure> {
     match virsh.each_undiagnosed(ASK, &questions).await? {
         (_, Some(failure)) => Err(failure),
@@ -33,7 +33,7 @@ async fn ask<const N: usize>(virsh: &Virsh, questions: [&[&str]; N]) -> Result<[
     }
 }
 
-/// That the VM is gone or off, if it is.
+/// Returns `NoDomain` or `NotRunning` if the VM is missing or off, and `None` if it is running.
 async fn absence(virsh: &Virsh, id: &str) -> Result<Option<Trouble>, Failure> {
     let [running, all] = ask(virsh, [&["list", "--uuid"], &["list", "--all", "--uuid"]]).await?;
     Ok(match (all.contains(id), running.contains(id)) {
@@ -48,7 +48,7 @@ async fn trouble(virsh: &Virsh, id: &str, words: &[&str], said: &str) -> Result<
         return Ok(trouble);
     }
     match of_running(virsh, id, words, said).await {
-        // It may have stopped at this moment.
+        // The VM may have stopped since the first check.
         Err(failure) if failure.trouble == Trouble::Other => absence(virsh, id).await?.ok_or(failure),
         found => found,
     }
@@ -68,7 +68,7 @@ async fn of_running(virsh: &Virsh, id: &str, words: &[&str], said: &str) -> Resu
         let [job] = ask(virsh, [&["domjobinfo", id]]).await?;
         return Ok(if field(&job, "Operation:") == Some("Backup") { Trouble::Other } else { Trouble::NoJob });
     }
-    // First, because the next question would wait for the same lock.
+    // Check for a busy domain first, because `domjobinfo` would wait for the same lock.
     let [control, xml] = ask(virsh, [&["domcontrol", id], &["dumpxml", id]]).await?;
     if control.trim() != "ok" {
         return Ok(Trouble::Busy);
@@ -92,7 +92,7 @@ pub(in crate::libvirt) fn is_agent_connected(xml: &str) -> bool {
     })
 }
 
-/// Whether a disk is being copied, committed or pulled.
+/// Returns true if a disk has an active block copy, commit or pull.
 async fn has_block_job(virsh: &Virsh, id: &str, xml: &str) -> Result<bool, Failure> {
     let disks: Vec<String> = Document::parse(xml).map_or(Vec::new(), |document| {
         let disks = document.descendants().filter(|node| node.has_tag_name("disk"));

@@ -1,9 +1,9 @@
-//! A process apart that ends what the VM service has begun, where that dies before it could.
+//! The guard: a separate process that cleans up after the VM service if the service dies or hangs.
 //!
-//! A backup job whose service is gone would fill its scratch files until the guest stops. The service writes what is to
-//! be ended into a pipe before it begins it. Whatever kills the service closes the pipe; then the guard ends what is
-//! still open, and itself. Jobs and freezes also have deadlines, for a service that hangs.
-//! Nothing in its lines is text of a user.
+//! An orphaned backup job would fill its scratch files until the guest stalls. So before the service starts such an
+//! operation, it *arms* a cleanup by writing a line to the guard's pipe. When the service exits for any reason, the
+//! pipe closes, and the guard runs every cleanup that is still armed. Jobs and freezes also have deadlines, in case the
+//! service hangs. The lines never contain user-supplied text.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -32,35 +32,35 @@ use crate::libvirt::replicas::hook::is_helper;
 use crate::libvirt::tracking::checkpoints::withdraw;
 use crate::libvirt::tracking::memory::{end_witnesses, remove_unmarked};
 
-/// How the names of this service's sockets begin.
+/// The name prefix of this service's sockets.
 pub(in crate::libvirt) const SOCKET: &str = "lf-";
-/// How long the guard waits before it tries again what did not work: at first, and at most.
+/// The initial and the maximum delay before a failed cleanup is retried.
 const AGAIN: Duration = Duration::from_millis(500);
 const AGAIN_MOST: Duration = Duration::from_secs(8);
 
-/// For how long a job stays open unless the service renews it. Beginning one can wait twice for libvirt's lock.
+/// How long a backup job may run without renewal. Starting a job can wait twice for libvirt's domain lock.
 const JOB_LEASE: Duration = Duration::from_secs(90);
-/// How often the service does so.
+/// How often the service renews the lease of a backup job.
 pub(in crate::libvirt) const RENEW_EVERY: Duration = Duration::from_secs(10);
-/// How long a guest stays frozen at most. A freeze and its thaw take less if the guest's agent answers at all.
+/// The maximum time that a guest stays frozen. A responsive guest agent freezes and thaws well within it.
 pub(in crate::libvirt) const FROZEN_MOST: Duration = Duration::from_secs(45);
 
-/// Something that must not outlive the VM service.
+/// A resource that must be cleaned up if the VM service exits.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::libvirt) enum Armed {
-    /// The backup job of a VM, which serves disks on the socket with this name, and its checkpoints.
+    /// A VM's backup job and its checkpoints, identified by the name of the job's NBD socket.
     Job(VmId, String),
-    /// A process with this number that has this word among its arguments: a `qemu-nbd` and its socket, or `virsh event`.
+    /// A `qemu-nbd` or `virsh event` process, identified by its PID and a word in its command line.
     Server(i32, String),
-    /// The bitmaps of this name in the memory of a VM's QEMU, unless a mark names them.
+    /// A VM's in-memory dirty bitmaps with this name. They are kept if a tracking mark refers to them.
     Bitmap(VmId, String),
-    /// The jobs in a VM's QEMU that record the writes of its shutdown.
+    /// The QEMU block jobs that track a VM's writes during its shutdown.
     Witnesses(VmId),
     /// The frozen file systems of a guest.
     Frozen(VmId),
-    /// A helper's domain.
+    /// A helper domain that serves a disk.
     Helper(VmId),
-    /// The pause in which a VM was started.
+    /// A VM that was started paused and must be resumed.
     Paused(VmId),
 }
 
@@ -79,7 +79,7 @@ impl fmt::Display for Armed {
 }
 
 impl Armed {
-    /// The domain within whose QEMU it is.
+    /// Returns the domain whose QEMU process holds the resource.
     fn vm(&self) -> Option<VmId> {
         match self {
             Self::Job(vm, _)
@@ -92,7 +92,7 @@ impl Armed {
         }
     }
 
-    /// After how long the guard ends it although the service lives. The others do not hold a guest up.
+    /// Returns the deadline that applies even while the service is alive. Only resources that stall a guest have one.
     pub(super) fn lease(&self) -> Option<Duration> {
         match self {
             Self::Job(..) => Some(JOB_LEASE),
@@ -116,23 +116,23 @@ impl Armed {
     }
 }
 
-/// How to run this program as a guard: something that ends up in [`guard`].
+/// The command that starts the cleanup process of the VM service. The program must call [`guard`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GuardProgram {
-    /// The program.
+    /// The path of the executable.
     pub program: PathBuf,
-    /// Its arguments; libvirt's URI follows them.
+    /// The arguments. The libvirt URI is appended.
     pub arguments: Vec<OsString>,
 }
 
 impl Default for GuardProgram {
-    /// This very program, even where its file was replaced, as `landfall vm-guard`.
+    /// Runs the current executable as `landfall vm-guard`, even if an upgrade has replaced its file.
     fn default() -> Self {
         Self { program: "/proc/self/exe".into(), arguments: vec!["vm-guard".into()] }
     }
 }
 
-/// The service's end of the pipe.
+/// The service's handle to the guard process.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Guard {
     program: GuardProgram,
@@ -142,19 +142,19 @@ pub(in crate::libvirt) struct Guard {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The process, and the pipe to it.
+    /// The guard process and the pipe to its standard input.
     process: Option<(Child, ChildStdin)>,
-    /// What is armed.
+    /// The cleanups that are currently armed.
     all: BTreeSet<Armed>,
 }
 
 impl Guard {
-    /// A guard that is started when the first thing is begun.
+    /// Creates the handle. The process starts when the first cleanup is armed.
     pub(in crate::libvirt) fn new(program: GuardProgram, uri: &str) -> Self {
         Self { program, uri: uri.to_owned(), state: Mutex::default() }
     }
 
-    /// Has `open` ended when this process ends. Refused where that cannot be had: then it must not be begun.
+    /// Registers `cleanup` to run when this process exits. On failure, the caller must not start the operation.
     pub(in crate::libvirt) fn arm(&self, open: &Armed) -> Result<(), Refusal> {
         let State { process, all } = &mut *self.state.lock();
         let line = format!("open {open}\n");
@@ -182,24 +182,24 @@ impl Guard {
         }
     }
 
-    /// The `virsh` that begins what is armed. It keeps the pipe open: if it outlives this process, the guard waits for it
-    /// and does not come too early.
+    /// Returns a `Virsh` for starting a guarded operation. Its processes hold the guard's pipe open, so if one outlives
+    /// the service, the guard waits for it before cleaning up.
     pub(in crate::libvirt) fn awaited(&self, virsh: &Virsh) -> Virsh {
         let state = self.state.lock();
         virsh.holding(state.process.as_ref().and_then(|(_, pipe)| pipe.as_fd().try_clone_to_owned().ok()))
     }
 
-    /// Whether `open` was begun and has not ended.
+    /// Returns true if `cleanup` is registered.
     pub(in crate::libvirt) fn is_armed(&self, open: &Armed) -> bool {
         self.state.lock().all.contains(open)
     }
 
-    /// Whether a job of `vm` was begun and has not ended.
+    /// Returns true if a backup job of `vm` is registered.
     pub(in crate::libvirt) fn has_job(&self, vm: VmId) -> bool {
         self.state.lock().all.iter().any(|open| matches!(open, Armed::Job(its, _) if *its == vm))
     }
 
-    /// Begins the lease of the job of `vm` anew, if it has a job.
+    /// Renews the lease on the backup job of `vm`, if it has one.
     pub(in crate::libvirt) fn renew(&self, vm: VmId) {
         let State { process: Some((_, pipe)), all } = &mut *self.state.lock() else { return };
         for open in all.iter().filter(|open| matches!(open, Armed::Job(its, _) if *its == vm)) {
@@ -207,12 +207,12 @@ impl Guard {
         }
     }
 
-    /// `open` has ended.
+    /// Unregisters `cleanup` after its resource has been released.
     pub(in crate::libvirt) fn disarm(&self, open: &Armed) {
         let State { process, all } = &mut *self.state.lock();
         all.remove(open);
         if let Some((_, pipe)) = process {
-            // If the guard is gone, the next one does not get this entry.
+            // A write error is harmless: a restarted guard is not sent this entry.
             _ = pipe.write_all(format!("ended {open}\n").as_bytes());
         }
     }
@@ -221,7 +221,7 @@ impl Guard {
         let mut child = Command::new(&self.program.program)
             .args(&self.program.arguments)
             .arg(&self.uri)
-            // Who ends the group of the service does not mean the guard.
+            // Signals to the service's process group must not reach the guard.
             .process_group(0)
             .current_dir("/")
             .stdin(Stdio::piped())
@@ -237,7 +237,7 @@ impl Guard {
     }
 }
 
-/// Runs as a guard until the pipe at the standard input has ended and nothing is left open. `arguments` has libvirt's URI.
+/// Runs the guard process until standard input closes and all cleanups are done. `arguments` is the libvirt URI.
 pub fn guard(arguments: &[OsString]) -> ExitCode {
     let [uri] = arguments else {
         eprintln!("landfall vm-guard is for internal use by the VM service; do not run it manually");
@@ -268,13 +268,13 @@ pub fn guard(arguments: &[OsString]) -> ExitCode {
 async fn end_all(virsh: &Virsh, all: BTreeSet<Armed>) {
     let ends = all.iter().map(|open| async move {
         end(virsh, open).await;
-        // Nobody may read this any more, and the others are still to be ended.
+        // Standard error may be closed, and a panic would skip the other cleanups.
         _ = writeln!(std::io::stderr(), "the VM service exited; cleaned up {open}");
     });
     futures_util::future::join_all(ends).await;
 }
 
-/// Ends `open`, however long libvirt or the guest do not answer. It also ends with its QEMU.
+/// Runs `cleanup`, and retries until it succeeds or the VM's QEMU process is gone.
 pub(in crate::libvirt) async fn end(virsh: &Virsh, open: &Armed) {
     let mut pause = AGAIN;
     loop {
@@ -297,7 +297,7 @@ pub(in crate::libvirt) async fn end(virsh: &Virsh, open: &Armed) {
     }
 }
 
-/// Whether a process runs `vm`: libvirt gives each QEMU its UUID as an argument.
+/// Returns true if a QEMU process runs `vm`. libvirt passes the UUID on QEMU's command line.
 fn has_qemu(vm: VmId) -> bool {
     let argument = format!("\0-uuid\0{vm}\0");
     let Ok(processes) = fs::read_dir("/proc") else { return true };
@@ -305,7 +305,7 @@ fn has_qemu(vm: VmId) -> bool {
     commands.any(|command| String::from_utf8_lossy(&command).contains(&argument))
 }
 
-/// Whether the pause is over. `resume` also fails for a VM that runs, and while libvirt is still starting it.
+/// Resumes `vm`, and returns true if no retry is needed. `resume` also fails for a running or starting VM.
 async fn end_pause(virsh: &Virsh, vm: VmId) -> bool {
     let id = vm.to_string();
     if virsh.run(CHANGE, &["resume", &id]).await.is_ok() {
@@ -324,12 +324,12 @@ async fn end_helper(virsh: &Virsh, id: VmId) -> Result<(), Failure> {
     }
 }
 
-/// Sends `command` to the agent of a guest.
+/// Runs the `virsh` subcommand `command`, which talks to the guest agent of `vm`.
 pub(in crate::libvirt) async fn ask_guest(virsh: &Virsh, vm: VmId, command: &str) -> Result<(), Failure> {
     virsh.to_guest(vm, 20, &[command, &vm.to_string()]).await.map(drop)
 }
 
-/// Whether a failure of the guest's agent shows that there is no freeze of ours to end.
+/// Returns true if `failure` shows that Landfall has no freeze to undo.
 pub(in crate::libvirt) fn is_unfrozen(failure: &Failure) -> bool {
     matches!(
         failure.trouble,
@@ -337,7 +337,7 @@ pub(in crate::libvirt) fn is_unfrozen(failure: &Failure) -> bool {
     )
 }
 
-/// The name of the socket and the scratch files of a backup job.
+/// Extracts the socket name and the scratch files from the XML of a backup job.
 fn parts(job: &str) -> Option<(String, Vec<PathBuf>)> {
     let job = Document::parse(job).ok()?;
     let socket = job.descendants().find_map(|node| node.attribute("socket"))?.rsplit('/').next()?;
@@ -345,7 +345,7 @@ fn parts(job: &str) -> Option<(String, Vec<PathBuf>)> {
     Some((socket.to_owned(), files.map(PathBuf::from).collect()))
 }
 
-/// The name of the socket on which a job of `vm` serves disks now.
+/// Returns the socket name of the active backup job of `vm`, if any.
 pub(in crate::libvirt) async fn job_socket(virsh: &Virsh, vm: VmId) -> Result<Option<String>, Failure> {
     match virsh.run(ASK, &["backup-dumpxml", &vm.to_string()]).await {
         Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(None),
@@ -353,9 +353,9 @@ pub(in crate::libvirt) async fn job_socket(virsh: &Virsh, vm: VmId) -> Result<Op
     }
 }
 
-/// Ends the job of `vm` that serves disks on `socket`, if that is there, and withdraws the checkpoints.
+/// Aborts the backup job of `vm` if it uses `socket`, and removes Landfall's checkpoints from libvirt.
 pub(in crate::libvirt) async fn end_job(virsh: &Virsh, vm: VmId, socket: &str) -> Result<(), Failure> {
-    // `domjobabort` ends any job, a migration too.
+    // Check the socket first: `domjobabort` aborts any job, even a migration.
     if job_socket(virsh, vm).await?.is_some_and(|open| open == socket) {
         match virsh.run(CHANGE, &["domjobabort", &vm.to_string()]).await {
             Ok(_) | Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => {}
@@ -365,8 +365,8 @@ pub(in crate::libvirt) async fn end_job(virsh: &Virsh, vm: VmId, socket: &str) -
     withdraw(virsh, vm, socket).await
 }
 
-/// Ends every job whose socket is one of ours, when none of this process can be open, and withdraws the checkpoints that
-/// an earlier service has left. Gives the scratch files of the jobs that go on all the same.
+/// Removes the backup jobs, helper domains and checkpoints left by a previous service process. Must be called before
+/// this process starts a job. Returns the scratch files of jobs that could not be aborted.
 pub(in crate::libvirt) async fn end_leftover(virsh: &Virsh) -> Result<Vec<PathBuf>, Failure> {
     let mut used = Vec::new();
     for vm in listed(virsh, &["list", "--uuid"]).await? {
@@ -374,7 +374,7 @@ pub(in crate::libvirt) async fn end_leftover(virsh: &Virsh) -> Result<Vec<PathBu
             drop(end_helper(virsh, vm).await);
             continue;
         }
-        // Without a diagnosis, since nearly no VM has a job.
+        // Skip the diagnosis, because this call fails for every VM that has no job.
         let Ok((job, None)) = virsh.each_undiagnosed(ASK, &[&["backup-dumpxml", &vm.to_string()]]).await else {
             continue;
         };
@@ -398,13 +398,13 @@ async fn listed(virsh: &Virsh, command: &[&str]) -> Result<Vec<VmId>, Failure> {
     Ok(virsh.run(ASK, command).await?.split_whitespace().filter_map(|id| id.parse().ok()).collect())
 }
 
-/// Ends the server `pid` where it is still the one on `socket`; whether it is gone.
+/// Sends SIGTERM to `pid` if its command line still contains `socket`. Returns true if the process is gone.
 fn end_server(pid: i32, socket: &str) -> bool {
     let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     if !String::from_utf8_lossy(&command).contains(socket) {
         return true;
     }
-    // With its children, if it leads a group.
+    // If the process leads a group, signal its children too.
     let end = |pid| kill_process_group(pid, Signal::TERM).or_else(|_| kill_process(pid, Signal::TERM));
     Pid::from_raw(pid).is_none_or(|pid| end(pid).is_err())
 }

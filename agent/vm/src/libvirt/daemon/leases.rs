@@ -1,4 +1,4 @@
-//! The guard's record of what the VM service has open, and of how long each may last.
+//! The guard process's main loop, which tracks armed cleanups and their deadlines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::guard::Armed;
 use crate::codes;
 
-/// Follows the service's `lines`, and has what outlasts its lease ended. Returns what is open after the last line.
+/// Reads the service's `lines` and calls `end` for each expired lease. Returns the cleanups still armed at EOF.
 pub(super) async fn left_open(mut lines: mpsc::Receiver<String>, end: impl AsyncFn(Armed)) -> BTreeSet<Armed> {
     let expire = async |open: Armed| {
         let Some(lease) = open.lease() else { return };

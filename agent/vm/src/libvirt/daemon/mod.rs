@@ -1,4 +1,4 @@
-//! Talking to libvirt's daemon, and ending what was begun there if this service dies.
+//! Access to the libvirt daemon through `virsh`, and cleanup of libvirt state if the VM service dies.
 
 pub(super) mod diagnosis;
 pub(super) mod guard;

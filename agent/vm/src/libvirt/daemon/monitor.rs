@@ -1,11 +1,11 @@
-//! Commands to the QEMU of a VM, past libvirt. The first one makes libvirt call the VM tainted until it stops.
+//! Sends QMP commands directly to a VM's QEMU. libvirt then flags the VM as tainted until it stops.
 
 use landfall_proto::id::VmId;
 use serde_json::{Value, json};
 
 use super::virsh::{CHANGE, Failure, Trouble, Virsh};
 
-/// Runs one command of QEMU's machine protocol; gives what it returns.
+/// Runs one QMP command and returns its result.
 pub(in crate::libvirt) async fn run(
     virsh: &Virsh,
     vm: VmId,
@@ -18,13 +18,13 @@ pub(in crate::libvirt) async fn run(
         .map_err(|why| Failure { trouble: Trouble::Other, said: format!("QEMU command {command} failed: {why}") })
 }
 
-/// Runs all `actions` at one moment, or none.
+/// Runs `actions` atomically, as one QMP transaction.
 pub(in crate::libvirt) async fn together(virsh: &Virsh, vm: VmId, actions: Vec<(&str, Value)>) -> Result<(), Failure> {
     let actions: Vec<Value> = actions.into_iter().map(|(kind, data)| json!({ "type": kind, "data": data })).collect();
     run(virsh, vm, "transaction", json!({ "actions": actions })).await.map(drop)
 }
 
-/// `virsh` succeeds also if QEMU refuses.
+/// Extracts the result or the error from a QMP response. `virsh` exits successfully in both cases.
 fn returned(answer: &str) -> Result<Value, String> {
     let mut answer: Value = serde_json::from_str(answer).map_err(|error| error.to_string())?;
     match answer.get_mut("return") {

@@ -1,6 +1,6 @@
-//! The words of libvirt and QEMU on which something depends. They are only hints: a daemon may not speak English.
+//! Error messages of libvirt and QEMU that Landfall recognizes. They are only hints, as they may be translated.
 
-/// What an error says.
+/// A recognized kind of error message.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::libvirt) enum Phrase {
     NoConnection,
@@ -17,21 +17,21 @@ pub(in crate::libvirt) enum Phrase {
 }
 
 impl Phrase {
-    /// In lower case.
+    /// Returns the lowercase substrings that identify this error.
     fn wordings(self) -> &'static [&'static str] {
         match self {
             Self::NoConnection => &["failed to connect to the hypervisor"],
             Self::ConnectionLost => &["error: disconnected from", "error: reconnected to", "error: failed to connect"],
             Self::NotAuthenticated => &["authentication", "polkit"],
             Self::PermissionDenied => &["permission denied"],
-            // The exit code is the same in each language.
+            // The exit code is the same in every locale.
             Self::NotExecutable => &["permission denied", " 126:", " 126 "],
             Self::UnknownMachineType => &["does not support machine type"],
             Self::JobHalfBegun => &["backup job data missing"],
             Self::GuestCommandDisabled => &["has been disabled"],
             Self::OutOfMemory => &["cannot allocate memory"],
             Self::ChainTooLong => &["nesting too deep"],
-            // The name of the function that no driver has.
+            // The message names the unsupported API function, which is not translated.
             Self::NoDriver => &["virconnect"],
         }
     }

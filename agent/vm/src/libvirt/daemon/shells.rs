@@ -1,7 +1,7 @@
-//! `virsh` processes that stay connected and read commands: to start one costs more than most commands do.
+//! A pool of interactive `virsh` processes, because starting one costs more than most commands do.
 //!
-//! Such a shell has no exit code for a command, and it echoes what it reads. So words that only `echo` can print mark
-//! where each answer ends. A call never waits for another one: if no shell is idle, it starts one.
+//! An interactive shell has no per-command exit code, and it echoes its input. So each command's output is delimited by
+//! markers that only `echo` can print. Calls never queue: if no shell is idle, a new one is started.
 
 use std::ffi::OsStr;
 use std::hash::{BuildHasher, RandomState};
@@ -20,38 +20,38 @@ use tokio::time::{Instant, sleep_until};
 use super::phrases::Phrase;
 use super::virsh::{Output, line};
 
-/// The most shells that stay. More calls at the same time are rare, because the cycles of VMs are spread.
+/// The maximum number of idle shells. More concurrent calls are rare, because replication cycles are staggered.
 const IDLE_MAX: usize = 8;
-/// For how long a shell stays without a call.
+/// How long an unused shell is kept.
 const IDLE_FOR: Duration = Duration::from_secs(60);
-/// The longest line: a `virsh` without readline would cut it at 1024 bytes, and run both parts.
+/// The maximum length of an input line. Without readline, `virsh` splits a line at 1024 bytes and runs both parts.
 const LINE_MAX: usize = 1000;
-/// How the commands begin that libvirt's modular daemons pass on to another daemon. If that one restarts, they fail for as
-/// long as the connection lasts. So each gets a connection of its own.
+/// Prefixes of the commands that a modular libvirt daemon forwards to another daemon. After that daemon restarts, they
+/// keep failing on an existing connection, so they bypass the pool.
 const OF_OTHER_DAEMONS: [&str; 5] = ["net-", "nwfilter-", "pool-", "secret-", "vol-"];
-/// A child gets only three files. So one socket is input and output, and the file to be held arrives as the output.
+/// Only three descriptors can be passed, so this moves the held file from stdout to fd 3, and uses stdin for output.
 const START: &str = r#"exec stdbuf -oL "$@" 3>&1 1>&0"#;
 
-/// The idle shells of one daemon, the longest idle first.
+/// The idle shells connected to one daemon, least recently used first.
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct Shells(Mutex<Idle>);
 
 #[derive(Debug, Default)]
 struct Idle {
     shells: Vec<(Instant, Shell)>,
-    /// Whether a task ends those that have been idle for too long.
+    /// Whether the task that closes expired shells is running.
     is_swept: bool,
 }
 
-/// It is killed when it is dropped, and so with a call that is given up.
+/// An interactive `virsh` process. It is killed on drop, so cancelling a call kills it too.
 #[derive(Debug)]
 struct Shell {
     process: Child,
     socket: UnixStream,
     errors: ChildStderr,
-    /// In its marks, so that no text of a VM can look like one.
+    /// A random number in the output markers, so that text from a VM cannot forge one.
     number: u64,
-    /// The inode of the file that it keeps open.
+    /// The inode of the file that the process keeps open.
     holds: Option<u64>,
 }
 
@@ -61,7 +61,7 @@ impl Drop for Shell {
     }
 }
 
-/// Kills `leader` and what it has started: the `stdbuf` of uutils runs its program as a child.
+/// Kills the process group of `leader`. The uutils version of `stdbuf` runs its program as a child.
 pub(in crate::libvirt) fn kill_group(leader: &Child) {
     if let Some(group) = leader.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
         _ = kill_process_group(group, Signal::KILL);
@@ -69,14 +69,14 @@ pub(in crate::libvirt) fn kill_group(leader: &Child) {
 }
 
 impl Shells {
-    /// Runs `commands` in a shell that keeps `held` open. `None` if no shell can run them: then none of them has run.
+    /// Runs `commands` in a shell that keeps `held` open. Returns `None`, having run nothing, if no shell can do so.
     pub(in crate::libvirt) async fn call(
         self: &Arc<Self>,
         (program, uri): (&OsStr, &str),
         held: Option<&OwnedFd>,
         commands: &[&[&str]],
     ) -> Option<Output> {
-        // readline takes other bytes for keys that edit the line.
+        // readline treats anything but printable ASCII as editing keys.
         let is_plain = commands.concat().concat().bytes().all(|byte| matches!(byte, b' '..=b'~'));
         let is_for_other_daemon = |command: &&[&str]| {
             command.first().is_some_and(|verb| OF_OTHER_DAEMONS.iter().any(|kind| verb.starts_with(kind)))
@@ -96,7 +96,7 @@ impl Shells {
         Some(output)
     }
 
-    /// The shell that was used last, so that those that are not needed end.
+    /// Takes the most recently used shell, so that surplus shells expire.
     fn take(&self, holds: Option<u64>) -> Option<Shell> {
         let shells = &mut self.0.lock().shells;
         shells.retain_mut(|(_, shell)| shell.is_quiet());
@@ -113,7 +113,7 @@ impl Shells {
         }
     }
 
-    /// Ends the shells whose time is over. Gives the time of the next one.
+    /// Closes the expired shells, and returns the next expiry time.
     fn end_unused(&self) -> Option<Instant> {
         let Idle { shells, is_swept } = &mut *self.0.lock();
         shells.retain(|(until, _)| *until > Instant::now());
@@ -129,7 +129,7 @@ async fn sweep(shells: Weak<Shells>) {
 }
 
 impl Shell {
-    /// A shell that has connected and answered.
+    /// Starts a shell, and waits until it has connected and responded.
     async fn start(program: &OsStr, uri: &str, held: Option<&OwnedFd>, holds: Option<u64>) -> Option<Self> {
         let (socket, theirs) = std::os::unix::net::UnixStream::pair().ok()?;
         socket.set_nonblocking(true).ok()?;
@@ -138,7 +138,7 @@ impl Shell {
             .args(["-c", START, "sh"])
             .arg(program)
             .args(["-q", "-c", uri])
-            // English, and neither the key bindings nor the history of the user.
+            // Force English output, and ignore the user's key bindings and history.
             .envs([("LC_ALL", "C"), ("TERM", "dumb"), ("INPUTRC", "/dev/null"), ("XDG_CACHE_HOME", "/dev/null")])
             .stdin(OwnedFd::from(theirs))
             .stdout(held.map_or_else(Stdio::null, Stdio::from))
@@ -152,14 +152,14 @@ impl Shell {
         (is_usable && greeting.succeeded).then_some(shell)
     }
 
-    /// Whether it runs and has said nothing since its last call. It reports a daemon that has gone.
+    /// Returns true if the shell is alive and has printed no error, such as a disconnect, since its last call.
     fn is_quiet(&mut self) -> bool {
         matches!(self.process.try_wait(), Ok(None)) && rustix::io::ioctl_fionread(&self.errors) == Ok(0)
     }
 
-    /// What `commands` printed, and whether the shell can take another call.
+    /// Runs `commands`. Returns their output, and whether the shell can be reused.
     async fn run(&mut self, commands: &[&[&str]]) -> (Output, bool) {
-        // On a line of its own: nothing of a line runs that has a wrong option.
+        // The end marker gets its own line, because one invalid option makes `virsh` skip a whole line.
         let (end, typed) = (printed(self.number, "end"), typed(self.number, "end"));
         let input = format!("{}\necho --err {typed}; echo {typed}\n", script(self.number, commands));
         let (mut answer, mut errors, last_error) = (Vec::new(), Vec::new(), format!("error: {end}\n"));
@@ -179,7 +179,7 @@ impl Shell {
         let errors = String::from_utf8_lossy(&errors).replace(&last_error, "");
         let is_usable = is_whole && !Phrase::ConnectionLost.is_in(&errors);
         let (answer, between) = (String::from_utf8_lossy(&answer), printed(self.number, "next"));
-        // Before the first mark and behind the last one is the echo of the input.
+        // The text before the first marker and after the last one is echoed input.
         let mut answers: Vec<String> = answer.split(&between).skip(1).map(str::to_owned).collect();
         let has_run = answers.pop().is_some() && is_usable;
         let succeeded = has_run && !errors.lines().any(|line| line.starts_with("error:"));
@@ -187,13 +187,13 @@ impl Shell {
     }
 }
 
-/// The line that runs `commands`, with a mark on both sides of each.
+/// Builds the input line that runs `commands`, with a marker before and after each.
 fn script(number: u64, commands: &[&[&str]]) -> String {
     let mark = format!("echo {}", typed(number, "next"));
     commands.iter().fold(mark.clone(), |script, command| format!("{script}; {}; {mark}", line(command)))
 }
 
-/// A mark as it is given to `echo`: the quotes tell it from what that prints.
+/// Returns a marker as an argument for `echo`. The quotes distinguish the echoed input from the real output.
 fn typed(number: u64, name: &str) -> String {
     format!("{name}''{number:016x}")
 }
@@ -202,7 +202,7 @@ fn printed(number: u64, name: &str) -> String {
     format!("{name}{number:016x}")
 }
 
-/// Reads into `bytes` until they contain `mark`; `false` if the stream ends first.
+/// Reads into `bytes` until they contain `marker`. Returns false if the stream ends first.
 async fn read_until(stream: &mut (impl AsyncRead + Unpin), mark: &str, bytes: &mut Vec<u8>) -> bool {
     loop {
         let searched = bytes.len().saturating_sub(mark.len());
@@ -216,7 +216,7 @@ async fn read_until(stream: &mut (impl AsyncRead + Unpin), mark: &str, bytes: &m
     }
 }
 
-/// These hold what is assumed of `virsh` against the installed one. Its test driver keeps its state in the process.
+/// Checks this module's assumptions against the installed `virsh`, whose test driver keeps its state in-process.
 #[cfg(test)]
 mod tests {
     use std::pin::pin;

@@ -1,5 +1,5 @@
-//! The calls of `virsh`. A call that hangs is ended by killing its process, and a crash of libvirt's client harms nobody
-//! else. The VM service keeps processes for its next calls (`shells`); other calls start one each.
+//! Runs libvirt commands through `virsh`. With a subprocess, a hung call can be killed, and a crash in libvirt's client
+//! library is contained. The VM service reuses processes (see `shells`); other callers start one per call.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -21,82 +21,82 @@ use super::phrases::Phrase;
 use super::shells::Shells;
 use crate::codes;
 
-/// What `virsh domstate --reason` says of a VM that has gone on at another host.
+/// The output of `virsh domstate --reason` for a VM that has migrated to another host.
 pub(in crate::libvirt) const MIGRATED: &str = "shut off (migrated)";
 
-/// At most `letters` of what libvirt or a guest has `said`, without those that would steer a terminal.
+/// Removes control characters from untrusted `text`, and truncates it to `max_chars`.
 pub(in crate::libvirt) fn printable(said: &str, letters: usize) -> String {
     said.chars().filter(|letter| !letter.is_control()).take(letters).collect()
 }
 
-/// How long a call may take that only asks.
+/// The timeout of a read-only query.
 pub const ASK: Duration = Duration::from_secs(20);
-/// How long a call may take that waits for the VM's lock: libvirt itself gives up after 30 s.
+/// The timeout of a command that takes the domain's job lock. libvirt waits up to 30 s for that lock.
 pub const CHANGE: Duration = Duration::from_secs(45);
 
-/// Stands between the answers of several commands: no XML and no name of libvirt's can have it.
+/// Separates the outputs of several commands. It cannot occur in XML or in a libvirt name.
 const SEPARATOR: &str = "\u{1e}";
 
-/// Where libvirt's daemon of this host answers.
+/// The URI of this host's system libvirt daemon.
 pub const URI: &str = crate::config::LIBVIRT_URI;
 
-/// The way to one libvirt daemon.
+/// A client for one libvirt daemon.
 #[derive(Clone, Debug)]
 pub struct Virsh {
     program: OsString,
     uri: String,
     held: Option<Arc<OwnedFd>>,
     shells: Option<Arc<Shells>>,
-    /// Held during each command to the agent of a guest.
+    /// One lock per VM, which serializes the commands to its guest agent.
     guests: Arc<Mutex<BTreeMap<VmId, Weak<tokio::sync::Mutex<()>>>>>,
 }
 
-/// What came of a call.
+/// The raw result of one `virsh` call.
 pub(in crate::libvirt) struct Output {
-    /// What each command printed. There are fewer if the call ended early.
+    /// The standard output of each command. Entries are missing if the call ended early.
     pub answers: Vec<String>,
-    /// The standard error of all of them.
+    /// The combined standard error of all commands.
     pub errors: String,
-    /// Whether no failure was reported. An exit code is the last command's alone.
+    /// Whether no failure was reported. An exit code reflects only the last command.
     pub succeeded: bool,
 }
 
-/// What went wrong, as far as something depends on it. It is found by asking for the VM's state afterwards, so the
-/// kinds that are about a VM need a command that names it by its UUID.
+/// The cause of a failed call. Causes that concern a VM are found by querying its state afterwards, so they are
+/// reported only for commands that name the VM by UUID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
     /// `virsh` is not installed.
     Missing,
-    /// It gave no answer in time and was ended.
+    /// The call timed out, and `virsh` was killed.
     Silent,
     /// The daemon cannot be reached.
     NoDaemon,
-    /// The daemon answers, but not to this user.
+    /// The daemon denies access to this user.
     Denied,
-    /// There is no such VM, or it has just left for another host.
+    /// The VM does not exist, or has just migrated away.
     NoDomain,
     /// The VM is off.
     NotRunning,
-    /// The VM has no job that could be ended.
+    /// The VM has no matching job to query or abort.
     NoJob,
-    /// Somebody else has the VM's lock or a job with it.
+    /// Another client holds the VM's lock or has a job running on it.
     Busy,
-    /// What was written since a checkpoint is not known any more.
+    /// The dirty bitmap of a checkpoint is missing or broken.
     TrackingLost,
-    /// The guest's agent does not answer.
+    /// The guest agent is connected, but the command failed or timed out.
     NoGuestAgent,
-    /// The guest has no agent, or that does not run: nothing was sent to it.
+    /// The guest agent is not installed or not running, so nothing was sent.
     GuestAgentAbsent,
-    /// The guest's agent does not take the command: it is forbidden, or somebody else has frozen the guest.
+    /// The guest agent rejects the command, because it is disabled or another client has frozen the guest.
     GuestAgentRefuses,
-    /// This host's QEMU does not have the machine type. Only a hint: a daemon that does not speak English gives `Other`.
+    /// This host's QEMU lacks the machine type. A daemon with translated messages yields `Other` instead.
     MachineType,
-    /// Anything else: it is reported and tried again.
+    /// Any other failure. Callers report it and retry.
     Other,
 }
 
 impl Trouble {
-    /// What is known without asking again. That it has no connection, `virsh` says itself.
+    /// Classifies a failure by its message alone. Connection errors come from `virsh`, so they are English.
     fn of(said: &str) -> Self {
         match Phrase::NoConnection.is_in(said) {
             true if Phrase::PermissionDenied.is_in(said) || Phrase::NotAuthenticated.is_in(said) => Self::Denied,
@@ -107,17 +107,17 @@ impl Trouble {
     }
 }
 
-/// A call that failed.
+/// A failed `virsh` call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// What kind of failure it is.
+    /// The cause of the failure.
     pub trouble: Trouble,
-    /// What `virsh` said, in one line.
+    /// The error output of `virsh`, joined into one line.
     pub said: String,
 }
 
 impl Failure {
-    /// Whether this host has no driver for the command: its daemon has loaded none, or that driver's daemon has no socket.
+    /// Returns true if the command's libvirt driver is not loaded, or the socket of its daemon is missing.
     pub(in crate::libvirt) fn lacks_driver(&self) -> bool {
         let mut words = self.said.split(|letter: char| !letter.is_ascii_alphanumeric() && !"/-_.".contains(letter));
         let is_missing = |word: &str| word.starts_with('/') && word.ends_with("-sock") && !Path::new(word).exists();
@@ -161,7 +161,7 @@ impl From<Failure> for Refusal {
             Trouble::Silent => {
                 (Class::Unreachable, codes::LIBVIRT_SILENT, "check libvirt's log with `journalctl -u libvirtd`")
             }
-            // libvirt restores a job that it had half begun when it crashed, and has no way to end it.
+            // After a crash, libvirt restores a half-started backup job that it cannot abort.
             _ if Phrase::JobHalfBegun.is_in(&said) => (
                 Class::Failed,
                 codes::LIBVIRT,
@@ -175,33 +175,33 @@ impl From<Failure> for Refusal {
 }
 
 impl Virsh {
-    /// The daemon at `uri`.
+    /// Creates a client for the daemon at `uri`.
     pub fn new(uri: impl Into<String>) -> Self {
         Self { program: "virsh".into(), uri: uri.into(), held: None, shells: None, guests: Arc::default() }
     }
 
-    /// The same daemon, by processes that stay for further calls.
+    /// Makes the client reuse `virsh` processes between calls.
     pub(in crate::libvirt) fn with_shells(self) -> Self {
         Self { shells: Some(Arc::default()), ..self }
     }
 
-    /// The same daemon, by processes that keep `file` open as long as they run.
+    /// Returns a client whose processes keep `file` open for as long as they run.
     pub(super) fn holding(&self, file: Option<OwnedFd>) -> Self {
         Self { held: file.map(Arc::new), ..self.clone() }
     }
 
-    /// Whether the daemon is the one that this host's init system runs.
+    /// Returns true if the client connects to this host's system daemon.
     pub(in crate::libvirt) fn is_system(&self) -> bool {
         self.uri == URI
     }
 
-    /// Runs one command; gives what it printed.
+    /// Runs one command and returns its output.
     pub async fn run(&self, deadline: Duration, arguments: &[&str]) -> Result<String, Failure> {
         let Output { answers, errors, succeeded } = self.call(deadline, &[arguments]).await?;
         if succeeded { Ok(answers.concat()) } else { Err(diagnosis::of(self, &[arguments], failure(&errors)).await) }
     }
 
-    /// Runs a command that lists what one of libvirt's drivers has. A host without that driver has nothing.
+    /// Runs a list command such as `net-list`. Returns an empty string if the host lacks that libvirt driver.
     pub(in crate::libvirt) async fn list(&self, arguments: &[&str]) -> Result<String, Failure> {
         match self.run(ASK, arguments).await {
             Err(failure) if failure.lacks_driver() => Ok(String::new()),
@@ -209,7 +209,7 @@ impl Virsh {
         }
     }
 
-    /// Runs several commands in one call. All of them run, whatever fails; anything on standard error is a failure.
+    /// Runs several commands in one call, continuing after errors. Fails if anything is written to standard error.
     pub async fn run_all(&self, deadline: Duration, commands: &[&[&str]]) -> Result<String, Failure> {
         let Output { answers, errors, succeeded } = self.call(deadline, commands).await?;
         if succeeded && errors.trim().is_empty() {
@@ -219,8 +219,8 @@ impl Virsh {
         }
     }
 
-    /// Runs a command that waits for the agent of a guest, for `seconds` at most. libvirt's default is to wait for ever,
-    /// with one of its few workers. The limit is the VM's, so commands take turns, and other programs get the default back.
+    /// Runs a guest agent command with a timeout of `seconds`. By default, libvirt would block one of its few workers
+    /// forever. The timeout is a per-VM setting, so commands are serialized and the default is restored afterwards.
     pub(in crate::libvirt) async fn to_guest(
         &self,
         vm: VmId,
@@ -233,7 +233,7 @@ impl Virsh {
         }
     }
 
-    /// The same, without finding out what kind of failure there was.
+    /// Like `run_on_agent`, but does not query the VM to classify a failure.
     pub(in crate::libvirt) async fn to_guest_undiagnosed(
         &self,
         vm: VmId,
@@ -254,7 +254,7 @@ impl Virsh {
         Ok((answers.concat(), failure))
     }
 
-    /// What each of several commands printed, and what went wrong with any of them: all of them run, whatever fails.
+    /// Runs all `commands`, continuing after errors. Returns the output of each, and the failure if any.
     pub async fn each(
         &self,
         deadline: Duration,
@@ -266,7 +266,7 @@ impl Virsh {
         }
     }
 
-    /// As [`Virsh::each`], without finding out what kind of failure there was.
+    /// Like [`Virsh::each`], but does not query the VM to classify a failure.
     pub(in crate::libvirt) async fn each_undiagnosed(
         &self,
         deadline: Duration,
@@ -274,19 +274,19 @@ impl Virsh {
     ) -> Result<(Vec<String>, Option<Failure>), Failure> {
         let Output { answers, errors, succeeded } = self.call(deadline, commands).await?;
         if answers.len() != commands.len() {
-            // It ended before it ran them.
+            // `virsh` exited before it had run all commands.
             return Err(failure(&errors));
         }
         let good = succeeded && errors.trim().is_empty();
         Ok((answers, (!good).then(|| failure(&errors))))
     }
 
-    /// The command for a `virsh` that goes on by itself, such as `event`.
+    /// Returns a `virsh` command for a long-running subcommand, such as `event`.
     pub fn command(&self) -> Command {
         self.prepared(Command::new(&self.program))
     }
 
-    /// The command that prints each event as it comes. `virsh` 8.0 would hold them back until its buffer is full.
+    /// Returns a command that streams events. It forces line buffering, because `virsh` 8.0 does not flush them.
     pub(in crate::libvirt) fn events(&self) -> Command {
         let mut unbuffered = Command::new("stdbuf");
         unbuffered.arg("-oL").arg(&self.program).process_group(0);
@@ -296,7 +296,7 @@ impl Virsh {
     }
 
     fn prepared(&self, mut command: Command) -> Command {
-        // What it prints is read, so it must be English.
+        // The output is parsed, so it must be English.
         command.env("LC_ALL", "C").args(["-q", "-c", &self.uri]).kill_on_drop(true);
         let held = self.held.as_ref().and_then(|file| file.try_clone().ok());
         command.stdin(held.map_or_else(Stdio::null, Stdio::from));
@@ -318,7 +318,7 @@ impl Virsh {
         })
     }
 
-    /// Runs `commands` in a process of their own.
+    /// Runs `commands` in a new `virsh` process.
     async fn call_once(&self, commands: &[&[&str]]) -> Result<Output, Failure> {
         let script: Vec<String> = commands.iter().map(|command| line(command)).collect();
         let mut command = self.command();
@@ -346,12 +346,12 @@ fn failure(errors: &str) -> Failure {
     Failure { trouble: Trouble::of(&said), said }
 }
 
-/// One command of several.
+/// Quotes and joins the words of one command, for use in a `virsh` script.
 pub(in crate::libvirt) fn line(words: &[&str]) -> String {
     words.iter().map(|word| quoted(word)).collect::<Vec<String>>().join(" ")
 }
 
-/// `word` as `virsh` reads it back in a line of several commands.
+/// Quotes `word` for the command parser of `virsh`.
 fn quoted(word: &str) -> String {
     format!("\"{}\"", word.replace('\\', "\\\\").replace('"', "\\\""))
 }

@@ -1,4 +1,4 @@
-//! What QEMU has counted of a guest's requests to its disks, since that QEMU has started.
+//! Reads a VM's disk I/O statistics. The counters start at zero when its QEMU process starts.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::aside::blocking;
 use crate::instant::{DiskWaits, DiskWrites};
 use crate::libvirt::daemon::virsh::{ASK, Failure, Trouble, Virsh};
 
-/// How long the guest of `vm` has waited for all its disks; `None` if it does not run here.
+/// Returns the request count and total latency of all disks of `vm`, or `None` if it is not running here.
 pub(in crate::libvirt) async fn waits(virsh: &Virsh, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
     match virsh.run(ASK, &["domblkstat", &vm.to_string()]).await {
         Ok(figures) => Ok(Some(parse(&figures))),
@@ -30,7 +30,7 @@ fn parse(figures: &str) -> DiskWaits {
     }
 }
 
-/// What the guest of `vm` has written; `None` if it does not run here.
+/// Returns the bytes written to each disk of `vm`, or `None` if it is not running here.
 pub(in crate::libvirt) async fn writes(virsh: &Virsh, vm: VmId) -> Result<Option<DiskWrites>, Refusal> {
     let age = blocking(move || Ok(qemu_processes(vm).iter().filter_map(|process| process.age()).max())).await?;
     let Some(age) = age else { return Ok(None) };

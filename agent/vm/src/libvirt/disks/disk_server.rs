@@ -1,6 +1,7 @@
-//! A paused domain with one disk of a VM that is off, whose QEMU serves that disk. So no secret leaves libvirt.
+//! Serves a network or encrypted disk of a stopped VM over NBD, through a *helper*: a paused domain that has only that
+//! disk. This way the disk's secrets never leave libvirt.
 //!
-//! A helper that only reads does not lock its disk, so that the VM can be started on any host.
+//! A read-only helper does not lock its disk, so the VM can still be started on any host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -30,10 +31,10 @@ use crate::libvirt::replicas::hook::{helper_id, is_helper};
 use crate::libvirt::replicas::trial;
 use crate::site::Opening;
 
-/// The name of the node that QEMU opens without a lock.
+/// The name of the block node that QEMU opens without a lock.
 const UNLOCKED: &str = "unlocked";
 
-/// How a helper has its disk.
+/// How a helper domain opens its disk.
 #[derive(Clone, Copy, Debug)]
 struct Access {
     writes: bool,
@@ -42,18 +43,18 @@ struct Access {
 }
 
 impl Access {
-    /// QEMU locks a qcow2 image against writers even if it only reads, and libvirt cannot ask it not to. So libvirt's node
-    /// stays inactive, which locks nothing, and the image is opened once more.
+    /// Returns true if the image must be opened a second time. QEMU locks a qcow2 image against writers even when only
+    /// reading, and libvirt cannot disable that. So libvirt's block node is left inactive, which takes no lock.
     fn needs_own_node(self) -> bool {
         !self.writes && !self.is_remote && self.is_qcow2
     }
 }
 
-/// The numbers in the names of the helpers that run. They are used again, because libvirt keeps a log file for each name.
+/// The numeric name suffixes of the running helpers. They are reused, because libvirt keeps a log file per name.
 #[derive(Clone, Debug, Default)]
 pub(in crate::libvirt) struct HelperNames(Arc<Mutex<BTreeSet<usize>>>);
 
-/// One of them, until it is dropped.
+/// A reserved name suffix, which is released on drop.
 #[derive(Debug)]
 struct HelperName {
     all: HelperNames,
@@ -75,10 +76,10 @@ impl Drop for HelperName {
     }
 }
 
-/// A helper. Dropping it ends it soon.
+/// A running helper domain. Dropping it destroys the domain in the background.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Helper {
-    /// Where the disk is served.
+    /// The NBD export of the disk.
     pub view: View,
     id: VmId,
     stop: oneshot::Sender<()>,
@@ -86,7 +87,7 @@ pub(in crate::libvirt) struct Helper {
 }
 
 impl Helper {
-    /// Serves the disk `target` of the VM with this `definition`.
+    /// Starts a helper that serves the disk `target` of the VM with this XML `definition`.
     pub(in crate::libvirt) async fn start(
         host: &Arc<Host>,
         definition: &str,
@@ -102,7 +103,7 @@ impl Helper {
         let name = host.helper_names.take();
         let mut helper =
             described(&Element::domain(definition)?, target, id, name.number, access).ok_or_else(missing)?;
-        // SELinux denies a VM of root its own folder. The helper runs no guest, so it needs no more walls than `qemu-nbd`.
+        // SELinux denies a root QEMU its own directory. Like `qemu-nbd`, the helper runs no guest code to confine.
         if host.virsh.run(ASK, &["capabilities"]).await?.contains("<model>selinux</model>") {
             helper.children.push(Element::new("seclabel").with("type", "none").with("model", "selinux"));
         }
@@ -138,14 +139,14 @@ impl Helper {
         }
     }
 
-    /// Ends it, and waits for that.
+    /// Destroys the helper, and waits a bounded time for it to exit.
     pub(in crate::libvirt) async fn end(self) {
         drop(self.stop);
         _ = tokio::time::timeout(CHANGE, self.life).await;
     }
 }
 
-/// Waits until the helper `id` is not wanted, and ends it.
+/// Waits until the handle of the helper `id` is dropped, then destroys the domain.
 async fn live(host: Arc<Host>, id: VmId, _name: HelperName, stopped: oneshot::Receiver<()>) {
     _ = stopped.await;
     end(host, id).await;
@@ -156,8 +157,8 @@ async fn end(host: Arc<Host>, id: VmId) {
     host.guard.disarm(&Armed::Helper(id));
 }
 
-/// Ends the helpers among the `running` domains that nobody waits for. A slow libvirt starts one after Landfall has given
-/// up, and the lock of one that writes would keep its VM from starting.
+/// Destroys the orphaned helpers among the `running` domains. A slow libvirt can start a helper after the call has
+/// timed out, and a writable helper's image lock would keep its VM from starting.
 pub(in crate::libvirt) fn end_abandoned(host: &Arc<Host>, running: &BTreeSet<VmId>) {
     for id in running.iter().copied().filter(|id| is_helper(*id) && *id != trial::id()) {
         let helper = Armed::Helper(id);
@@ -186,7 +187,7 @@ async fn serve(host: &Host, number: u64, target: &str, access: Access) -> Result
     Ok((View::new(target.parse()?, path, target.to_owned()), bytes))
 }
 
-/// Opens the encrypted qcow2 image of libvirt's `node` again, with the same secret, storage and backing files.
+/// Reopens the encrypted qcow2 image of libvirt's block `node` without a lock, reusing its secret and files.
 async fn open_unlocked(host: &Host, id: VmId, node: &str) -> Result<(), Refusal> {
     let objects = monitor::run(&host.virsh, id, "qom-list", json!({ "path": "/objects" })).await?;
     let secrets = objects.as_array().into_iter().flatten().filter(|object| object["type"] == "child<secret>");
@@ -199,21 +200,21 @@ async fn open_unlocked(host: &Host, id: VmId, node: &str) -> Result<(), Refusal>
         "read-only": true,
         "force-share": true,
         "encrypt": { "format": "luks", "key-secret": secret },
-        // `force-share` reaches only the nodes that are opened with it. This one passes it on to libvirt's.
+        // `force-share` affects only newly opened nodes. This raw node passes it down to libvirt's node.
         "file": { "driver": "raw", "file": graph[0]["parent"]["node-name"] },
         "backing": graph[0]["backing"]["node-name"],
     });
     Ok(monitor::run(&host.virsh, id, "blockdev-add", options).await.map(drop)?)
 }
 
-/// The helper `id` for the disk `target` of `vm`. Its name has the `number`.
+/// Builds the definition of the helper `id` for the disk `target` of `vm`. `number` is the suffix of its name.
 fn described(vm: &Element, target: &str, id: VmId, number: usize, access: Access) -> Option<Element> {
     let own = vm.all("devices/disk").into_iter().find(|disk| disk.of_child("target", "dev") == Some(target))?;
     let format = own.of_child("driver", "type").unwrap_or("raw");
     let mut driver = Element::new("driver").with("name", "qemu").with("type", format);
     own.of_child("driver", "discard").into_iter().for_each(|discard| driver.set("discard", discard));
     if access.is_remote {
-        // What is read back must come from the storage.
+        // Bypass the cache, so that data read back after a write comes from the storage.
         driver.set("cache", "none");
     }
     let mut disk = Element::new("disk").with("type", own.get("type")?).with("device", "disk").with_child(driver);
@@ -226,9 +227,9 @@ fn described(vm: &Element, target: &str, id: VmId, number: usize, access: Access
         .with_child(disk)
         .with_child(Element::new("controller").with("type", "usb").with("model", "none"))
         .with_child(Element::new("memballoon").with("model", "none"));
-    // As root, which reads all other images too: libvirt would not give a file that is only read back to its owner.
+    // Run as root without relabeling: libvirt would not restore the owner of a read-only file.
     let root = Element::new("seclabel").with("type", "static").with("model", "dac").with("relabel", "no");
-    // Otherwise the disk's device, which never runs, allows the server no write.
+    // Without this, the idle virtio device would deny the NBD server write access.
     let mut arguments = vec!["-global", "virtio-blk-device.share-rw=on"];
     if access.needs_own_node() {
         // A QEMU that waits for a migration leaves its nodes inactive.
@@ -249,18 +250,18 @@ fn described(vm: &Element, target: &str, id: VmId, number: usize, access: Access
     Some(helper)
 }
 
-/// libvirt refuses a disk's own label in a domain that labels nothing.
+/// Removes all `seclabel` elements. libvirt rejects per-disk labels in a domain that has relabeling disabled.
 fn remove_labels(element: &mut Element) {
     element.remove(&["seclabel"]);
     element.children.iter_mut().for_each(remove_labels);
 }
 
-/// The helpers that the agent has asked for.
+/// The helpers that were started on the agent's request, keyed by VM, image path and writability.
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct Opened(Mutex<BTreeMap<(VmId, PathBuf, bool), Helper>>);
 
 impl Opened {
-    /// As [`VmService::open_image`](crate::VmService::open_image).
+    /// Implements [`VmService::open_image`](crate::VmService::open_image).
     pub(in crate::libvirt) async fn open(
         &self,
         host: &Arc<Host>,
@@ -282,7 +283,7 @@ impl Opened {
         if !disks.iter().any(|disk| disk.target == target && image::path(disk).is_ok_and(|path| path == key.1)) {
             return Err(Refusal::not_found("disk", &key.1.to_string_lossy()));
         }
-        // In a task of its own: a caller that gives up must not leave it half begun.
+        // Spawn a task, so that a cancelled caller cannot leave a half-started helper.
         let (host, target, writes) = (host.clone(), target.to_owned(), key.2);
         let started = tokio::spawn(async move { Helper::start(&host, &definition, &target, writes).await });
         let helper =
@@ -292,7 +293,7 @@ impl Opened {
         Ok(view)
     }
 
-    /// Ends those of `vm`, or all.
+    /// Stops the helpers of `vm`, or all helpers if it is `None`.
     pub(in crate::libvirt) async fn close(&self, vm: Option<VmId>) {
         let ended: Vec<Helper> = {
             let mut all = self.0.lock();
@@ -304,7 +305,7 @@ impl Opened {
         futures_util::future::join_all(ended.into_iter().map(Helper::end)).await;
     }
 
-    /// The VMs that have any.
+    /// Returns the VMs that have an open image.
     pub(in crate::libvirt) fn vms(&self) -> Vec<VmId> {
         self.0.lock().keys().map(|(vm, ..)| *vm).collect()
     }

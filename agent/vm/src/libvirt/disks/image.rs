@@ -1,5 +1,6 @@
-//! What the image of a disk is: how large the disk is, whether QEMU can record in it what is written, and what keeps it
-//! from being replicated. Nothing but headers is read.
+//! Inspects a disk's image: its size, how writes to it can be tracked, and what prevents its replication.
+//!
+//! Only headers are read. An *indirect* disk is one that only QEMU can open: a network or encrypted disk.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -20,47 +21,47 @@ use crate::libvirt::domain::{Disk, Domain, Source};
 use crate::libvirt::tracking::marks::Recorded;
 use crate::service::{Image, ImageFormat};
 
-/// How much of disks that cannot be tracked is read anew for each recovery point. Other jobs of the VM, migrations
-/// included, wait for that: half a minute at 300 MiB/s.
+/// The default limit on a VM's untracked disks, which are read in full for each recovery point. The VM's other jobs,
+/// including migrations, wait for that read: half a minute at 300 MiB/s.
 pub(super) const UNTRACKED_MAX: u64 = 8 << 30;
 
-/// The most data in an image whose bitmaps give way to its internal snapshots. It is then read after each start.
+/// Images with internal snapshots and at most this much data use in-memory bitmaps, and are reread after each start.
 pub(in crate::libvirt) const REVERTIBLE_MAX: u64 = 256 << 30;
 
-/// The most files of a disk that libvirt reads back from QEMU, since it parses with json-c.
+/// The longest backing chain that libvirt can read back from QEMU, in the versions that parse with json-c.
 const CHAIN_AT_LIMIT: usize = 25;
 const FIRST_WITH_LIMIT: (u32, u32) = (10, 8);
 
-/// The unit in which a guest addresses a disk.
+/// The sector size in bytes.
 const SECTOR: u64 = 512;
-/// The part of a qcow2 header that both versions have.
+/// The length of the header that qcow2 versions 2 and 3 have in common.
 const HEADER: usize = 72;
 
-/// A disk's image.
+/// The result of inspecting a disk's image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::libvirt) struct DiskImage {
-    /// Where it is, and how large the disk.
+    /// The image's path, format and virtual size.
     pub image: Image,
-    /// Whether its VM only reads it: then it is read as a file, for nobody writes it.
+    /// Whether the disk is read-only. Nothing writes such an image, so it is read as a plain file.
     pub read_only: bool,
-    /// Whether QEMU is to record in it what is written.
+    /// Whether writes are tracked by a dirty bitmap stored in the image.
     pub tracked: bool,
-    /// Whether QEMU is to record that in its memory instead.
+    /// Whether writes are tracked by a dirty bitmap in QEMU's memory instead.
     pub in_memory: bool,
-    /// [`Disk::index`].
+    /// The index from which libvirt derives the disk's QEMU node names; see [`Disk::index`].
     pub index: Option<u32>,
-    /// How many snapshots are within it.
+    /// The number of internal snapshots.
     pub snapshots: u64,
     /// The image and its backing files.
     pub layers: Vec<Layer>,
-    /// When it was last written, in nanoseconds since 1970; `None` for a device, which does not tell.
+    /// The modification time in nanoseconds since the Unix epoch. `None` for a block device or an indirect disk.
     pub modified: Option<u128>,
 }
 
 impl DiskImage {
-    /// The same on a host whose VMs' monitors may be used, or not. `marks` are those of its VM. Blocks.
+    /// Chooses stored or in-memory bitmaps; the latter need the QEMU monitor. Performs blocking I/O.
     pub(in crate::libvirt) fn with_monitor(self, is_allowed: bool, marks: &[Recorded]) -> Self {
-        // Somebody who has taken a snapshot counts on the revert, however the image grows afterwards.
+        // Once in memory, bitmaps stay there even if the image grows, so that reverting keeps working.
         let has_given_way = marks.iter().any(|mark| mark.in_memory.contains(self.image.target.as_str()));
         let is_small = || self.file_bytes().is_some_and(|bytes| bytes <= REVERTIBLE_MAX);
         // QEMU refuses to revert an image that stores a bitmap, and libvirt then leaves the VM off.
@@ -69,35 +70,35 @@ impl DiskImage {
         Self { tracked, in_memory: is_allowed && !tracked && !self.read_only, ..self }
     }
 
-    /// The most data that its files hold; `None` if one is a volume. Blocks.
+    /// Returns an upper bound on the allocated data, or `None` if a layer is not a file. Performs blocking I/O.
     fn file_bytes(&self) -> Option<u64> {
         let allocated = |layer: &Layer| Some(layer.path.metadata().ok().filter(Metadata::is_file)?.blocks() * SECTOR);
         Some(self.layers.iter().map(allocated).sum::<Option<u64>>()?.min(self.image.bytes))
     }
 
-    /// Whether its image can store bitmaps.
+    /// Returns true if the image can store dirty bitmaps.
     pub(in crate::libvirt) fn can_store(&self) -> bool {
         self.image.format == ImageFormat::Qcow2 && !self.read_only
     }
 
-    /// Landfall's bitmaps that its image lists, and whether each is complete.
+    /// Returns Landfall's bitmaps in the top image, each with whether it is complete.
     pub(in crate::libvirt) fn stored(&self) -> &[(String, bool)] {
         self.layers.first().map_or(&[], |top| &top.bitmaps)
     }
 
-    /// Whether it is read whole for each point.
+    /// Returns true if the disk must be read in full for each recovery point.
     pub(in crate::libvirt) fn is_untracked(&self) -> bool {
         !self.tracked && !self.in_memory && !self.read_only
     }
 
-    /// Whether its files are still those that were found. Blocks.
+    /// Returns true if the backing chain is unchanged since the inspection. Performs blocking I/O.
     pub(in crate::libvirt) fn has_same_layers(&self) -> bool {
         let now = layers::chain(&self.image.path, self.image.format == ImageFormat::Qcow2);
         now.iter().map(|layer| &layer.id).eq(self.layers.iter().map(|layer| &layer.id))
     }
 }
 
-/// Refuses a disk that no instant covers, wherever it lies.
+/// Fails for kinds of disks that cannot be captured consistently: LUNs, shared disks and transient disks.
 fn refuse_kind(disk: &Disk) -> Result<(), Refusal> {
     let refused = |code, why: String| refusal(disk, code, &why);
     if disk.is_lun {
@@ -121,7 +122,7 @@ fn refuse_kind(disk: &Disk) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses an indirect disk that cannot be read, before anything is started for it.
+/// Fails if a network or encrypted disk cannot be read. Called before a helper domain is started for it.
 pub(super) fn refuse_indirect(disk: &Disk, uses_monitor: bool) -> Result<(), Refusal> {
     refuse_kind(disk)?;
     let (why, remedy) = match (disk.read_only, uses_monitor) {
@@ -138,7 +139,7 @@ pub(super) fn refuse_indirect(disk: &Disk, uses_monitor: bool) -> Result<(), Ref
     Err(refusal(disk, Code::NotSupported.word(), why).remedy(remedy))
 }
 
-/// A disk of `bytes` that only QEMU can open. Whatever its format, it is served as plain bytes.
+/// Describes a disk of size `bytes` that only QEMU can open. It is served as raw data, whatever its format.
 pub(in crate::libvirt) fn indirect(disk: &Disk, bytes: u64) -> Result<DiskImage, Refusal> {
     let image = Image { target: disk.target.parse()?, path: path(disk)?, format: ImageFormat::Raw, bytes };
     Ok(DiskImage {
@@ -153,7 +154,7 @@ pub(in crate::libvirt) fn indirect(disk: &Disk, bytes: u64) -> Result<DiskImage,
     })
 }
 
-/// Looks at the image of `disk`, which lies at `path`. Blocks.
+/// Reads the header of the image of `disk` at `path`. Performs blocking I/O.
 pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
     let refused = |code, why: String| refusal(disk, code, &why);
     let target = disk.target.parse()?;
@@ -221,7 +222,7 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
     })
 }
 
-/// Where the image of `disk` is. A volume's path is asked for before.
+/// Returns the image path of `disk`. Fails for a pool volume that has not been resolved to a path.
 pub(in crate::libvirt) fn path(disk: &Disk) -> Result<PathBuf, Refusal> {
     let within = |below: PathBuf| Ok(if disk.encrypted { indirect::encrypted(&below) } else { below });
     match &disk.source {
@@ -239,8 +240,8 @@ pub(in crate::libvirt) fn path(disk: &Disk) -> Result<PathBuf, Refusal> {
     }
 }
 
-/// Refuses a disk of a running VM if a backup job would take it past what the daemon `version` can read back. That
-/// daemon would kill the VM if it restarted during the job. One that has started a longer chain has no such limit.
+/// Fails if a backup job would extend a running VM's backing chain beyond what libvirt `version` can read back. A
+/// daemon restart during the job would then kill the VM. A daemon that runs a longer chain has no such limit.
 pub(in crate::libvirt) fn refuse_long_chain(found: &DiskImage, version: Option<(u32, u32)>) -> Result<(), Refusal> {
     if found.layers.len() != CHAIN_AT_LIMIT || version.is_some_and(|version| version < FIRST_WITH_LIMIT) {
         return Ok(());
@@ -255,10 +256,10 @@ pub(in crate::libvirt) fn refuse_long_chain(found: &DiskImage, version: Option<(
         .remedy(format!("shorten the chain by deleting a snapshot, or run `virsh blockpull VM {target} --wait`")))
 }
 
-/// What keeps `domain` from being replicated, given what was found of its disks.
+/// Returns the reason why `domain` cannot be replicated, if any, given the inspection results of its disks.
 pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refusal>]) -> Option<Refusal> {
     let mut faults: Vec<Refusal> = found.iter().filter_map(|found| found.as_ref().err().cloned()).collect();
-    // The first one gives the code, and this one is waited for.
+    // The first error determines the code. Put `NotMeasured` first, because callers wait for it to clear.
     faults.sort_by_key(|fault| Code::of(fault) != Some(Code::NotMeasured));
     if domain.nvdimm {
         let why = "the VM has an NVDIMM, whose content cannot be replicated";
@@ -267,7 +268,7 @@ pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refu
     }
     faults.extend(found.iter().flatten().filter(|found| is_encrypted(&found.image.path)).map(plain_replica));
     let mut scanned: Vec<&DiskImage> = found.iter().flatten().filter(|found| found.is_untracked()).collect();
-    // The largest are refused, as many as it takes: without them the others are few enough.
+    // Reject the largest disks, until the remaining ones fit within the limit.
     scanned.sort_by_key(|found| found.image.bytes);
     let mut bytes = 0;
     for found in scanned {
@@ -290,7 +291,7 @@ pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refu
     }
     let mut faults = faults.into_iter();
     let first = faults.next()?;
-    // One refusal with everything, so that nobody mends one disk only to read of the next.
+    // Report all problems at once, so that the user need not discover them one by one.
     Some(faults.fold(first, |all, next| Refusal {
         message: format!("{}; {}", all.message, next.message),
         field: Some([all.field, next.field].into_iter().flatten().collect::<Vec<String>>().join(", ")),
@@ -313,7 +314,7 @@ fn plain_replica(found: &DiskImage) -> Refusal {
     )
 }
 
-/// A disk in which QEMU cannot record what is written, and how to change that.
+/// Builds the error for a disk without change tracking, with instructions for enabling it.
 pub(in crate::libvirt) fn untracked(domain: &Domain, image: &Image) -> Refusal {
     let (target, path) = (&image.target, &image.path);
     let size = if image.bytes < 1 << 30 {
@@ -361,7 +362,7 @@ fn exclude(disk: &Disk) -> String {
     format!("exclude the disk by passing `--exclude {}` to `landfall vm enable` or `landfall vm set`", disk.target)
 }
 
-/// `path` as one word of a shell.
+/// Quotes `path` as a single shell word.
 fn shell(path: &Path) -> String {
     let text = path.to_string_lossy();
     let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+:@".contains(&byte));

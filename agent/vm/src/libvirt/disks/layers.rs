@@ -1,7 +1,7 @@
-//! The files of a disk: its image and the backing files below it, with the bitmaps of Landfall's that are stored in each.
+//! Reads a disk's backing chain, and the Landfall dirty bitmaps stored in each of its files.
 //!
-//! QEMU stores bitmaps when it stops writing an image. So the list is exact for every layer but the top one of a running
-//! VM, which shows those of earlier runs. The format is that of QEMU's `docs/interop/qcow2.rst`. Everything here blocks.
+//! QEMU saves bitmaps when it stops writing an image. So the list is exact except in the top layer of a running VM,
+//! which shows the bitmaps of earlier runs. See QEMU's `docs/interop/qcow2.rst` for the format. Performs blocking I/O.
 
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
@@ -13,37 +13,37 @@ use landfall_replica::image::qcow2::{CHAIN_MAX, MAGIC};
 
 use crate::libvirt::tracking::marks::OURS;
 
-/// The header extensions that name the backing file's format, and the directory of bitmaps.
+/// The qcow2 header extension types for the backing file format and the bitmap directory.
 const BACKING_FORMAT: u64 = 0xe279_2aca;
 const BITMAPS: u64 = 0x2385_2875;
-/// What is read of a header with its extensions and its backing name: QEMU writes some hundred bytes and a path.
+/// The bytes read for the header, its extensions and the backing file name. QEMU writes a few hundred plus a path.
 const HEADER_MAX: usize = 8 << 10;
-/// What is read of a directory of bitmaps: some thousand entries. A bitmap behind them counts as missing.
+/// The bytes read of a bitmap directory, enough for thousands of entries. Later bitmaps count as missing.
 const DIRECTORY_MAX: u64 = 256 << 10;
-/// The flags of a bitmap that records writes and was saved by the last program that wrote the image.
+/// The flags of a usable bitmap: `auto` is set and `in_use` is clear, so the image's last writer has saved it.
 const RECORDING: u64 = 0b10;
 
-/// One file of a disk.
+/// One file in a disk's backing chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Layer {
-    /// Where it is.
+    /// The path of the file.
     pub path: PathBuf,
-    /// Tells it from other files, also from a later one at its path. It is the same at each node of a shared storage.
+    /// A hash that identifies the file, even if its path is reused. All hosts that share the storage agree on it.
     pub id: String,
-    /// The size of the disk in it; 0 unless it is a qcow2 image.
+    /// The virtual disk size, or 0 if the file is not a qcow2 image.
     pub bytes: u64,
-    /// Landfall's bitmaps in it, and whether each is complete.
+    /// Landfall's dirty bitmaps in the file, each with whether it is complete.
     pub bitmaps: Vec<(String, bool)>,
 }
 
 impl Layer {
-    /// `None` if it has no bitmap `name`; otherwise whether that is complete.
+    /// Returns whether the bitmap `name` is complete, or `None` if the layer does not have it.
     pub(in crate::libvirt) fn bitmap(&self, name: &str) -> Option<bool> {
         self.bitmaps.iter().find(|(found, _)| found == name).map(|(_, complete)| *complete)
     }
 }
 
-/// The image at `path` and what is below it, top first. A file that cannot be read ends the chain, and has no bitmaps.
+/// Returns the backing chain of `path`, top first. An unreadable file ends the chain and has no bitmaps.
 pub fn chain(path: &Path, is_qcow2: bool) -> Vec<Layer> {
     let (mut layers, mut next) = (Vec::new(), Some((path.to_owned(), is_qcow2)));
     while let Some((path, is_qcow2)) = next.take().filter(|_| layers.len() < CHAIN_MAX) {
@@ -58,25 +58,25 @@ fn identity(path: &Path) -> String {
     let mut hasher = blake3::Hasher::new();
     match fs::metadata(path) {
         Ok(file) if file.is_file() => {
-            // A file system gives the number of a removed file to the next one.
+            // Inode numbers are reused, so include the creation time.
             let born = file.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
             hasher.update(&file.ino().to_le_bytes()).update(&born.as_nanos().to_le_bytes());
             hasher.update(fs::canonicalize(path).unwrap_or_default().as_os_str().as_bytes())
         }
-        // A device has another number at each node.
+        // Device numbers differ between hosts, so use only the path.
         _ => hasher.update(path.as_os_str().as_bytes()),
     };
     hasher.finalize().to_hex()[..16].to_owned()
 }
 
-/// Fills in what the header of a qcow2 image says. Gives its backing file, and whether that is stated to be qcow2.
+/// Fills in `layer` from its qcow2 header. Returns the backing file, and whether it is declared as qcow2.
 fn read(layer: &mut Layer) -> Option<(PathBuf, bool)> {
     let file = File::open(&layer.path).ok()?;
     let header = bytes_at(&file, 0, HEADER_MAX).filter(|header| header.starts_with(&MAGIC))?;
     layer.bytes = number(&header, 24, 8)?;
     let is_v3 = number(&header, 4, 4)? >= 3;
     let start = if is_v3 { number(&header, 100, 4)? as usize } else { 72 };
-    // A program that knows no bitmaps clears this bit when it writes the image.
+    // A program without bitmap support clears this autoclear bit when it writes the image.
     if is_v3 && number(&header, 88, 8)? & 1 == 1 {
         layer.bitmaps = extension(&header, start, BITMAPS).and_then(|place| bitmaps(&file, place)).unwrap_or_default();
     }

@@ -1,4 +1,4 @@
-//! What a VM's disks are made of, who else uses them, and reaching those that are no plain files.
+//! Inspects a VM's disks, finds other users of their files, and serves disks that only QEMU can open.
 
 pub(super) mod counters;
 pub(super) mod disk_server;

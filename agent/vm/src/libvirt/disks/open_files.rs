@@ -1,4 +1,4 @@
-//! The files that the QEMU of a VM has open, and whether it may write them. Everything here blocks.
+//! Finds the files that a VM's QEMU has open, and whether it can write them. Performs blocking I/O.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use landfall_replica::image::qemu::is_device;
 use crate::processes::{Process, Processes};
 use crate::qemu_locks::{USED, WRITES, is_locked};
 
-/// The processes that are the QEMU of `vm`.
+/// Returns the QEMU processes that run `vm`.
 pub(super) fn qemu_processes(vm: VmId) -> Vec<Process> {
     let argument = format!("\0-uuid\0{vm}\0");
     let is_of_vm = |process: &Process| {
@@ -21,23 +21,23 @@ pub(super) fn qemu_processes(vm: VmId) -> Vec<Process> {
     Processes::read().unwrap_or_default().iter().copied().filter(is_of_vm).collect()
 }
 
-/// The open files of the QEMU of `vm`, as links in `/proc`.
+/// Returns the `/proc` links to the files that the QEMU of `vm` has open.
 pub(in crate::libvirt) fn descriptors(vm: VmId) -> Vec<PathBuf> {
     let pids = qemu_processes(vm).into_iter().map(|process| process.pid);
     let open = pids.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
     open.map(|descriptor| descriptor.path()).collect()
 }
 
-/// Whether the QEMU of `vm` may write `image`, or that cannot be ruled out. If the VM was restored or migrated while
-/// paused, QEMU may not until it is resumed.
+/// Returns true unless the QEMU of `vm` is known to hold no write lock on `image`. A VM that was restored or migrated
+/// while paused takes its locks only when it is resumed.
 pub(in crate::libvirt) fn may_write(vm: VmId, image: &Path) -> bool {
     let is_free = |path: &Path| File::open(path).is_ok_and(|file| is_locked(&file, USED + WRITES) == Ok(false));
     if !is_device(image) {
         return !is_free(image);
     }
-    // A lock belongs to a device's node, and libvirt gives each QEMU nodes of its own.
+    // Locks belong to a device node, and libvirt gives each QEMU a private `/dev`.
     let device = identity(image);
-    // Its other files are not looked at: one may lie on a mount that hangs.
+    // Do not stat QEMU's other files, which may be on a hung mount.
     let is_node = |open: &PathBuf| fs::read_link(open).is_ok_and(|name| name.starts_with("/dev"));
     let nodes: Vec<PathBuf> =
         descriptors(vm).into_iter().filter(|open| is_node(open) && identity(open) == device).collect();

@@ -1,4 +1,4 @@
-//! Gives a disk in a VM's definition a new image, after a restore has replaced a damaged one.
+//! Points a disk in a VM's definition at a new image, after a restore has replaced a damaged image.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -9,7 +9,7 @@ use crate::libvirt::machine::Description;
 use crate::libvirt::replicas::definition::tree::Element;
 use crate::service::Image;
 
-/// Defines `vm` with `image`. All that the guest sees of the disk stays.
+/// Redefines `vm` to use `image`. The guest-visible properties of the disk do not change.
 pub(in crate::libvirt) async fn replace_image(host: &Host, vm: VmId, image: &Image) -> Result<(), Refusal> {
     let stored = host.virsh.run(ASK, &Description::question(&vm.to_string())).await?;
     let mut domain = Element::domain(&stored)?;

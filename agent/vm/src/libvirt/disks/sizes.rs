@@ -1,4 +1,4 @@
-//! The sizes that only a QEMU can tell: those of indirect disks, and those of raw ones while their VM runs.
+//! Caches the disk sizes that only QEMU knows: of network and encrypted disks, and of a running VM's raw disks.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,20 +19,20 @@ use crate::libvirt::host::{Host, field};
 use crate::libvirt::machine::Description;
 use crate::service::ImageFormat;
 
-/// How long it is until a disk that could not be opened is tried again.
+/// The delay before retrying a disk that could not be opened.
 const AGAIN: Duration = Duration::from_secs(60);
-/// The most disks that are remembered.
+/// The maximum number of cached sizes.
 const MAX: usize = 16_384;
 
-/// A size, and when it is to be measured again.
+/// The result of a measurement, and the time at which to retry it.
 type Measured = (Result<u64, Refusal>, Option<Instant>);
 
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct Sizes {
     known: Mutex<BTreeMap<PathBuf, Measured>>,
-    /// What a running QEMU has said of each raw disk, with libvirt's number of that run.
+    /// For each raw disk, the libvirt domain ID of its running VM and the size that QEMU reported.
     running: Mutex<BTreeMap<PathBuf, (u32, u64)>>,
-    /// A host with many VMs that are off starts one helper at a time.
+    /// Limits measurements to one helper domain at a time, since a host can have many stopped VMs.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -51,7 +51,7 @@ impl Sizes {
 }
 
 impl Host {
-    /// The size of `disk` of `domain`; `None` if its image tells that. With `anew` a running QEMU is asked again.
+    /// Returns the size of a network or encrypted `disk`, else `None`. `refresh` queries a running QEMU again.
     pub(in crate::libvirt) async fn size(
         self: &Arc<Self>,
         domain: &Domain,
@@ -87,7 +87,7 @@ impl Host {
         Some(size)
     }
 
-    /// Gives a raw disk the size that its guest sees: an enlarged volume counts only after `virsh blockresize`.
+    /// Limits a raw disk to the size that its guest sees. An enlarged volume counts only after `virsh blockresize`.
     pub(in crate::libvirt) async fn size_as_in_use(&self, domain: &Domain, found: &mut DiskImage) {
         let image = &mut found.image;
         let is_raw = image.format == ImageFormat::Raw && !is_indirect(&image.path) && !found.read_only;

@@ -1,4 +1,4 @@
-//! Which files the domains of this host name, as they are defined now: the catalog may be seconds behind.
+//! Finds the files that this host's domains refer to. Queries libvirt, because the catalog can be seconds behind.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,12 +20,12 @@ use crate::retired;
 use crate::service::VmRole;
 use crate::xml::child;
 
-/// The last reading and when it began. Those who ask at the same time, as all VMs of a site do, share one.
+/// The last scan and its start time. Concurrent callers, such as all VMs of a site failover, share one scan.
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct LastUses(Mutex<Option<(Instant, Uses)>>);
 
 impl LastUses {
-    /// The uses by a reading that began after this call. `replicas` is the service's folder of replicas.
+    /// Returns the result of a scan that started after this call. `replicas` is the service's replica directory.
     pub(in crate::libvirt) async fn fresh(&self, virsh: &Virsh, replicas: &Path) -> Uses {
         let asked_at = Instant::now();
         let mut last = self.0.lock().await;
@@ -41,7 +41,7 @@ pub(in crate::libvirt) async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
     let running = virsh.run(ASK, &["list", "--uuid"]).await?;
     let (mut descriptions, mut own) = (Vec::new(), BTreeSet::<VmId>::new());
     for id in virsh.run(ASK, &["list", "--all", "--uuid"]).await?.split_whitespace() {
-        // A disk can be attached to the running VM alone, or to its definition alone.
+        // A disk can be in only the live or only the persistent definition.
         let forms: [&[&str]; 2] = [&["dumpxml", "--inactive", id], &["dumpxml", id]];
         for words in &forms[..if running.contains(id) { 2 } else { 1 }] {
             let xml = match virsh.run(ASK, words).await {
@@ -80,7 +80,7 @@ pub(in crate::libvirt) async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
     .await
 }
 
-/// Every path in a definition, and whether it is that of a qcow2 image.
+/// Returns every path in a domain definition, each with whether it is a qcow2 image.
 async fn files(virsh: &Virsh, domain: &Element) -> Result<Vec<(PathBuf, bool)>, Refusal> {
     let (mut found, mut open) = (Vec::new(), vec![(domain, false)]);
     while let Some((element, is_qcow2)) = open.pop() {
@@ -91,7 +91,7 @@ async fn files(virsh: &Virsh, domain: &Element) -> Result<Vec<(PathBuf, bool)>, 
         if let Some((pool, volume)) = element.get("pool").zip(element.get("volume")) {
             match virsh.run(ASK, &["vol-path", "--pool", pool, "--vol", volume]).await {
                 Ok(path) => found.push((PathBuf::from(path.trim()), is_qcow2)),
-                // The volume is not there, if libvirt answers about its pools at all.
+                // Treat the volume as missing, provided that libvirt can list its pools.
                 Err(_) => _ = pools(virsh).await?,
             }
         }
@@ -105,7 +105,7 @@ async fn pools(virsh: &Virsh) -> Result<String, Refusal> {
     Ok(virsh.list(&["pool-list", "--all", "--name"]).await?)
 }
 
-/// The folder of the pool `default`. Without that pool it is the one in which libvirt's tools would make it.
+/// Returns the directory of the storage pool `default`, or its conventional path if the pool is not defined.
 pub(in crate::libvirt) async fn default_pool(virsh: &Virsh) -> Result<Option<PathBuf>, Refusal> {
     let is_defined = pools(virsh).await?.lines().any(|name| name.trim() == "default");
     let pool = if is_defined { virsh.run(ASK, &["pool-dumpxml", "default"]).await? } else { String::new() };

@@ -1,4 +1,6 @@
-//! Guest agents that start during a backup job. libvirt waits 30 s for the job, then drops the event, and never speaks to them.
+//! Keeps backup jobs from overlapping the start of a guest agent, and detects when they did.
+//!
+//! If the agent connects during a job, libvirt waits 30 s for the job, then drops the event and never uses the agent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,32 +20,32 @@ use crate::libvirt::domain::AGENT;
 use crate::libvirt::host::{DomainState, Host};
 use crate::xml::child;
 
-/// For how long after a boot no job begins, unless the agent has started.
+/// How long backup jobs are postponed after a boot, unless the guest agent connects earlier.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);
-/// For how long a question about a guest shows that a run waits for it.
+/// How long backup jobs are postponed after a site operation has asked whether the guest has booted.
 const AWAITED_FOR: Duration = Duration::from_secs(20);
-/// A shorter job cannot have cost the event.
+/// The shortest backup job that can make libvirt drop the agent's connect event.
 const LONG_JOB: Duration = Duration::from_secs(29);
 
-/// The guests of this host whose agent libvirt has not seen.
+/// Tracks the guest agent's startup for each VM.
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct AgentStarts(Mutex<BTreeMap<VmId, Absent>>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Absent {
-    /// libvirt's number of the VM's run.
+    /// libvirt's domain ID, which changes with each start.
     run: Option<u32>,
-    /// When a run has last asked whether the guest has booted.
+    /// When a site operation last asked whether the guest has booted.
     awaited: Option<Instant>,
-    /// When the last job began.
+    /// The start time of the last backup job.
     job: Option<Instant>,
-    /// Whether a long job has ended since QEMU was asked.
+    /// Whether a long job has ended since the channel state was last checked.
     may_be_lost: bool,
     is_lost: bool,
 }
 
 impl AgentStarts {
-    /// A run waits for the guest of `vm`, in its `run`.
+    /// Records that a site operation is waiting for `vm`, which has the domain ID `run`, to boot.
     pub(in crate::libvirt) fn awaited(&self, vm: VmId, run: Option<u32>) {
         self.change(vm, run, |absent| absent.awaited = Some(Instant::now()));
     }
@@ -58,7 +60,7 @@ impl AgentStarts {
         *absent
     }
 
-    /// Refuses a job while the agent of `seen` is about to start, and looks whether the last job has cost it.
+    /// Fails if the guest agent is about to start. Also checks whether libvirt missed its start during the last job.
     pub(in crate::libvirt) async fn before_job(
         &self,
         host: &Host,
@@ -93,7 +95,7 @@ impl AgentStarts {
         }
     }
 
-    /// The agents that are lost.
+    /// Returns a note for each guest agent whose start libvirt has missed.
     pub(in crate::libvirt) fn notes(&self) -> Vec<Note> {
         let note = |vm: &VmId| Note {
             vm: *vm,
@@ -109,7 +111,7 @@ impl AgentStarts {
     }
 }
 
-/// Whether QEMU says that the guest has opened its agent's channel, and libvirt still says that it has not.
+/// Returns true if QEMU reports the guest agent's channel as open while libvirt reports it as disconnected.
 async fn is_open_unseen(host: &Host, vm: VmId) -> Option<bool> {
     let devices = monitor::run(&host.virsh, vm, "query-chardev", json!({})).await.ok()?;
     let xml = host.virsh.run(ASK, &["dumpxml", &vm.to_string()]).await.ok()?;

@@ -1,7 +1,8 @@
-//! The ends of a drill's cables. QEMU connects each adapter to a port of loopback, once, and the agent comes and goes.
+//! Relays Ethernet frames between a drill's test VMs and the agent. A *cable* is the link of one adapter.
 //!
-//! The port is this service's before QEMU starts, and takes one connection at a time, of QEMU's user. So no other user
-//! can read or send a frame. libvirt has no Unix socket for an adapter, and a tap device would lead into the host.
+//! QEMU connects each adapter to a loopback port only once, while the agent can restart, so this service holds the
+//! port. It binds the port before QEMU starts, and accepts one connection at a time, from QEMU's user or root. So no
+//! other user can read or send frames. libvirt has no Unix socket adapter, and a tap device would expose the host.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -18,10 +19,10 @@ use crate::codes;
 use crate::libvirt::catalog::POLL_EVERY;
 use crate::{cable, loopback};
 
-/// Frames that wait in one direction. Further ones are dropped, as by any switch.
+/// The maximum number of queued frames per direction. Further frames are dropped, as in a switch.
 const QUEUE: usize = 256;
 
-/// The cables of this host's copies, by their names.
+/// The drill network links of this host's test VMs, by name.
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct Cables(Mutex<BTreeMap<String, End>>);
 
@@ -34,7 +35,7 @@ struct End {
     listening: AbortHandle,
 }
 
-/// The way to the agent that has come last.
+/// The sender for the agent's most recent connection.
 type ToAgent = Arc<Mutex<Option<mpsc::Sender<Vec<u8>>>>>;
 
 impl Drop for End {
@@ -44,7 +45,7 @@ impl Drop for End {
 }
 
 impl Cables {
-    /// Listens for an adapter of a QEMU that runs as `user`: at `port`, or with 0 at any. Gives the port.
+    /// Listens on `port`, or any port if 0, for an adapter of a QEMU that runs as `user`. Returns the bound port.
     pub(in crate::libvirt) fn listen(&self, vm: VmId, mac: &str, port: u16, user: u32) -> Result<u16, Refusal> {
         let (mut ends, name) = (self.0.lock(), cable::name(vm, mac));
         if let Some(end) = ends.get(&name).filter(|end| [0, end.port].contains(&port)) {
@@ -69,12 +70,12 @@ impl Cables {
         Ok(port)
     }
 
-    /// Ends the cables of a copy.
+    /// Closes all links of the test VM `vm`.
     pub(in crate::libvirt) fn close(&self, vm: VmId) {
         self.0.lock().retain(|_, end| end.vm != vm);
     }
 
-    /// Takes the agent's connections.
+    /// Accepts the agent's connections forever.
     pub(in crate::libvirt) async fn serve(self: Arc<Self>, listener: UnixListener) {
         let mut connections = JoinSet::new();
         loop {

@@ -1,7 +1,7 @@
-//! Freezes a guest's file systems through QEMU's guest agent while an instant begins.
+//! Freezes a guest's file systems through the QEMU guest agent while a point-in-time view is created.
 //!
-//! A guest that stays frozen is as good as down, and a freeze that has timed out may still happen. So the thaw is repeated
-//! until it succeeds: by this service, by its guard, or by the next service, which finds a file with the VM's UUID.
+//! A guest that stays frozen is effectively down, and a freeze that timed out can still take effect. So the thaw is
+//! retried until it succeeds: by this service, by its guard process, or by the next service, which finds a marker file.
 
 use std::fs;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ pub(in crate::libvirt) struct FrozenGuest {
     since: Time,
 }
 
-/// Has a file for each guest that may be frozen. Nothing is synced: no guest outlives its host.
+/// Returns the directory with a marker file per possibly frozen guest. No fsync is needed: guests die with the host.
 fn folder(host: &Host) -> PathBuf {
     host.private.join("frozen")
 }
@@ -36,7 +36,7 @@ fn listed(host: &Host) -> impl Iterator<Item = (VmId, fs::DirEntry)> {
 }
 
 impl FrozenGuest {
-    /// Freezes the guest of `vm`, or says why that failed.
+    /// Freezes the file systems of `vm`. The error is a message for the user.
     pub(in crate::libvirt) async fn freeze(host: &Arc<Host>, vm: VmId) -> Result<Self, String> {
         let guest = Self { host: host.clone(), vm, since: host.clock.now() };
         let file = guest.file();
@@ -65,7 +65,7 @@ impl FrozenGuest {
         })
     }
 
-    /// Thaws it, and says for how long it was frozen. A failure can mean that it has thawed too early, as Windows does.
+    /// Thaws the guest and returns how long it was frozen. An error can mean that it thawed early, as Windows does.
     pub(in crate::libvirt) async fn thaw(self) -> Result<Duration, String> {
         let thawed = ask_guest(&self.host.virsh, self.vm, "domfsthaw").await;
         let took = self.host.clock.now().since(self.since);
@@ -75,7 +75,7 @@ impl FrozenGuest {
             self.keep_thawing()
         }
         thawed.map_err(|failure| failure.said)?;
-        // The guard may have thawed it before the instant began.
+        // The guard may have thawed the guest before the point-in-time view was created.
         if took >= FROZEN_MOST {
             return Err(format!("the freeze took longer than {} s", FROZEN_MOST.as_secs()));
         }
@@ -104,7 +104,7 @@ pub(in crate::libvirt) fn thaw_leftovers(host: &Arc<Host>) {
     listed(host).for_each(|(vm, _)| FrozenGuest { host: host.clone(), vm, since: host.clock.now() }.keep_thawing());
 }
 
-/// The guests that do not confirm their thaw.
+/// Returns a note for each guest that has not confirmed its thaw in time.
 pub(in crate::libvirt) fn notes(host: &Host) -> impl Iterator<Item = Note> {
     let age = |file: &fs::DirEntry| file.metadata().ok()?.modified().ok()?.elapsed().ok();
     listed(host).filter(move |(_, file)| age(file) > Some(FROZEN_MOST)).map(|(vm, _)| Note {

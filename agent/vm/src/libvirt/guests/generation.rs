@@ -1,4 +1,4 @@
-//! The generation ID of a VM, by which a guest such as a domain controller learns that it was set back in time.
+//! Sets the VM generation ID, which tells a guest such as a domain controller that it has been rolled back.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -9,7 +9,7 @@ use crate::libvirt::host::Host;
 use crate::libvirt::machine::Description;
 use crate::libvirt::replicas::definition::tree::Element;
 
-/// Defines `vm` with this `generation`, if it has a `<genid>`.
+/// Redefines `vm` with this `generation` ID. Does nothing if the VM has no `<genid>`.
 pub(in crate::libvirt) async fn set(host: &Host, vm: VmId, generation: Uuid) -> Result<(), Refusal> {
     let stored = host.virsh.run(ASK, &Description::question(&vm.to_string())).await?;
     let mut domain = Element::domain(&stored)?;

@@ -1,4 +1,4 @@
-//! Questions and programs for QEMU's agent in a guest. Each has a time limit, and what comes back is bounded text.
+//! A client for the QEMU guest agent. Every call has a timeout, and the size of its output is limited.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use tokio::time::{Instant, sleep};
 use crate::libvirt::daemon::diagnosis::is_agent_connected;
 use crate::libvirt::daemon::virsh::{ASK, Virsh};
 
-/// How many seconds the agent may take for one answer.
+/// The timeout of one agent command, in seconds.
 const SECONDS: u32 = 5;
-/// How long a program may run. One that takes longer goes on in the guest.
+/// How long to wait for a program in the guest. The program is not killed when the wait times out.
 const PROGRAM: Duration = Duration::from_secs(60);
-/// The most bytes that are taken of an answer.
+/// The size at which output is truncated.
 const TEXT_MAX: usize = 256 << 10;
 
 /// The agent of one guest.
@@ -24,11 +24,11 @@ pub(in crate::libvirt) struct GuestAgent<'a> {
     pub vm: VmId,
 }
 
-/// What a program in a guest has done.
+/// The exit code and output of a program that ran in a guest.
 pub(in crate::libvirt) struct Ran {
     pub code: i64,
     pub output: String,
-    /// Its last line of errors, or else of output.
+    /// The last non-empty line of standard error, or else of standard output.
     pub last_words: String,
 }
 
@@ -37,24 +37,24 @@ fn text(bytes: &[u8]) -> String {
 }
 
 impl GuestAgent<'_> {
-    /// What `virsh guestinfo --os` prints.
+    /// Returns the output of `virsh guestinfo --os`.
     pub(in crate::libvirt) async fn system(self) -> Option<String> {
         self.ask(&["guestinfo", &self.vm.to_string(), "--os"]).await
     }
 
-    /// What `virsh domifaddr` prints.
+    /// Returns the output of `virsh domifaddr`.
     pub(in crate::libvirt) async fn interfaces(self) -> Option<String> {
         self.ask(&["domifaddr", &self.vm.to_string(), "--full", "--source", "agent"]).await
     }
 
     async fn ask(self, command: &[&str]) -> Option<String> {
-        // libvirt logs an error for each question to an agent that has not started.
+        // Check the channel first: libvirt logs an error for each call to a disconnected agent.
         self.virsh.run(ASK, &["dumpxml", &self.vm.to_string()]).await.ok().filter(|xml| is_agent_connected(xml))?;
         let (printed, failure) = self.virsh.to_guest_undiagnosed(self.vm, SECONDS, command).await.ok()?;
         failure.is_none().then(|| text(printed.as_bytes()))
     }
 
-    /// A command past libvirt, which then calls the VM tainted.
+    /// Sends a raw command to the agent. libvirt then flags the VM as tainted.
     async fn execute(self, command: &str, arguments: Value) -> Result<Value, String> {
         let question = json!({ "execute": command, "arguments": arguments }).to_string();
         let words = ["qemu-agent-command", &self.vm.to_string(), "--timeout", &SECONDS.to_string(), &question];
@@ -64,7 +64,7 @@ impl GuestAgent<'_> {
         Ok(answer.get_mut("return").map(Value::take).unwrap_or_default())
     }
 
-    /// Whether it runs programs; `None` if it does not answer, or is frozen, when it refuses nearly all.
+    /// Returns whether `guest-exec` is allowed, or `None` if the agent is unresponsive or the guest is frozen.
     pub(super) async fn runs_programs(self) -> Option<bool> {
         let about = self.execute("guest-info", json!({})).await.ok()?;
         let commands = about["supported_commands"].as_array()?;
@@ -72,7 +72,7 @@ impl GuestAgent<'_> {
         has("guest-network-get-interfaces").then(|| has("guest-exec") && has("guest-exec-status"))
     }
 
-    /// Runs a program with `input`.
+    /// Runs a program in the guest with `input` on its standard input, and waits for it to exit.
     pub(in crate::libvirt) async fn run(self, path: &str, arguments: &[String], input: &str) -> Result<Ran, String> {
         let mut start = json!({ "path": path, "arg": arguments, "capture-output": true });
         if !input.is_empty() {

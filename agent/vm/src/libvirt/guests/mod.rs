@@ -1,4 +1,4 @@
-//! What concerns the system inside a VM: its agent, its addresses, its cables in a drill, and whether it has booted.
+//! Interaction with the guest OS: its agent, IP addresses, file system freezes, drill network and boot status.
 
 pub(super) mod addressing;
 pub(super) mod agent_starts;

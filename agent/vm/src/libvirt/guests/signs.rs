@@ -1,4 +1,4 @@
-//! What shows that a guest has booted: its agent, or an open port. libvirt calls a VM running that hangs in its firmware.
+//! Checks that a guest has booted, by its agent or an open port. libvirt reports even a hung VM as running.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -12,13 +12,13 @@ use crate::libvirt::daemon::virsh::{ASK, Virsh, printable};
 use crate::libvirt::domain::Domain;
 use crate::site::{Guest, GuestQuestion};
 
-/// How long a guest on a network of this host may take to accept a connection.
+/// The connect timeout for a guest on a directly attached network.
 const CONNECT: Duration = Duration::from_secs(1);
 
-/// The most addresses that are taken from a guest, or tried.
+/// The maximum number of addresses accepted from one source, and the maximum number probed.
 const ADDRESSES_MAX: usize = 16;
 
-/// Finds what is asked. A command that fails has found nothing.
+/// Collects the requested facts about a guest. A failed command leaves its fact empty.
 pub(in crate::libvirt) async fn ask(virsh: &Virsh, domain: &Domain, asked: &GuestQuestion) -> Guest {
     let id = domain.id.to_string();
     let printed = async |words: &[&str]| {
@@ -54,7 +54,7 @@ pub(in crate::libvirt) async fn ask(virsh: &Virsh, domain: &Domain, asked: &Gues
     guest
 }
 
-/// A libvirt before 9.0 writes PPM, which no browser shows.
+/// Moves the screenshot `fresh` to `file` as PNG. Before 9.0, libvirt writes PPM, which browsers cannot show.
 async fn place_as_png(fresh: &Path, file: &Path) {
     let (fresh, file) = (fresh.to_owned(), file.to_owned());
     _ = crate::aside::aside(move || {
@@ -68,7 +68,7 @@ async fn place_as_png(fresh: &Path, file: &Path) {
     .await;
 }
 
-/// A PPM file as QEMU writes it: three lines, and three bytes for each pixel.
+/// Converts a PPM image as QEMU writes it (three header lines, then three bytes per pixel) to PNG.
 fn png_of(ppm: &[u8]) -> Option<Vec<u8>> {
     let [b"P6", size, b"255", pixels] = ppm.splitn(4, |byte| *byte == b'\n').collect::<Vec<_>>()[..] else {
         return None;
@@ -86,7 +86,7 @@ fn has_mac(domain: &Domain, mac: &str) -> bool {
     domain.adapters.iter().any(|adapter| adapter.mac == mac)
 }
 
-/// The system that `virsh guestinfo --os` names; empty if it names none.
+/// Extracts the OS name from the output of `virsh guestinfo --os`. Returns an empty string if there is none.
 fn system(text: &str) -> String {
     let field = |name: &str| {
         text.lines().find_map(|line| Some(line.strip_prefix(name)?.trim_start().strip_prefix(':')?.trim()))
@@ -96,7 +96,7 @@ fn system(text: &str) -> String {
     printable(&named, 80)
 }
 
-/// The IPv4 addresses in a table of `virsh domifaddr --full`, each with its hardware address.
+/// Parses the output of `virsh domifaddr --full` into pairs of MAC and IPv4 address.
 fn addresses(table: &str) -> impl Iterator<Item = (String, Ipv4Addr)> {
     table.lines().filter_map(|line| {
         let mut words = line.split_whitespace().rev();
@@ -106,7 +106,8 @@ fn addresses(table: &str) -> impl Iterator<Item = (String, Ipv4Addr)> {
     })
 }
 
-/// Whether this very VM accepts a connection. Through a router another machine could answer, such as the VM's original.
+/// Returns whether the VM accepts a connection on `port`, or `None` if it has no on-link address. Behind a router,
+/// another machine could answer, such as the production VM.
 async fn is_open(domain: &Domain, addresses: Vec<Ipv4Addr>, port: u16) -> Option<bool> {
     let table = |name: &str| std::fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default();
     let (routes, mut found) = (table("route"), None);
@@ -120,7 +121,7 @@ async fn is_open(domain: &Domain, addresses: Vec<Ipv4Addr>, port: u16) -> Option
     found
 }
 
-/// Whether `/proc/net/route` has a route to `address` without a gateway.
+/// Returns true if `routes`, from `/proc/net/route`, reaches `address` without a gateway.
 fn is_on_link(routes: &str, address: Ipv4Addr) -> bool {
     routes.lines().any(|line| {
         let number = |column| u32::from_str_radix(line.split_whitespace().nth(column)?, 16).ok();
@@ -129,7 +130,7 @@ fn is_on_link(routes: &str, address: Ipv4Addr) -> bool {
     })
 }
 
-/// The hardware addresses that `/proc/net/arp` has for `address`.
+/// Returns the MAC addresses that `table`, from `/proc/net/arp`, lists for `address`.
 fn neighbours(table: &str, address: Ipv4Addr) -> impl Iterator<Item = &str> {
     table.lines().filter_map(move |line| {
         let mut words = line.split_whitespace();

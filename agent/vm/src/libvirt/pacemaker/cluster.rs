@@ -1,4 +1,4 @@
-//! Pacemaker's resources that are VMs, as its own programs tell and change them.
+//! Queries and changes Pacemaker's VM resources through its command-line tools.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -15,30 +15,30 @@ use crate::codes;
 use crate::libvirt::domain::Domain;
 use crate::xml::child;
 
-/// How long one of its programs may take.
+/// The timeout of one Pacemaker command.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// A resource of the agent `VirtualDomain`.
+/// A Pacemaker resource of type `VirtualDomain`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Resource {
-    /// Its name in Pacemaker.
+    /// The resource ID.
     pub id: String,
-    /// The file from which the VM is created.
+    /// The XML file from which Pacemaker creates the VM.
     pub file: String,
-    /// The members of its group that Pacemaker stops before it, and starts after it.
+    /// The later members of the resource's group, which stop before it and start after it.
     pub later: Vec<String>,
-    /// The parameter by which a stop is no shutdown, if it has one.
+    /// The parameter, if any, that makes a stop something other than a clean shutdown.
     pub odd_stop: Option<&'static str>,
-    /// Whether Pacemaker starts and stops it: not in maintenance.
+    /// Whether Pacemaker starts and stops the resource. False in maintenance mode.
     pub is_managed: bool,
-    /// Whether it is to be off.
+    /// Whether the target role is `Stopped`.
     pub is_disabled: bool,
-    /// Whether it runs on this host, and on another.
+    /// Whether the resource is active on this host, and on another host.
     pub is_here: bool,
     pub is_elsewhere: bool,
 }
 
-/// Each resource with the VM that its file describes. Empty on a host without Pacemaker, or where that does not run.
+/// Returns each VM resource with its parsed XML file. Empty if Pacemaker is not installed or not running.
 pub(super) async fn resources() -> BTreeMap<VmId, (Resource, Domain)> {
     let asked = async {
         let configured = run("cibadmin", &["--query", "--scope", "resources"]).await.ok()?;
@@ -54,7 +54,7 @@ pub(super) async fn resources() -> BTreeMap<VmId, (Resource, Domain)> {
     aside(move || found.into_iter().filter_map(described).collect()).await.unwrap_or_default()
 }
 
-/// Whether Pacemaker is stopping anything but a VM, such as a volume group or DRBD.
+/// Returns true if Pacemaker is stopping a resource other than a VM, such as a volume group or DRBD.
 pub(in crate::libvirt) async fn stops_storage() -> bool {
     let Ok(status) = run("crm_mon", &["--output-as=xml"]).await else { return false };
     let is_stopping = |node: Node<'_, '_>| {
@@ -108,7 +108,7 @@ fn parse(configured: &str, status: &str, me: &str) -> Option<Vec<Resource>> {
 }
 
 impl Resource {
-    /// Whether Landfall stops and starts the VM through it.
+    /// Returns true if Landfall can stop and start the VM through Pacemaker.
     pub(super) fn is_usable(&self) -> bool {
         self.is_managed && self.odd_stop.is_none()
     }
@@ -117,13 +117,13 @@ impl Resource {
         self.is_here || self.is_elsewhere
     }
 
-    /// Has Pacemaker start the VM, or stop it.
+    /// Sets the target role, so that Pacemaker starts or stops the VM.
     pub(super) async fn enable(&self, is_enabled: bool) -> Result<(), Refusal> {
         let set = async |role| self.meta(&["--set-parameter", "target-role", "-v", role]).await;
         if !is_enabled {
             return set("Stopped").await;
         }
-        // A `Started` of its own would outweigh a later `Stopped` of its group.
+        // Prefer no explicit role: `Started` on the resource would override a later `Stopped` on its group.
         self.meta(&["--delete-parameter", "target-role"]).await?;
         let inherited =
             run("crm_resource", &["--resource", &self.id, "--meta", "--get-parameter", "target-role"]).await;
@@ -133,7 +133,7 @@ impl Resource {
         }
     }
 
-    /// Has Pacemaker leave the VM alone, or no longer.
+    /// Sets whether Pacemaker manages the resource.
     pub(super) async fn manage(&self, is_managed: bool) -> Result<(), Refusal> {
         match is_managed {
             true => self.meta(&["--delete-parameter", "is-managed"]).await,
@@ -141,13 +141,13 @@ impl Resource {
         }
     }
 
-    /// Has Pacemaker forget its failures, and look where it runs.
+    /// Clears the resource's failures, and makes Pacemaker probe where it runs.
     pub(super) async fn refresh(&self) -> Result<(), Refusal> {
         self.change(&["--refresh", "--force"]).await
     }
 
     async fn meta(&self, words: &[&str]) -> Result<(), Refusal> {
-        // Without `--force` it would change the whole group that the resource is in.
+        // Without `--force`, `crm_resource` would change the resource's whole group.
         self.change(&[&["--meta", "--force"], words].concat()).await
     }
 

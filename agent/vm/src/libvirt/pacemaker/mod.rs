@@ -1,11 +1,12 @@
-//! VMs that Pacemaker runs. It creates them as transient domains, and would start again one that is stopped behind its back.
+//! Support for VMs that Pacemaker manages. Pacemaker creates them as transient domains, and restarts a VM that is
+//! stopped without its knowledge.
 //!
-//! | the VM | its resource | its domain |
+//! | VM | Pacemaker resource | libvirt domain |
 //! |---|---|---|
-//! | runs | started | transient; the host remembers its definition |
-//! | is off, or locked and has ended | disabled | defined from that memory, so that it can be read and set aside |
-//! | is away | disabled | a replica |
-//! | is failed over to its home | disabled and not managed | Landfall's, until Pacemaker takes it over as it runs |
+//! | running | started | transient; this host saves a copy of the definition |
+//! | off, or stopped under a start block | disabled | defined from that copy, so that it can be read and retired |
+//! | at the other site | disabled | a replica |
+//! | failed over to its home site | disabled and unmanaged | Landfall's, until Pacemaker takes over the running VM |
 
 mod cluster;
 
@@ -38,28 +39,28 @@ use crate::instant::Note;
 use crate::retired::REPLICAS;
 use crate::service::{PACEMAKER, PACEMAKER_GROUP, VmRole};
 
-/// How long Pacemaker may take to find or to start a VM: the agent waits for 30 s.
+/// How long Pacemaker may take to detect or start a VM. The agent's call times out after 30 s.
 const PATIENCE: Duration = Duration::from_secs(25);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The folder of the remembered definitions, within that of the replicas.
+/// The directory of saved definitions, within the replica directory.
 const FOLDER: &str = "pacemaker";
 
-/// The Pacemaker of this host, if it has one.
+/// The state of the Pacemaker integration. Inactive on a host without Pacemaker.
 #[derive(Debug)]
 pub(super) struct Pacemaker {
     host: Arc<Host>,
-    /// Its VMs as they were last seen, each as its file describes it.
+    /// The VM resources from the last refresh, each with its parsed XML file.
     known: Mutex<BTreeMap<VmId, (Resource, Domain)>>,
     notes: Mutex<Vec<Note>>,
-    /// The locks that the present agent has set. An older one may be outdated, and must not stop a VM on other hosts.
+    /// The start blocks set by the current agent. Older ones may be stale, and must not stop a VM on other hosts.
     confirmed: Mutex<BTreeSet<VmId>>,
-    /// Held while anything is changed. It has the state of each VM of which the definition was last remembered.
+    /// Serializes changes, and holds each VM's run number and disks from when its definition was last saved.
     turn: tokio::sync::Mutex<Remembered>,
 }
 
 type Remembered = BTreeMap<VmId, (u64, Vec<super::domain::Disk>)>;
 
-/// Whether the VM lacks a disk of its `file`, or has it in another place. Pacemaker's next start would use old data.
+/// Returns true if the VM's disks differ from those in Pacemaker's `file`, so a restart would use old data.
 fn has_other_disks(vm: &Domain, file: &Domain) -> bool {
     let places = |domain: &Domain| -> Vec<_> {
         domain.disks.iter().map(|disk| (disk.target.clone(), disk.source.clone())).collect()
@@ -67,7 +68,7 @@ fn has_other_disks(vm: &Domain, file: &Domain) -> bool {
     places(vm) != places(file)
 }
 
-/// Whether Pacemaker's VM has left this host, whose service has the folder `replicas`. Blocks.
+/// Returns true if Pacemaker managed `vm` when it was retired from this host. Performs blocking I/O.
 pub(super) fn has_had(replicas: &Path, vm: VmId) -> bool {
     replicas.join(FOLDER).join(format!("{vm}.left")).exists()
 }
@@ -78,13 +79,13 @@ impl Pacemaker {
         Self { host, known, notes, confirmed, turn }
     }
 
-    /// Asks Pacemaker for its VMs.
+    /// Reloads the VM resources from Pacemaker.
     pub(super) async fn look(&self) {
         let found = cluster::resources().await;
         *self.known.lock() = found;
     }
 
-    /// Whether `vm` was Pacemaker's at the last look.
+    /// Returns true if `vm` was a Pacemaker resource at the last refresh.
     pub(super) fn has(&self, vm: VmId) -> bool {
         self.known.lock().contains_key(&vm)
     }
@@ -106,7 +107,7 @@ impl Pacemaker {
         blocking(move || create_folder(folder_of(&file)).and_then(|()| write(&file, &text, 0o600))).await
     }
 
-    /// Remembers the definition of `vm`, and gives it.
+    /// Saves a copy of the definition of `vm`, and returns it.
     async fn remember(&self, vm: VmId) -> Result<String, Refusal> {
         let xml = self.host.virsh.run(ASK, &Description::question(&vm.to_string())).await?;
         self.keep(self.file(vm, "xml"), xml.clone()).await.map(|()| xml)
@@ -117,18 +118,18 @@ impl Pacemaker {
         blocking(move || remove(&file)).await
     }
 
-    /// The agent has just locked `vm`, or freed it.
+    /// Records that the current agent has set or cleared the start block of `vm`.
     pub(super) fn confirm_lock(&self, vm: VmId, locked: bool) {
         let mut confirmed = self.confirmed.lock();
         _ = if locked { confirmed.insert(vm) } else { confirmed.remove(&vm) };
     }
 
-    /// The agent is gone.
+    /// Treats all start blocks as unconfirmed, after the agent has disconnected.
     pub(super) fn doubt_locks(&self) {
         self.confirmed.lock().clear();
     }
 
-    /// The `obstacles` to planned failovers without those that Pacemaker lifts, and what is to be known of its VMs.
+    /// Returns `obstacles` without those that Pacemaker support resolves, plus the notes on Pacemaker's VMs.
     pub(super) fn notes(&self, obstacles: Vec<Note>) -> Vec<Note> {
         let known = self.known.lock();
         let reworded = |note: Note| {
@@ -151,12 +152,12 @@ impl Pacemaker {
         obstacles.into_iter().filter_map(reworded).chain(self.notes.lock().clone()).collect()
     }
 
-    /// Has Pacemaker stop `vm`, which stays defined. Whether it is Pacemaker's.
+    /// Disables the resource of `vm`, keeping the domain defined. Returns true if Pacemaker will shut the VM down.
     pub(super) async fn stop(&self, vm: VmId) -> Result<bool, Refusal> {
         let Some(resource) = self.resource(vm).await.filter(|resource| resource.is_managed) else { return Ok(false) };
         let _turn = self.turn.lock().await;
         let xml = self.remember(vm).await?;
-        // Whatever its agent would do at a stop, it finds the VM off.
+        // The resource agent would not stop the VM cleanly, so keep it out of the shutdown.
         if !resource.is_usable() {
             resource.manage(false).await?;
         }
@@ -167,13 +168,13 @@ impl Pacemaker {
         Ok(resource.is_usable())
     }
 
-    /// Has Pacemaker start `vm` on the host of its choice; `None` if libvirt is to start it.
+    /// Starts `vm` through Pacemaker, which chooses the host. Returns `None` if libvirt should start it instead.
     pub(super) async fn start(&self, catalog: &Catalog, vm: VmId) -> Option<Result<(), Refusal>> {
         let resource = self.resource(vm).await.filter(|resource| resource.is_managed)?;
         catalog.invalidate(vm);
         drop(catalog.poll(&self.host).await);
         match catalog.get(vm).ok()?.domain.role {
-            // It would stop a VM that it finds running while that is disabled. A failover goes on without.
+            // Pacemaker would stop a running VM whose resource is disabled. An error must not block the failover.
             VmRole::FailedOver => drop(resource.manage(false).await),
             VmRole::Primary if !is_locked(&self.host.private.join(REPLICAS), vm) => {
                 return Some(self.until_started(vm, &resource).await);
@@ -186,7 +187,7 @@ impl Pacemaker {
     async fn until_started(&self, vm: VmId, resource: &Resource) -> Result<(), Refusal> {
         let started = async {
             while let Some(now) = self.resource(vm).await.filter(|now| now.is_disabled || !now.is_active()) {
-                // Again if a host that was still locked has disabled it.
+                // Repeat this, because a host that still had a start block can disable the resource again.
                 if now.is_disabled {
                     now.enable(true).await?;
                 }
@@ -197,7 +198,7 @@ impl Pacemaker {
         timeout(PATIENCE, started).await.unwrap_or_else(|_| Err(late(resource, "started")))
     }
 
-    /// `vm` is about to be set aside. It is not defined again, also while what is given lasts.
+    /// Prepares for undefining `vm`, and deletes its saved definition. The returned guard blocks other changes.
     pub(super) async fn retire(&self, vm: VmId) -> Result<MutexGuard<'_, Remembered>, Refusal> {
         let turn = self.turn.lock().await;
         // If Pacemaker runs the VM on another host, this one has only a definition that was left behind.
@@ -210,7 +211,7 @@ impl Pacemaker {
         self.forget(vm).await.map(|()| turn)
     }
 
-    /// Gives Pacemaker a VM that has come home, as it is. Not if its file names other disks.
+    /// Hands a VM that has returned home to Pacemaker without a restart, unless its disks or name differ from the file.
     pub(super) async fn hand_over(&self, vm: VmId) -> Result<(), Refusal> {
         self.look().await;
         let Some((resource, file)) = self.last_seen(vm) else { return Ok(()) };
@@ -227,7 +228,7 @@ impl Pacemaker {
                 resource.manage(false).await?;
                 resource.refresh().await?;
             }
-            // Enabled before it has found the VM here, it would start a second one.
+            // If enabled before it has detected the VM here, Pacemaker would start a second instance.
             let found = async {
                 while !self.resource(vm).await.is_some_and(|now| now.is_here) {
                     sleep(CHECK_INTERVAL).await;
@@ -236,12 +237,12 @@ impl Pacemaker {
             timeout(PATIENCE, found).await.map_err(|_| late(&resource, "found"))?;
             resource.enable(true).await?;
         }
-        // As the sign that the domain is Landfall's to remove. `follow` replaces it once the VM is this site's own.
+        // An empty file allows Landfall to undefine the domain. `reconcile` fills it once the VM is a primary.
         self.keep(self.file(vm, "xml"), String::new()).await?;
         resource.manage(true).await
     }
 
-    /// Keeps resources, domains and memory as the table above has them.
+    /// Brings resources, domains and saved definitions in line with the table in the module documentation.
     pub(super) async fn follow(&self, catalog: &Catalog) {
         let mut remembered = self.turn.lock().await;
         self.look().await;
@@ -272,7 +273,7 @@ impl Pacemaker {
             return Ok(());
         }
         if is_handed_over && !resource.is_disabled {
-            // Transient like the others: a migration must leave no domain behind.
+            // Make the domain transient again, so that a migration leaves no definition behind.
             drop(self.host.virsh.run(CHANGE, &["undefine", &vm.to_string(), "--keep-nvram"]).await);
         }
         self.remember(vm).await?;
@@ -280,7 +281,7 @@ impl Pacemaker {
         Ok(())
     }
 
-    /// The VM does not run on this host as one of its own.
+    /// Reconciles a VM that is not running as a primary on this host.
     async fn follow_other(
         &self,
         catalog: &Catalog,
@@ -291,7 +292,7 @@ impl Pacemaker {
         let (id, memory) = (vm.to_string(), fs::read_to_string(self.file(vm, "xml")).ok());
         let is_locked = self.confirmed.lock().contains(&vm);
         if is_locked && !resource.is_disabled && !resource.is_active() {
-            // Each start would fail at the hook.
+            // Landfall's libvirt hook would reject every start.
             resource.enable(false).await?;
             resource.refresh().await?;
         }
@@ -301,7 +302,7 @@ impl Pacemaker {
         let number = self.host.virsh.run(ASK, &["domid", &id]).await;
         match number.as_ref().map(|number| number.trim()).map_err(|failure| failure.trouble) {
             Ok("-") if resource.is_elsewhere && !resource.is_here => {
-                // The other host may share the state of its TPM.
+                // Keep the TPM state, which the other host may share.
                 domains::forget(&self.host.virsh, vm).await?;
                 self.forget(vm).await?;
             }

@@ -1,4 +1,4 @@
-//! Which raw disks of a running VM the agent may read without a job.
+//! Finds the raw disks of a running VM that the agent can read directly, without a backup job.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,8 +10,8 @@ use landfall_replica::image::indirect::{is_encrypted, is_indirect};
 use crate::libvirt::disks::open_files::descriptors;
 use crate::service::{Image, ImageFormat};
 
-/// Each of `images` that can be read directly. QEMU must have that very file open: after a rename, the path in the VM's
-/// definition leads to other data. Blocks.
+/// Returns a `DirectFile` for each of `images` that can be read directly. QEMU must have the same file open, because
+/// after a rename the configured path leads to other data. Performs blocking I/O.
 pub(super) fn files(vm: VmId, images: &[Image]) -> Vec<Option<DirectFile>> {
     let open = descriptors(vm);
     let file = |image: &Image| {

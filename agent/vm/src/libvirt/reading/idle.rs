@@ -1,4 +1,4 @@
-//! An instant of a running VM that has written nothing since a mark. It needs no job, because nothing is read.
+//! The point-in-time view of a running VM with no writes since its last mark. It needs no backup job.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use crate::libvirt::host::{DomainState, Host};
 use crate::libvirt::tracking::marks::Recorded;
 use crate::libvirt::tracking::memory::Memory;
 
-/// What the end of such an instant needs.
+/// A point-in-time view without changes, with the state needed to close it.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Idle {
     vm: VmId,
@@ -22,8 +22,8 @@ pub(in crate::libvirt) struct Idle {
 }
 
 impl Idle {
-    /// The instant of the VM that was `seen`, if QEMU has recorded no write to `disks`. libvirt must know the checkpoint
-    /// of `since`, if any disk stores its bitmap. Any doubt is left to a job.
+    /// Returns an idle view if QEMU has recorded no write to `disks`, and `None` in case of doubt. If any disk stores
+    /// its bitmap, the checkpoint of `since` must be defined in libvirt.
     pub(in crate::libvirt) async fn ask(
         host: &Host,
         seen: &DomainState,
@@ -48,13 +48,13 @@ impl Idle {
         })
     }
 
-    /// The view of one of its disks, which no server shows.
+    /// Returns a placeholder view that reports `disk` as unchanged. No NBD server backs it.
     pub(in crate::libvirt) fn view(disk: &DiskImage) -> View {
         View { unchanged: true, ..View::new(disk.image.target.clone(), PathBuf::new(), String::new()) }
     }
 
-    /// Keeps it under the first mark, which is new only if the VM's definition has changed. The bitmaps were empty, so
-    /// they serve that mark as exactly as their own.
+    /// Closes the view and records the first of `marks`, which is new only if the VM's definition has changed. The
+    /// existing bitmaps were empty, so the new mark can reuse them.
     pub(in crate::libvirt) async fn end(self, host: &Host, marks: Option<(Mark, Option<Mark>)>) {
         let Some((mark, keep)) = marks.filter(|(mark, _)| *mark != self.since.mark) else { return };
         let before = self.marks.into_iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
@@ -65,16 +65,15 @@ impl Idle {
     }
 }
 
-/// When the images of `disks` were last written, if each tells that. A disk that is shrunk and enlarged again has lost
-/// data without a bit in its bitmap, but not without a write to its image. A raw volume gives its size: QEMU cannot
-/// shrink it.
+/// Returns the modification times of `disks`, or `None` if one is unknown. Shrinking and regrowing a disk loses data
+/// without dirtying its bitmap, but updates this time. A raw volume, which QEMU cannot shrink, contributes its size.
 pub(in crate::libvirt) fn stamp<'a>(disks: impl Iterator<Item = &'a DiskImage>) -> Option<String> {
     let of = |disk: &DiskImage| disk.modified.or(disk.in_memory.then_some(disk.image.bytes.into()));
     let times: Option<Vec<String>> = disks.map(|disk| Some(of(disk)?.to_string())).collect();
     Some(times?.join(" "))
 }
 
-/// Whether the XML of a checkpoint says that nothing was written to `disk`. A broken bitmap has no size.
+/// Returns true if the `checkpoint` XML reports no dirty bytes for `disk`. A broken bitmap reports no size.
 fn is_unwritten(checkpoint: &str, disk: &str) -> bool {
     Document::parse(checkpoint).is_ok_and(|checkpoint| {
         let mut disks = checkpoint.descendants().filter(|node| node.has_tag_name("disk"));

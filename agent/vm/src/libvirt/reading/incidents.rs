@@ -1,4 +1,4 @@
-//! The VMs that QEMU has paused because their instants have used up the scratch space.
+//! Records the VMs that QEMU paused because a backup job ran out of scratch space.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,16 +11,16 @@ use crate::codes;
 use crate::instant::Note;
 use crate::libvirt::daemon::virsh::Failure;
 
-/// The most VMs for which a lack of scratch space is recorded.
+/// The maximum number of VMs with a recorded incident.
 const INCIDENTS_MAX: usize = 256;
-/// For how long that is reported: over a weekend.
+/// How long an incident is reported: long enough to outlast a weekend.
 const INCIDENT_LIFETIME: Duration = Duration::from_secs(3 * 24 * 3600);
 
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct Incidents(Mutex<BTreeMap<VmId, (Instant, Note)>>);
 
 impl Incidents {
-    /// `vm` was paused. `failure` says why it could not be resumed.
+    /// Records that `vm` was paused. `failure` is set if it could not be resumed.
     pub(super) fn record(&self, vm: VmId, failure: Option<Failure>) {
         let (code, remedy) =
             (codes::PAUSED_FOR_ROOM, "free up space on the file system that holds vm_service.path, or enlarge it");
@@ -42,7 +42,7 @@ impl Incidents {
         }
     }
 
-    /// The VMs that were paused while they were read.
+    /// Returns a note for each recent incident.
     pub(in crate::libvirt) fn notes(&self) -> Vec<Note> {
         let mut incidents = self.0.lock();
         incidents.retain(|_, (at, _)| at.elapsed() < INCIDENT_LIFETIME);

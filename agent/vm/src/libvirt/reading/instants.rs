@@ -1,4 +1,4 @@
-//! The open instants, one per VM. The agent ends each one; it also ends when its time or the scratch space runs out.
+//! Manages the open instants (point-in-time views), one per VM. The agent closes each, unless time or space runs out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,45 +31,44 @@ use crate::libvirt::tracking::last_writes::Shutdown;
 use crate::libvirt::tracking::untouched::Untouched;
 use crate::service::{FreezeId, FreezeMethod, Frozen, HOLD_MAX, Thawed, VmRole};
 
-/// The most instants at a time: open ones and those that wait. A backup window has fewer.
+/// The maximum number of open and waiting views. Normal operation needs fewer.
 const INSTANTS_MAX: usize = 256;
-/// How long an instant waits for the VM's previous one: longer than a slice is held.
+/// How long a view waits for the VM's previous view. This exceeds the time for one slice of a long read.
 const TURN_PATIENCE: Duration = Duration::from_secs(15);
 
-/// The open instants of a host.
+/// The open point-in-time views of this host.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Instants {
-    /// The host.
+    /// The service's shared state.
     pub host: Arc<Host>,
-    /// Its VMs.
+    /// The cache of this host's VMs.
     pub catalog: Arc<Catalog>,
     open: Mutex<BTreeMap<FreezeId, Entry>>,
     pub(in crate::libvirt) incidents: Incidents,
     pub(in crate::libvirt) untouched: Untouched,
     turns: Turns,
-    /// The VMs whose shutdown is awaited. A long reading may have kept that from getting the VM's turn.
+    /// The VMs being shut down. Tracked separately, since a long read can keep a shutdown from locking the VM.
     pub(in crate::libvirt) stopping: Mutex<BTreeSet<VmId>>,
 }
 
 #[derive(Debug)]
 struct Entry {
     vm: VmId,
-    /// `None` while it waits for its turn or is being begun.
+    /// `None` while the view is waiting for the VM's lock or being opened.
     held: Option<(Held, Turn)>,
     timer: Option<AbortHandle>,
 }
 
-/// What an instant rests on.
+/// The resources behind an open view.
 #[derive(Debug)]
 enum Held {
     Running(Running),
     Off(Box<Off>),
-    /// Nothing is read: the guest is about to shut down.
+    /// A placeholder that excludes readers while the guest shuts down.
     Shutdown(Option<Box<Shutdown>>),
 }
 
 impl Instants {
-    /// None yet.
     pub(in crate::libvirt) fn new(host: Arc<Host>, catalog: Arc<Catalog>) -> Self {
         Self {
             host,
@@ -82,8 +81,8 @@ impl Instants {
         }
     }
 
-    /// Begins an instant that ends after `hold`. With `asked` its disks are read from servers; without, from the images
-    /// of a VM that is off. It continues if the caller gives up, because a begun job must be recorded to be ended.
+    /// Opens a view that expires after `hold`. With a `request`, disks are served over NBD; without, the caller reads a
+    /// stopped VM's images. Continues if the caller is cancelled, so that every started job is later aborted.
     pub(in crate::libvirt) async fn begin(
         self: &Arc<Self>,
         vm: VmId,
@@ -109,8 +108,8 @@ impl Instants {
         self.hold(id, vm, hold, Box::pin(self.read(id, vm, asked))).await
     }
 
-    /// Keeps cycles off `vm` while it shuts down, for at most `hold`, until the result is thawed. That keeps the last
-    /// writes of raw disks. And if a guest ends during a job, libvirt may stand still for 30 s, or QEMU may hang.
+    /// Blocks cycles of `vm` during its shutdown, until the result is thawed or `hold` passes. This tracks the last
+    /// writes to raw disks. Also, a power-off during a backup job can stall libvirt for 30 s or hang QEMU.
     pub(in crate::libvirt) async fn over_shutdown(self: &Arc<Self>, vm: VmId, hold: Duration) -> Option<FreezeId> {
         let known = self.catalog.get(vm).ok().filter(|known| known.domain.run.is_some())?;
         let in_memory = self.host.uses_monitor && known.domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
@@ -137,7 +136,7 @@ impl Instants {
         })
     }
 
-    /// Runs `begin` in the VM's turn, and ends what it has begun after `hold`, or at the free scratch space that it names.
+    /// Runs `begin` under the VM's lock. The view expires after `hold`, or below the free space that `begin` returns.
     async fn hold<T>(
         self: &Arc<Self>,
         id: FreezeId,
@@ -186,7 +185,7 @@ impl Instants {
         self.open.lock().values().any(|entry| entry.vm == vm && matches!(entry.held, Some((Held::Shutdown(_), _))))
     }
 
-    /// Enters an instant before it begins, so that [`Instants::thaw_all`] ends it too.
+    /// Registers a view before it is opened, so that [`Instants::thaw_all`] cancels it too.
     fn enter(&self, id: FreezeId, vm: VmId) -> Result<(), Refusal> {
         let mut open = self.open.lock();
 
@@ -200,7 +199,7 @@ impl Instants {
         Ok(())
     }
 
-    /// Begins to read the VM. Also returns the free scratch space at which the instant must end.
+    /// Opens the VM's disks. Also returns the free scratch space below which the view must be aborted.
     async fn read(&self, id: FreezeId, vm: VmId, asked: Option<Asked>) -> Result<(Held, Instant, u64), Refusal> {
         let host = &self.host;
         let mut known = self.catalog.get(vm)?;
@@ -222,13 +221,13 @@ impl Instants {
         }
         host.agents.before_job(host, &seen, self.catalog.since_boot(vm)).await?;
         let mut found = host.readable(&seen.domain).await?;
-        // First, or the job would not find the bitmaps.
+        // Relocate the bitmaps first, or the backup job would not find them.
         if seen.domain.run.is_some() && self.change_over_in_turn(&seen, &found).await {
             seen = host.query(vm).await?;
             found = host.readable(&seen.domain).await?;
         }
         let frozen = |images, method, consistency| Frozen { freeze: id, method, consistency, images, run: known.run };
-        // Before the instant: a guest that changes it meanwhile is rare, and has the newer one with the next point.
+        // Copied before the view opens. A change in between is rare, and reaches the next recovery point.
         let machine = host.write_machine(vm, seen.description.clone()).await?;
         let running = seen.domain.run.map(|_| seen.domain.clone());
         let disks = found.clone();
@@ -251,7 +250,7 @@ impl Instants {
             let (running, instant) = read.map_err(|why| block_job.filter(|job| job.code == why.code).unwrap_or(why))?;
             (Held::Running(running), instant, least)
         } else {
-            // What a guest had in its memory is not on its disks.
+            // A crashed, saved or paused guest has not flushed its memory to disk.
             let at_rest =
                 seen.domain.run.is_none() && !seen.state.ends_with("(crashed)") && !seen.state.ends_with("(saved)");
             let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
@@ -261,7 +260,7 @@ impl Instants {
             let instant = Instant::viewed(frozen(originals.clone(), FreezeMethod::Off, consistency), views);
             (Held::Off(Box::new(off)), Instant { has_migrated, may_be_outdated, ..instant }, 0)
         };
-        // A snapshot or commit since the look would leave a mark with the wrong files, and cost a whole reading.
+        // A snapshot or commit since the inspection would give the mark the wrong layers, and force a full read.
         if let Some(domain) = running.filter(|_| !matches!(held, Held::Running(Running::Idle(_))))
             && let Err(refusal) = host.confirm_disks(&domain).await
         {
@@ -273,7 +272,7 @@ impl Instants {
         Ok((held, Instant { has_local_front, originals, ..instant }, least))
     }
 
-    /// Begins the job of a running VM, with its guest frozen meanwhile if that is asked for.
+    /// Starts the backup job of a running VM, freezing the guest if application consistency is requested.
     async fn read_running(
         &self,
         frozen: Frozen,
@@ -306,7 +305,7 @@ impl Instants {
         Ok((running, instant))
     }
 
-    /// Changes the bitmaps of `vm` over, unless it is busy. Whether that was tried, in vain or not.
+    /// Moves the bitmaps of `vm` between its images and memory. Returns false if the VM is busy or unreadable.
     pub(in crate::libvirt) async fn change_over(&self, vm: VmId) -> bool {
         let Ok(_turn) = self.turns.take(vm, Duration::ZERO).await else { return false };
         let Ok(seen) = self.host.query(vm).await else { return false };
@@ -317,7 +316,7 @@ impl Instants {
         true
     }
 
-    /// Whether anything may have changed.
+    /// Relocates bitmaps while the caller holds the VM's lock. Returns true if anything may have changed.
     async fn change_over_in_turn(&self, seen: &DomainState, found: &[DiskImage]) -> bool {
         let has_changed = change_over::run(&self.host, seen, found).await.unwrap_or_else(|refusal| {
             tracing::warn!(vm = %seen.domain.name, %refusal, "cannot adjust the dirty bitmaps after a change to the VM's internal snapshots");
@@ -329,7 +328,7 @@ impl Instants {
         has_changed
     }
 
-    /// Forgets the marks of a VM. Refused while the VM is read; an instant waits for it.
+    /// Deletes a VM's marks and bitmaps. Fails if the VM is being read; new views wait until it is done.
     pub(in crate::libvirt) async fn forget_marks(self: &Arc<Self>, vm: VmId) -> Result<(), Refusal> {
         self.untouched.forget(vm);
         let known = self.catalog.get(vm)?;
@@ -349,7 +348,7 @@ impl Instants {
         forgotten.await.unwrap_or(Ok(()))
     }
 
-    /// Ends an instant at `until`, or when only `least` bytes are free for what the guest overwrites.
+    /// Renews the job's lease, and aborts the view at `until` or when scratch space falls below `min_free` bytes.
     async fn watch(&self, id: FreezeId, vm: VmId, until: Moment, least: u64) {
         let mut renew_at = Moment::now();
         let full = loop {
@@ -376,7 +375,7 @@ impl Instants {
         }
     }
 
-    /// Ends an instant, and keeps it under a mark if one is given. An unknown instant has not held.
+    /// Closes a view, and records it under a mark if one is given. An unknown view is reported as not held.
     pub(in crate::libvirt) async fn thaw(
         self: &Arc<Self>,
         id: FreezeId,
@@ -395,13 +394,13 @@ impl Instants {
         Thawed { held, stood_still_micros: 0 }
     }
 
-    /// Ends every instant.
+    /// Closes all views.
     pub(in crate::libvirt) async fn thaw_all(self: &Arc<Self>) {
         let ids: Vec<FreezeId> = self.open.lock().keys().copied().collect();
         futures_util::future::join_all(ids.into_iter().map(|id| self.thaw(id, None))).await;
     }
 
-    /// The caller holds the VM's turn, so that its next instant begins only after this.
+    /// Releases a view, and returns true if it stayed consistent. The caller must hold the VM's lock.
     async fn end(&self, held: Held, marks: Option<(Mark, Option<Mark>)>) -> bool {
         match held {
             Held::Running(Running::Job(job)) => {
@@ -424,24 +423,24 @@ impl Instants {
         }
     }
 
-    /// The instants that hold the disks of a VM open while that is off.
+    /// Returns the views that keep the disks of a stopped VM open.
     pub(in crate::libvirt) fn of_vms_that_are_off(&self) -> BTreeMap<FreezeId, VmId> {
         let open = self.open.lock();
         let off = open.iter().filter(|(_, entry)| matches!(entry.held, Some((Held::Off(_), _))));
         off.map(|(id, entry)| (*id, entry.vm)).collect()
     }
 
-    /// Whether no instant is open.
+    /// Returns true if no view is open or waiting.
     pub(in crate::libvirt) fn is_empty(&self) -> bool {
         self.open.lock().is_empty()
     }
 
-    /// Resumes a VM that QEMU has paused because its instant has used up the scratch space.
+    /// Aborts the view of `vm` after an I/O error, and resumes the VM, since full scratch space may be the cause.
     pub(in crate::libvirt) async fn unblock(self: &Arc<Self>, vm: VmId) {
         let id = {
             let open = self.open.lock();
             let of_vm = open.iter().filter(|(_, entry)| entry.vm == vm);
-            // The one that holds the VM, rather than one that waits. A shutdown without a witness uses no room.
+            // Prefer the open view to a waiting one. An untracked shutdown uses no scratch space.
             let holder = of_vm.min_by_key(|(_, entry)| entry.held.is_none());
             holder.filter(|(_, entry)| !matches!(entry.held, Some((Held::Shutdown(None), _)))).map(|(id, _)| *id)
         };

@@ -1,7 +1,7 @@
-//! An instant of a VM that runs: a backup job of libvirt, from whose server its disks are read while the guest goes on.
+//! The point-in-time view of a running VM: a libvirt pull-mode backup job, which serves the disks over NBD.
 //!
-//! Each job begins a bitmap, in which QEMU records what is written. [`Job::end`] either keeps it under a mark or deletes
-//! it. The marks and checkpoints change before the job ends: until then no migration can take the VM away.
+//! Each job starts a new dirty bitmap, which [`Job::end`] either records under a mark or deletes. Marks and checkpoints
+//! are updated before the job ends, because the open job keeps the VM from migrating.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -29,20 +29,20 @@ use crate::libvirt::tracking::memory::{Memory, remove_unmarked};
 use crate::service::Image;
 use crate::xml::escaped;
 
-/// The name under which a server offers what has changed.
+/// The name under which the NBD server exports the dirty bitmap.
 const CHANGED: &str = "changed";
-/// How long libvirt may take to remove the files of a job that has ended.
+/// How long libvirt may take to delete the scratch files of an aborted job.
 const TIDY: Duration = Duration::from_secs(10);
-/// The interval at which they are looked for.
+/// The interval between checks for leftover scratch files.
 const POLL: Duration = Duration::from_millis(10);
 
-/// A job that is open.
+/// An open backup job.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Job {
-    /// The VM.
+    /// The VM that is being read.
     pub vm: VmId,
     socket: String,
-    /// The name of its bitmaps; none where QEMU can record the writes of no disk.
+    /// The name of the job's new bitmaps. `None` if no disk supports change tracking.
     own: Option<String>,
     memory: Memory,
     seen: DomainState,
@@ -50,38 +50,38 @@ pub(in crate::libvirt) struct Job {
     files: Vec<PathBuf>,
 }
 
-/// What the instant of a running VM rests on.
+/// The source of a running VM's point-in-time view.
 #[derive(Debug)]
 pub(in crate::libvirt) enum Running {
-    /// Its job.
+    /// A backup job serves the disks.
     Job(Box<Job>),
-    /// Nothing was written, so no job was begun.
+    /// Nothing was written, so no job was started.
     Idle(Idle),
 }
 
-/// What an instant offers.
+/// A newly opened point-in-time view of a running VM.
 pub(in crate::libvirt) struct Begun {
-    /// What it rests on.
+    /// The job or idle view, which the caller must end.
     pub running: Running,
-    /// Where the disks are read.
+    /// The NBD exports of the writable disks.
     pub views: Vec<View>,
-    /// Their images, and those of disks that are read as files.
+    /// The images of all disks, including read-only ones, which are read as files.
     pub images: Vec<Image>,
 }
 
-/// What the XML of a job is made of.
+/// The inputs for the XML of a backup job and its checkpoint.
 struct Plan<'a> {
     number: u64,
     socket: &'a Path,
     found: &'a [DiskImage],
-    /// With the disks whose changes are known.
+    /// The base mark of an incremental job, limited to the disks that have usable stored bitmaps.
     since: Option<&'a Recorded>,
     own: Option<&'a str>,
 }
 
 impl Job {
-    /// Begins the job `number` of the VM that was `seen`, with what was written since the mark. The VM has been
-    /// watched since the instant with the number `watched`.
+    /// Starts the backup job `number`, which exports the changes since the requested mark. `watched` is the number of
+    /// the view since which no libvirt event of the VM was missed.
     pub(in crate::libvirt) async fn begin(
         host: &Arc<Host>,
         number: u64,
@@ -93,7 +93,7 @@ impl Job {
         let (socket, path) = socket(host, &seen.domain, number)?;
         let memory = Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await;
         host.last_writes.forget(vm);
-        // Another node may have given the same number to a VM that has come here.
+        // Include the host name, since a migrated VM can have a bitmap with the same number from another host.
         let prefix = format!("{OURS}{}-", host.node);
         let own = (memory.is_used() || found.iter().any(|found| found.tracked)).then(|| format!("{prefix}{number}"));
         let since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == asked.since).map(|since| {
@@ -120,9 +120,9 @@ impl Job {
         }
     }
 
-    /// The instant without a job, if nothing was written `since`. Then libvirt forgets the checkpoint again.
+    /// Returns an idle view if nothing was written `since`, and then removes that checkpoint from libvirt.
     async fn idle(&self, host: &Host, since: &Recorded) -> Result<Option<Idle>, Refusal> {
-        // A job withdraws checkpoints that were left over, and gives a disk with other layers a bitmap in one file.
+        // A real job is needed to remove leftovers, and to restart the bitmap of a disk whose layers have changed.
         let declared = usize::from(!since.disks.is_empty());
         let is_tidy = self.seen.checkpoints.len() == declared && self.memory.stale(&self.seen.domain.marks).is_empty();
         let is_plain = !since.shared && is_tidy && self.seen.domain.marks.contains(since);
@@ -142,7 +142,7 @@ impl Job {
         Ok(Some(idle))
     }
 
-    /// A pull may have ended since the layers were looked at.
+    /// Returns true if no backing chain has changed since the inspection, for example by a block pull.
     async fn has_same_layers(&self) -> bool {
         let found = self.found.clone();
         aside(move || found.iter().all(DiskImage::has_same_layers)).await.unwrap_or(false)
@@ -184,7 +184,7 @@ impl Job {
         host.guard.renew(self.vm);
         plan.begin(host, self.vm).await?;
         host.guard.renew(self.vm);
-        // No pull can end while the job is open.
+        // One check suffices: no block pull can finish while the job is open.
         let is_same = self.has_same_layers().await;
         let view = |found: &DiskImage| {
             let target = &found.image.target;
@@ -204,7 +204,7 @@ impl Job {
         Ok((views, None))
     }
 
-    /// Gives the `views` whose changes are not known their raw files, if QEMU records the writes from now on.
+    /// Enables direct file reads for `views` whose changes are unknown, if QEMU tracks their writes from now on.
     async fn offer_files(&self, views: &mut [View]) {
         let (vm, recorded) = (self.vm, self.memory.begun());
         let is_wanted = |(view, _): &(&mut View, _)| !view.is_tracked() && recorded.contains(view.target.as_str());
@@ -216,7 +216,7 @@ impl Job {
         }
     }
 
-    /// Gives the `views` the changes that QEMU has in its memory.
+    /// Exports the in-memory dirty bitmaps of `since`, and points `views` at those exports.
     async fn show_memory(&self, host: &Host, since: &Recorded, views: &mut [View]) {
         let mut exports = self.memory.export(&host.virsh, since, CHANGED).await.unwrap_or_else(|failure| {
             tracing::warn!(vm = %self.seen.domain.name, %failure, "change tracking was lost; the VM's disks will be resynced automatically");
@@ -230,12 +230,12 @@ impl Job {
         }
     }
 
-    /// The name of its bitmaps, if libvirt stores any of them.
+    /// Returns the name of the job's libvirt checkpoint, if any disk stores its bitmap in the image.
     fn checkpoint(&self) -> Option<&String> {
         self.own.as_ref().filter(|_| self.found.iter().any(|found| found.tracked))
     }
 
-    /// Whether the VM is still read through this job: then everything that was read is of one instant.
+    /// Returns true if the job is still running, which means that all data read so far is consistent.
     async fn is_held(&self, host: &Host) -> bool {
         let open = job_socket(&host.virsh, self.vm).await.inspect_err(|failure| {
             tracing::warn!(vm = %self.vm, %failure, "cannot find out from libvirt whether a backup job is still running");
@@ -243,8 +243,8 @@ impl Job {
         open.is_ok_and(|open| open.as_ref() == Some(&self.socket))
     }
 
-    /// Ends it, and keeps it under the first mark where there is one. Of the earlier marks only the second one stays.
-    /// Whether the instant held until now.
+    /// Ends the job. `marks` holds the new mark to record and the one earlier mark to keep. Returns true if the view
+    /// stayed consistent.
     pub(in crate::libvirt) async fn end(self, host: &Arc<Host>, marks: Option<(Mark, Option<Mark>)>) -> bool {
         let renewed = Moment::now();
         host.guard.renew(self.vm);
@@ -253,14 +253,14 @@ impl Job {
             let kept = self.record(host, marks).await;
             let kept = kept.as_ref().unwrap_or(&self.seen.domain.marks);
             let is_swept = self.memory.sweep(&host.virsh, kept).await;
-            // After a hang the guard may have ended the job, and the one that is open now is somebody else's.
+            // After a long stall, the guard may have aborted this job, and the current one may be another client's.
             renewed.elapsed() < CHANGE && self.abort(host, kept).await && is_swept
         };
         self.close(host, is_clean).await;
         held
     }
 
-    /// Writes the marks into the VM's metadata; gives those that stay.
+    /// Writes the new mark to the VM's metadata, and returns the marks that remain.
     async fn record(&self, host: &Host, marks: Option<(Mark, Option<Mark>)>) -> Option<Vec<Recorded>> {
         let ((mark, keep), checkpoint) = marks.zip(self.own.clone())?;
         let disks: BTreeMap<_, _> = self.found.iter().filter(|found| found.tracked).map(layers).collect();
@@ -284,10 +284,10 @@ impl Job {
         Some(kept)
     }
 
-    /// Ends the job, as far as it is still there.
+    /// Releases the job's resources, first aborting the job unless `is_clean`.
     async fn close(self, host: &Arc<Host>, is_clean: bool) {
         if !is_clean && let Err(failure) = self.end_now(host).await {
-            // A job outlives libvirt's daemon. Left open, it would keep the next instant out and fill its scratch files.
+            // A job survives a libvirt restart. Left open, it would block the next cycle and fill its scratch files.
             tracing::warn!(vm = %self.vm, %failure, "cannot abort a backup job; retrying when libvirt responds");
             let host = host.clone();
             tokio::spawn(async move {
@@ -323,15 +323,15 @@ impl Job {
         self.files.iter().for_each(|file| drop(std::fs::remove_file(file)));
     }
 
-    /// Withdraws the checkpoints, deletes the bitmaps that no mark among `kept` names, and ends the job. Whether all
-    /// went well, up to the files of the job.
+    /// Removes the checkpoints, deletes the bitmaps that no mark in `kept` refers to, and aborts the job. Returns true
+    /// if everything succeeded and the scratch files are gone.
     async fn abort(&self, host: &Host, kept: &[Recorded]) -> bool {
         let (mut script, earlier) = (Script::default(), &self.seen.domain.marks);
         for name in self.seen.checkpoints.iter().chain(self.checkpoint()).collect::<BTreeSet<_>>() {
             let is_marked = earlier.iter().chain(kept).any(|mark| mark.checkpoint == *name);
             script.add("checkpoint-delete", self.vm, &[name, "--metadata"][..if is_marked { 2 } else { 1 }]);
         }
-        // The job must end even if a bitmap stays. That one is found in the image later.
+        // Abort the job even if a bitmap cannot be deleted. A later cycle finds that bitmap in the image.
         drop(script.delete(host, self.vm, stale(&self.found, earlier, kept)).await);
         script.add("domjobabort", self.vm, &[]);
         let failure = script.run(&host.virsh).await.err();
@@ -341,7 +341,7 @@ impl Job {
                 return false;
             }
         }
-        // libvirt answers before the job is gone; its files go with it.
+        // The abort is asynchronous. It is complete when the scratch files are gone.
         let until = Moment::now() + TIDY;
         while self.files.iter().any(|file| file.exists()) {
             if Moment::now() > until {
@@ -368,7 +368,7 @@ impl Plan<'_> {
         Ok(begun.map(drop)?)
     }
 
-    /// Whether the changes of a disk are known.
+    /// Returns true if the disk has a usable stored bitmap for the base mark.
     fn is_known(&self, found: &DiskImage) -> bool {
         self.since.is_some_and(|since| since.disks.contains_key(found.image.target.as_str()))
     }
@@ -388,7 +388,7 @@ impl Plan<'_> {
         if found.read_only {
             return format!("<disk name='{target}' backup='no'/>");
         }
-        // A disk that was plugged in since the mark is read whole.
+        // A disk without a bitmap, such as one attached since the mark, is read in full.
         let changes = match self.is_known(found) {
             true => format!("exportbitmap='{CHANGED}'"),
             false => "backupmode='full'".to_owned(),
@@ -411,7 +411,7 @@ impl Plan<'_> {
     }
 }
 
-/// The disks that are read from the job's server.
+/// Returns the disks that the job serves over NBD.
 fn read(found: &[DiskImage]) -> impl Iterator<Item = &DiskImage> {
     found.iter().filter(|found| !found.read_only)
 }

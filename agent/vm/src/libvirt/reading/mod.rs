@@ -1,4 +1,4 @@
-//! Instants: all disks of a VM as they were at one moment, whether it runs or not.
+//! Captures *instants*: consistent point-in-time views of all disks of a running or stopped VM.
 
 pub(super) mod direct;
 pub(super) mod idle;

@@ -1,8 +1,8 @@
-//! An instant of a VM that is off: `qemu-nbd` serves its images, each with the bitmap that QEMU left in it. A
-//! helper serves an indirect disk.
+//! The point-in-time view of a stopped VM. `qemu-nbd` serves each image with its stored dirty bitmap, and a helper
+//! domain serves network and encrypted disks.
 //!
-//! The images are not locked, so that the VM can be started. Then the instant has not held. A VM that was restored or
-//! migrated while paused is read this way too: until it is resumed its QEMU has let go of the images, and begins no job.
+//! The images are not locked, so the VM can still be started, which invalidates the view. A VM that was restored or
+//! migrated while paused is also read this way: until it resumes, its images are inactive and no backup job can start.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -42,24 +42,24 @@ use crate::libvirt::tracking::untouched::{Stamps, Untouched};
 use crate::retired::REPLICAS;
 use crate::service::Image;
 
-/// How long it may take until it answers.
+/// How long `qemu-nbd` may take to start.
 const START: Duration = Duration::from_secs(10);
-/// The interval at which it is tried.
+/// The interval between connection attempts while `qemu-nbd` starts.
 const POLL: Duration = Duration::from_millis(10);
-/// The most connections to one server: the agent reads a disk on several.
+/// The connection limit of `qemu-nbd`. The agent reads each disk over several connections.
 const CLIENTS: &str = "--shared=16";
 
-/// An instant of a VM that is off.
+/// An open point-in-time view of a stopped VM.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Off {
-    /// The VM.
+    /// The VM that is being read.
     pub vm: VmId,
     seen: DomainState,
     found: Vec<DiskImage>,
     since: Option<Recorded>,
-    /// What the bitmaps of that mark have recorded.
+    /// The dirty ranges in the bitmaps of the mark `since`.
     written: Written,
-    /// Its disks when the instant began.
+    /// The modification stamps of the disks when the view was opened.
     stamps: Stamps,
     /// Whether any later write would change the stamps.
     quiet: bool,
@@ -74,7 +74,7 @@ struct Server {
     socket: PathBuf,
 }
 
-/// Refuses if another host runs the VM, whose agent may not be there to say so. That QEMU has locked all that it writes.
+/// Fails if a QEMU holds write locks on all image files. The VM then runs on another host, whose agent may be down.
 async fn refuse_written(found: &[DiskImage]) -> Result<(), Refusal> {
     let mut files: Vec<_> =
         found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect();
@@ -93,8 +93,8 @@ async fn refuse_written(found: &[DiskImage]) -> Result<(), Refusal> {
 }
 
 impl Off {
-    /// Serves the disks of the VM that was `seen`, with what was written since the mark. Unless that is `asked`, the disks
-    /// are only watched, for an agent that reads the files.
+    /// Serves the VM's disks, with the changes since the requested mark. Without a `request`, the agent reads the files
+    /// itself, and they are only checked for writes.
     pub(in crate::libvirt) async fn begin(
         host: &Arc<Host>,
         run: u64,
@@ -127,7 +127,7 @@ impl Off {
         };
         let mut views = Vec::new();
         for found in found.iter().filter(|_| asked.is_some()) {
-            // Nothing is opened without need: on DRBD, an open volume keeps other hosts from starting the VM.
+            // Avoid opening unchanged disks: on DRBD, an open volume keeps other hosts from starting the VM.
             let view = match is_unread && !found.can_store() {
                 true => Ok(Idle::view(found)),
                 false => off.show(host, found, fronts.get(found.image.target.as_str())).await,
@@ -151,7 +151,7 @@ impl Off {
         Ok((off, views))
     }
 
-    /// Serves one disk, with the bitmap of its `front` or its own.
+    /// Serves one disk, with the bitmap from the overlay `front` if given, and otherwise from its own image.
     async fn show(&mut self, host: &Arc<Host>, found: &DiskImage, front: Option<&PathBuf>) -> Result<View, Refusal> {
         let mut plain = options(&found.image.path, found.image.format);
         if is_indirect(&found.image.path) {
@@ -165,7 +165,7 @@ impl Off {
             let server = json!({ "type": "unix", "path": view.socket });
             plain = json!({ "driver": "raw", "file": { "driver": "nbd", "server": server, "export": view.export } });
         }
-        // `qemu-nbd` offers the bitmap of one layer.
+        // `qemu-nbd` cannot merge a bitmap that spans several layers.
         let is_whole = |since: &&Recorded| {
             let top = found.layers.first().and_then(|top| top.bitmap(&since.checkpoint));
             since.layers(found, false) == Some(1) && top == Some(true)
@@ -217,7 +217,7 @@ impl Off {
         Ok(view)
     }
 
-    /// Whether the VM was off until now and nobody has written its images. `run` is the number of its run now.
+    /// Returns true if the VM has not run and its images are unmodified. `run` is the VM's current run number.
     pub(super) async fn is_held(&self, host: &Host, run: Option<u64>) -> bool {
         let state = host.virsh.run(ASK, &["domstate", &self.vm.to_string()]).await;
         let is_still = match self.seen.domain.run {
@@ -229,7 +229,7 @@ impl Off {
         is_still && run == Some(self.stamps.run) && self.stamps.hold().await
     }
 
-    /// Ends it, and has the first mark remembered where there is one. Whether the instant held until now.
+    /// Closes the view, and records the first of `marks` if given. Returns true if the view stayed consistent.
     pub(in crate::libvirt) async fn end(
         mut self,
         host: &Host,
@@ -254,7 +254,7 @@ impl Off {
         held
     }
 
-    /// No bitmap can be begun while a VM is off: `mark` shares that of the mark since which was read, which covers more.
+    /// Records `mark` with the bitmaps of the base mark, a safe superset. No bitmap can be added while the VM is off.
     async fn share(&mut self, host: &Host, mark: Mark, keep: Option<Mark>) {
         let Some(since) = self.since.take().filter(|since| since.mark != mark && !self.written.is_empty()) else {
             return;
@@ -280,13 +280,13 @@ impl Off {
     }
 }
 
-/// Whether the VM that was `seen` is read from its images.
+/// Returns true if the VM must be read from its images: it is off, or paused with inactive images.
 pub(in crate::libvirt) async fn is_off(seen: &DomainState, found: &[DiskImage]) -> bool {
     seen.domain.run.is_none()
         || (seen.state.starts_with("paused") && is_let_go(seen.domain.id, written_to(found)).await)
 }
 
-/// [`Instant::may_be_outdated`](crate::instant::Instant::may_be_outdated) of a VM that is off.
+/// Computes [`Instant::may_be_outdated`](crate::instant::Instant::may_be_outdated) for a stopped VM.
 pub(super) async fn may_be_outdated(host: &Host, vm: VmId, found: &[DiskImage]) -> Result<bool, Refusal> {
     let replicas = host.private.join(REPLICAS);
     let images: Vec<_> = found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect();
@@ -304,13 +304,13 @@ async fn is_let_go(vm: VmId, images: Vec<PathBuf>) -> bool {
     aside(move || !images.iter().any(|image| may_write(vm, image))).await.unwrap_or(false)
 }
 
-/// The disk `below`, read through the empty qcow2 image `front`.
+/// Returns the QEMU options that open the empty qcow2 image `front` as an overlay on `backing`.
 fn behind(front: &Path, below: &Value) -> Value {
     let front = json!({ "driver": "file", "filename": front.to_string_lossy() });
     json!({ "driver": "qcow2", "file": front, "backing": below })
 }
 
-/// Whether the server speaks. It listens already before it has opened the image and found the bitmap.
+/// Returns true if the server sends its NBD greeting. It listens before it has opened the image and bitmap.
 async fn greets(socket: &Path) -> bool {
     let mut greeting = [0; 8];
     match UnixStream::connect(socket).await {
@@ -319,7 +319,7 @@ async fn greets(socket: &Path) -> bool {
     }
 }
 
-/// Waits until the server speaks; else what it said.
+/// Waits until the NBD server is ready. If it exits first, fails with its error output.
 async fn answers(child: &mut Child, socket: &Path) -> Result<(), String> {
     let until = Moment::now() + START;
     while !greets(socket).await {

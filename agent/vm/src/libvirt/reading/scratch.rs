@@ -1,8 +1,8 @@
-//! Where QEMU keeps what a guest overwrites while its disks are read.
+//! The scratch space where QEMU saves the data that a guest overwrites during a backup job.
 //!
-//! QEMU copies the old data there before the guest's write is done, so a full file system under it stops the guest. No
-//! job begins without room, and each ends long before that is used up. The room is asked for again and again, rather
-//! than libvirt for a threshold of each disk: that notices what other programs write there as well.
+//! QEMU copies the old data before it completes the write, so a full file system stalls the guest. A job therefore
+//! starts only with enough free space, and is aborted well before that runs out. Free space is polled, because
+//! libvirt's per-disk thresholds would miss what other programs write to the file system.
 
 use std::fs::{self, Metadata, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -15,20 +15,20 @@ use crate::codes;
 use crate::vm_path::owner::PRIVATE;
 use crate::vm_path::{durable, unreadable};
 
-/// The room without which no job begins.
+/// The free space required to start a backup job.
 const LEAST: u64 = 2 << 30;
-/// How often the room is checked while a job is open: in that time the fastest disks write a tenth of [`LEAST`].
+/// How often free space is checked during a job. The fastest disks write a tenth of [`LEAST`] in that time.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(50);
 
-/// The folder of the scratch files.
+/// The directory of scratch files.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Scratch {
     folder: PathBuf,
 }
 
 impl Scratch {
-    /// The folder in the VM path `path`. QEMU runs as a user of its own and must get there, so the folders on the way
-    /// can be entered by everybody, though not listed.
+    /// Creates the scratch directory under `path`. QEMU runs as another user, so everyone may traverse the directories
+    /// from `path` down, but not list them.
     pub(in crate::libvirt) fn open(path: &Path) -> Result<Self, Refusal> {
         let folder = path.join(PRIVATE).join("scratch");
         let prepared = durable::create_folder(&folder).and_then(|()| {
@@ -39,7 +39,7 @@ impl Scratch {
         Ok(Self { folder })
     }
 
-    /// The file for `disk` of the instant `number`. No name is used twice: QEMU refuses a file that is there.
+    /// Returns the scratch file for `disk` in the job `number`. Names are never reused: QEMU rejects an existing file.
     pub(in crate::libvirt) fn file(&self, number: u64, disk: &str) -> PathBuf {
         self.folder.join(format!("{number}-{disk}"))
     }
@@ -53,14 +53,14 @@ impl Scratch {
         }
     }
 
-    /// Free bytes there.
+    /// Returns the free bytes on the scratch file system.
     pub(in crate::libvirt) fn free(&self) -> Result<u64, Refusal> {
         let room = rustix::fs::statvfs(&self.folder);
         let room = room.map_err(|error| unreadable(&self.folder.display().to_string(), &error.into()))?;
         Ok(room.f_bavail.saturating_mul(room.f_frsize))
     }
 
-    /// The room at which a job that begins now is ended; refused where there is too little for one.
+    /// Returns the free space below which a job that starts now must be aborted. Fails if too little is free.
     pub(in crate::libvirt) fn reserve(&self) -> Result<u64, Refusal> {
         let free = self.free()?;
         if free >= LEAST {
@@ -74,7 +74,7 @@ impl Scratch {
             .remedy("free up space on that file system, or enlarge it; replication then resumes automatically"))
     }
 
-    /// Refused where the user and group of QEMU, if any, cannot get to the folder.
+    /// Fails if QEMU, which runs with the UID and GID in `user`, cannot reach the scratch directory.
     pub(in crate::libvirt) fn check_reachable(&self, user: (u32, u32)) -> Result<(), Refusal> {
         let closed = |folder: &&Path| fs::metadata(folder).is_ok_and(|found| !can_enter(&found, user));
         let Some(closed) = self.folder.ancestors().find(closed) else { return Ok(()) };

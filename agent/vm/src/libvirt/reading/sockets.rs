@@ -1,4 +1,4 @@
-//! Where the servers of instants listen.
+//! Chooses the Unix socket paths for the NBD servers of point-in-time views.
 
 use std::path::{Path, PathBuf};
 
@@ -9,22 +9,22 @@ use crate::libvirt::daemon::guard::SOCKET;
 use crate::libvirt::domain::Domain;
 use crate::libvirt::host::Host;
 
-/// The name and the path of the socket `number` of the QEMU that runs `domain`.
+/// Returns the name and path of the socket `number` in the runtime directory of `domain`.
 pub(in crate::libvirt) fn socket(host: &Host, domain: &Domain, number: u64) -> Result<(String, PathBuf), Refusal> {
     let name = socket_name(number);
     let path = folder(&host.domains, &domain.name, domain.run.unwrap_or_default())?.join(&name);
     Ok((name, path))
 }
 
-/// libvirt's folder for the run `run` of the VM `name`: it has that number and the beginning of the name. A power cut
-/// leaves the folders of other VMs behind, whose numbers are given again.
+/// Finds libvirt's runtime directory, which is named after the domain ID `run` and a prefix of `name`. The ID alone is
+/// ambiguous, because a power cut leaves old directories behind and IDs are reused.
 fn folder(domains: &Path, name: &str, run: u32) -> Result<PathBuf, Refusal> {
     let prefix = format!("domain-{run}-");
     let entries = std::fs::read_dir(domains).into_iter().flatten().flatten().map(|entry| entry.file_name());
     let is_beginning = |short: &[u8]| name.as_bytes().starts_with(short);
     let own =
         entries.filter(|found| found.as_encoded_bytes().strip_prefix(prefix.as_bytes()).is_some_and(is_beginning));
-    // The longest, because `web` begins `web2`.
+    // Take the longest match, because `web` is also a prefix of `web2`.
     own.max_by_key(|found| found.len()).map(|found| domains.join(found)).ok_or_else(|| {
         let message = format!("cannot find libvirt's runtime directory for VM {name} in {}", domains.display());
         Refusal::new(Class::Failed, codes::NO_DOMAIN_FOLDER, message)
@@ -32,8 +32,7 @@ fn folder(domains: &Path, name: &str, run: u32) -> Result<PathBuf, Refusal> {
     })
 }
 
-/// The name of the socket `number`, in few characters: its path has at most 107, and libvirt leaves room for
-/// `monitor.sock`.
+/// Returns a short name for the socket `number`. Paths are limited to 107 bytes; libvirt allows for `monitor.sock`.
 pub(super) fn socket_name(number: u64) -> String {
     const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
     let (mut rest, mut text) = (number, Vec::new());

@@ -1,4 +1,4 @@
-//! One reader of a VM at a time. The next one waits: the present one may be a sender that has just been replaced.
+//! Per-VM locks that admit one reader at a time. A second reader waits, as the first may be a just-replaced sender.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use tokio::time::timeout;
 
 use crate::codes;
 
-/// The VMs whose turn is taken.
+/// The set of VMs that are currently locked.
 #[derive(Clone, Debug, Default)]
 pub(in crate::libvirt) struct Turns(watch::Sender<BTreeSet<VmId>>);
 
-/// The right to read a VM or change its bitmaps, until it is dropped.
+/// The exclusive right to read a VM or change its bitmaps. Released on drop.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Turn(Turns, VmId);
 
 impl Turns {
-    /// Waits at most `patience` for the turn of `vm`.
+    /// Locks `vm`, waiting at most `max_wait`.
     pub(in crate::libvirt) async fn take(&self, vm: VmId, patience: Duration) -> Result<Turn, Refusal> {
         let mut taken = self.0.subscribe();
         let mine = async {
@@ -40,7 +40,7 @@ impl Turns {
     }
 }
 
-/// The turn of `vm` is held over its shutdown.
+/// Builds the error for a read that is rejected because `vm` is shutting down.
 pub(super) fn shuts_down(vm: VmId) -> Refusal {
     Refusal::new(
         Class::Failed,

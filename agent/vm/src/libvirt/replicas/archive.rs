@@ -1,4 +1,4 @@
-//! A tar as a disk of fixed size, which travels in the way of every disk: the form of `machine` and `boot`.
+//! The format of the `machine` and `boot` disks: a tar archive padded to a fixed size, replicated like any disk.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read};
@@ -14,7 +14,7 @@ use tar::{Builder, Entry, EntryType, Header};
 
 use crate::codes;
 
-/// A disk that is being written. The same files give the same bytes, so that nothing of them is sent again.
+/// Writes an archive disk. The output is deterministic, so unchanged files are not replicated again.
 pub(super) struct Packing {
     path: PathBuf,
     archive: Builder<BufWriter<File>>,
@@ -22,7 +22,7 @@ pub(super) struct Packing {
 
 impl Packing {
     pub(super) fn begin(path: &Path) -> Result<Self, Refusal> {
-        // It can have passwords and keys.
+        // The archive can contain passwords and keys.
         let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temporary(path));
         let file = file.map_err(|error| fault("write", path, &error))?;
         Ok(Self { path: path.to_owned(), archive: Builder::new(BufWriter::new(file)) })
@@ -36,7 +36,7 @@ impl Packing {
         self.archive.append_data(&mut header, name, content).map_err(|error| fault("write", &self.path, &error))
     }
 
-    /// Replaces the disk by this one, of `bytes`.
+    /// Pads the archive to `bytes`, and atomically replaces the previous disk.
     pub(super) fn finish(self, bytes: u64, durably: bool) -> Result<(), Refusal> {
         let (path, fresh) = (&self.path, temporary(&self.path));
         let failed = |error: io::Error| fault("write", path, &error);
@@ -60,7 +60,7 @@ impl Packing {
     }
 }
 
-/// The bytes of a disk, out of an image or the chain of a recovery point.
+/// Reads a disk sequentially, from a raw image or from the qcow2 chain of a recovery point.
 pub(super) struct Content {
     source: Source,
     at: u64,
@@ -68,7 +68,7 @@ pub(super) struct Content {
 }
 
 impl Content {
-    /// Refused if the disk has more than `most` bytes.
+    /// Opens `image`. Fails if the disk is larger than `max_bytes`.
     pub(super) fn open(image: &Path, most: u64) -> Result<BufReader<Self>, Refusal> {
         let (format, bytes) = match is_overlay(image) {
             true => (ImageFormat::Qcow2, qcow2::inspect(image)?.bytes),
@@ -94,12 +94,12 @@ impl Read for Content {
     }
 }
 
-/// Whether an image of a run is an overlay: by its name, since a guest can make a raw disk look like one.
+/// Returns true if `image` is a qcow2 overlay. Uses the file name, since a guest can forge a header in a raw disk.
 pub(super) fn is_overlay(image: &Path) -> bool {
     image.extension().is_some_and(|extension| extension == "qcow2")
 }
 
-/// The name of an entry; refused if it is not a plain file.
+/// Returns the name of an archive entry. Fails if the entry is not a regular file.
 pub(super) fn name_of(image: &Path, entry: &Entry<'_, impl Read>) -> Result<String, Refusal> {
     let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
     match entry.header().entry_type() {

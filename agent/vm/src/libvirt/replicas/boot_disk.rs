@@ -1,7 +1,7 @@
-//! The kernel and initrd of a VM that its host boots directly, as one more disk: `boot`.
+//! The synthetic `boot` disk, which replicates the kernel and initrd of a VM that uses direct kernel boot.
 //!
-//! They do not fit into the `machine` disk, whose size version 0.1.0 bounds. This one is a sparse tar of fixed size, since
-//! a disk that grows has all disks of its VM compared.
+//! These files do not fit into the `machine` disk, whose size version 0.1.0 limits. The disk is a sparse tar archive of
+//! fixed size, because resizing a disk resyncs all disks of its VM.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,17 +15,17 @@ use tar::Archive;
 
 use super::archive::{Content, Packing, damaged, name_of};
 
-/// The disk's name among those of its VM.
+/// The target name of the `boot` disk.
 pub const TARGET: &str = crate::launching::BOOT_DISK;
-/// Its size: the initrd of a distribution has 30 to 150 MiB.
+/// The size of the `boot` disk. A distribution's initrd takes 30 to 150 MiB.
 pub const BYTES: u64 = 256 << 20;
-/// The files that it can have.
+/// The file names allowed in the archive.
 pub(super) const NAMES: [&str; 3] = ["kernel", "initrd", "shim"];
-/// More than the headers and padding of those.
+/// An upper bound on the size of the tar headers and padding.
 const OVERHEAD: u64 = 8192;
 
-/// Makes the disk of `files`, unless they are as they were; removes it if they are none, missing or too large. Whether
-/// it is there now. Blocks.
+/// Rebuilds the disk if `files` have changed. Deletes it if there are no files, one is missing, or they are too large.
+/// Returns true if the disk exists afterwards. Performs blocking I/O.
 pub(in crate::libvirt) fn update(path: &Path, files: &BTreeMap<String, PathBuf>) -> Result<bool, Refusal> {
     let record = path.with_extension("stamps");
     let stamps: Option<Vec<_>> = files.iter().map(|(name, file)| Some((name, FileStamp::of(file).ok()??))).collect();
@@ -42,16 +42,16 @@ pub(in crate::libvirt) fn update(path: &Path, files: &BTreeMap<String, PathBuf>)
     let mut packing = Packing::begin(path)?;
     for (name, FileStamp { size, .. }) in stamps {
         let file = File::open(&files[name]).map_err(|error| fault("read", &files[name], &error))?;
-        // A file that shrinks meanwhile has another stamp next time.
+        // Pad a file that shrinks during the copy. Its new stamp causes a rebuild next time.
         packing.add(name, size, file.chain(io::repeat(0)).take(size))?;
     }
-    // Synced, because it is not written again after a power cut.
+    // Sync the disk, because it is not rebuilt after a power cut.
     packing.finish(BYTES, true)?;
     fs::write(&record, text).map_err(|error| fault("write", &record, &error))?;
     Ok(true)
 }
 
-/// Writes each file of the disk in `image` to the path that `place` gives for its name. Gives the names. Blocks.
+/// Extracts each file in `image` to `destination(name)`, and returns the names. Performs blocking I/O.
 pub(super) fn unpack(image: &Path, place: impl Fn(&str) -> PathBuf) -> Result<Vec<String>, Refusal> {
     let broken = |error: io::Error| damaged(image, &format!("cannot be unpacked: {error}"));
     let (mut archive, mut names) = (Archive::new(Content::open(image, BYTES)?), Vec::new());

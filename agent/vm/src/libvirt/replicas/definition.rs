@@ -1,14 +1,14 @@
-//! A VM's one definition, and the domain that a site derives from it for a test or a failover.
+//! Derives the domain for a test or a failover from a VM's replicated definition.
 //!
-//! | step | what it does |
+//! | step | purpose |
 //! |---|---|
-//! | `portable` | takes out what belongs to the host that the VM comes from |
-//! | `allowed` | copies what is on the allow-list into a new document, unless that site is trusted |
-//! | `home` | at the VM's home: applies the owner's changes to the definition that it had there |
-//! | `platform`, `speed`, `clock`, `firmware`, `files`, `devices`, `adapters` | fit the result to this host |
+//! | `portable` | removes everything specific to the source host |
+//! | `allowed` | copies allow-listed elements into a new document, unless the source site is trusted |
+//! | `home` | at the VM's home site: applies the user's changes to the VM's previous local definition |
+//! | `platform`, `performance`, `clock`, `firmware`, `files`, `devices`, `adapters` | adapt the result to this host |
 //!
-//! [`derive()`] is a plain function, so a quiet day finds what the night would find. What it adapts never travels on:
-//! see `origin`.
+//! [`derive()`] has no side effects, so a preflight check gets the same result as a real failover. The adaptations are
+//! never replicated onward; see `origin`.
 
 mod adapters;
 mod allowed;
@@ -48,90 +48,90 @@ use crate::service::{Terms, VmRole};
 
 pub use crate::domain_disks::SEED;
 
-/// The most notes of one VM: another site decides how many devices it has.
+/// The maximum number of notes per VM, since another site controls the number of devices.
 const NOTES_MAX: usize = 64;
-/// The most parts of a definition that one note names.
+/// The maximum number of definition elements listed in one note.
 const NAMED_MAX: usize = 8;
 
-/// One file of a disk, as libvirt must know it.
+/// One file in a disk's backing chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layer {
-    /// The file, absolute.
+    /// The absolute path of the file.
     pub path: PathBuf,
-    /// Its format.
+    /// The image format.
     pub format: ImageFormat,
 }
 
-/// What is to be defined.
+/// The identity and local files of the domain to derive.
 #[derive(Clone, Debug)]
 pub struct Wanted {
-    /// Its name here.
+    /// The domain name on this host.
     pub name: String,
-    /// Its UUID here.
+    /// The domain UUID on this host.
     pub id: VmId,
-    /// Its part: a test, or a VM that is failed over.
+    /// The role: a test VM or a failed-over VM.
     pub role: Role,
-    /// The files of each disk by its target: first the one that the VM writes, then what that is based on.
+    /// The backing chain of each disk, by target, starting with the writable image.
     pub disks: BTreeMap<String, Vec<Layer>>,
-    /// Whether the file system of these can bypass the page cache.
+    /// Whether the images' file system supports direct I/O.
     pub direct_io: bool,
-    /// The file for its UEFI variables.
+    /// The path of the UEFI variable store.
     pub variables: PathBuf,
-    /// The copies of the boot files that the point has, by their names in it.
+    /// The local copies of the recovery point's boot files, by their names in the point.
     pub files: BTreeMap<String, PathBuf>,
-    /// The image that gives the guest its addresses.
+    /// The cloud-init seed image that sets the guest's IP addresses.
     pub seed: Option<PathBuf>,
-    /// Those addresses, by hardware address.
+    /// The guest's failover IP addresses, by MAC address.
     pub addresses: BTreeMap<String, Addresses>,
-    /// The new generation of a VM that has one: its guest learns by it that it was set back in time.
+    /// The new generation ID for a VM with `<genid>`, which tells the guest that it was rolled back.
     pub generation: Uuid,
 }
 
-/// A domain for this host.
+/// A domain definition adapted to this host, with the problems found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Derived {
-    /// Its description, for `virsh define`.
+    /// The XML for `virsh define`.
     pub xml: String,
-    /// At the VM's home, if `xml` lacks what this host may have again tomorrow: the description that is to stay.
+    /// At the home site, the complete XML to define persistently, if `xml` omits temporarily missing resources.
     pub lasting: Option<String>,
-    /// The definition that it was derived from, which travels on.
+    /// The unadapted definition, which is the one that is replicated onward.
     pub original: String,
-    /// Whether the UEFI variables of the point fit its firmware.
+    /// Whether the recovery point's UEFI variables are compatible with the chosen firmware.
     pub keeps_variables: bool,
-    /// The VM's own file of variables at its home, if that fits the firmware.
+    /// The VM's existing UEFI variable store at its home site, if compatible with the chosen firmware.
     pub own_variables: Option<PathBuf>,
-    /// What is not as it was.
+    /// Notes on how the domain differs from the original.
     pub notes: Vec<Note>,
-    /// What the VM needs and this host lacks. It starts without, but a planned failover is refused.
+    /// Resources that this host lacks. The VM starts without them, but a planned failover is refused.
     pub missing: Vec<Note>,
-    /// What keeps it from running here at all.
+    /// Problems that prevent the VM from running on this host at all.
     pub obstacles: Vec<Refusal>,
 }
 
-/// The size of a file of this host; `None` if it is not there.
+/// A function that returns the size of a file on this host, or `None` if the file does not exist.
 pub type FileSize<'a> = &'a dyn Fn(&str) -> Option<u64>;
 
-/// The work on one definition.
+/// The inputs and the accumulated result of deriving one domain.
 struct Deriving<'a> {
     machine: &'a Machine,
     terms: &'a Terms,
     wanted: &'a Wanted,
     host: &'a Host,
     size: FileSize<'a>,
-    /// Whether the paths of the point count.
+    /// Whether host paths in the recovery point's definition may be used.
     trusted: bool,
-    /// Whether the definition is this site's own, with its paths, devices and programs.
+    /// Whether the definition comes from this site, so its paths, devices and programs are kept.
     own: bool,
-    /// Whether the work is on [`Derived::lasting`].
+    /// Whether this pass produces the persistent definition, [`Derived::lasting`].
     is_lasting: bool,
-    /// The hardware addresses of the adapters that the VM had here before.
+    /// The MAC addresses of the adapters in the VM's previous local definition.
     own_adapters: BTreeSet<String>,
-    /// The firmware that the point names: a hint for choosing among the files of this host.
+    /// The firmware path from the recovery point. It is only a hint for choosing among this host's files.
     loader: Option<String>,
     result: Derived,
 }
 
-/// The domain `wanted` on `host`, out of the `machine` disk of a recovery point.
+/// Derives the domain `wanted` for `host` from the `machine` disk of a recovery point.
 pub fn derive(
     machine: &Machine,
     terms: &Terms,
@@ -146,7 +146,7 @@ pub fn derive(
         wanted,
         host,
         size,
-        // A test runs beside the VM, and must share nothing with it or with this host.
+        // A test runs alongside the production VM, and must share nothing with that VM or with this host.
         trusted: terms.trusted && terms.retired.is_none() && !is_test,
         own: terms.retired.is_some() && !is_test,
         is_lasting,
@@ -192,7 +192,7 @@ impl Deriving<'_> {
         self.wanted.role.part == VmRole::Test
     }
 
-    /// Whether the work is on the lasting definition at the host that the VM has left, which lacks nothing for good.
+    /// Returns true for the persistent definition on the VM's original host, where missing resources may return.
     fn keeps_own_parts(&self) -> bool {
         self.is_lasting && self.terms.left_from_here
     }
@@ -248,7 +248,7 @@ fn record(notes: &mut Vec<Note>, vm: VmId, code: &str, message: String, remedy: 
     }
 }
 
-/// The first of these parts of a definition, and how many more there are.
+/// Formats the first few `parts` as a quoted list, followed by the number omitted.
 fn listed<'a>(parts: impl IntoIterator<Item = &'a String>) -> String {
     let mut parts = parts.into_iter();
     let named = parts.by_ref().take(NAMED_MAX).map(|part| landfall_proto::refusal::quoted(part));

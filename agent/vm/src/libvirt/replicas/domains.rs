@@ -1,4 +1,4 @@
-//! The domains of this host's libvirt, as far as replicas need them.
+//! The libvirt domain operations that replicas need: look up, define, create, force off and undefine.
 
 use std::path::{Path, PathBuf};
 
@@ -17,24 +17,24 @@ use crate::libvirt::daemon::virsh::{ASK, CHANGE, MIGRATED, Trouble, Virsh};
 use crate::service::VmRole;
 use crate::xml::{child, content, read};
 
-/// A domain as it is defined.
+/// The persistent definition of a domain.
 pub(super) struct Domain {
     pub(super) id: VmId,
     pub(super) name: String,
     pub(super) xml: String,
-    /// `None` for one of this node's own.
+    /// `None` for a primary VM.
     pub(super) role: Option<Role>,
 }
 
-/// The way to them.
+/// A client for domain operations.
 #[derive(Debug)]
 pub(super) struct Domains {
     pub(super) virsh: Virsh,
-    /// Where descriptions are that libvirt is to read.
+    /// The directory for the XML files that are passed to `virsh`.
     pub(super) folder: PathBuf,
 }
 
-/// Removes the domain of `vm`, which is off, and leaves all its files.
+/// Undefines the stopped VM `vm`, keeping its images, UEFI variables and TPM state.
 pub(in crate::libvirt) async fn forget(virsh: &Virsh, vm: VmId) -> Result<(), Refusal> {
     let domains = Domains { virsh: virsh.clone(), folder: PathBuf::new() };
     domains.undefine_keeping_tpm(&domains.found(vm).await?, Path::new("/")).await
@@ -59,7 +59,7 @@ impl Domains {
         self.find(vm).await?.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
     }
 
-    /// Whether a domain has a process.
+    /// Returns true if the domain has a QEMU process, even a paused one.
     pub(super) async fn is_running(&self, vm: VmId) -> Result<bool, Refusal> {
         match self.virsh.run(ASK, &["domid", &vm.to_string()]).await {
             Ok(number) => Ok(number.trim() != "-"),
@@ -68,7 +68,7 @@ impl Domains {
         }
     }
 
-    /// Whether a domain is off because its VM has gone on at another host.
+    /// Returns true if the domain is off because it has migrated to another host.
     pub(super) async fn has_migrated(&self, vm: VmId) -> Result<bool, Refusal> {
         Ok(self.virsh.run(ASK, &["domstate", &vm.to_string(), "--reason"]).await?.trim() == MIGRATED)
     }
@@ -88,7 +88,7 @@ impl Domains {
         }
     }
 
-    /// `name`, or one made of it where another VM of this host has that: libvirt allows each once.
+    /// Returns `name`, with the UUID appended if another domain has that name. libvirt requires unique names.
     pub(super) async fn free_name(&self, name: &str, vm: VmId) -> Result<String, Refusal> {
         let listed = self.virsh.run(ASK, &["list", "--all", "--uuid", "--name"]).await?;
         let id = vm.to_string();
@@ -99,8 +99,8 @@ impl Domains {
 
     /// Defines a domain.
     ///
-    /// A description of another host may have something that nobody has thought of, and that this libvirt does not take.
-    /// It stays as a file then, which a person can correct; the next time that is what is defined.
+    /// libvirt may reject a definition from another host for unforeseen reasons. For a test or failover, the XML file
+    /// then remains, so that an operator can correct it, and the next attempt uses that file.
     pub(super) async fn define(&self, vm: VmId, xml: String) -> Result<(), Refusal> {
         let file = self.folder.join(format!("{vm}.xml"));
         let (path, shown) = (file.clone(), file.to_string_lossy().into_owned());
@@ -108,7 +108,7 @@ impl Domains {
             let role = Role::of(read(&xml)?.root_element());
             let is_run = role.as_ref().is_some_and(|role| role.part != VmRole::Replica);
             let left = std::fs::read_to_string(&path).ok().filter(|_| is_run);
-            // One that is being written has no end yet, and is written over by the person who does that.
+            // Keep an unparsable file too: an operator may be in the middle of saving it.
             let is_same = |left: &String| read(left).map_or(true, |left| Role::of(left.root_element()) == role);
             if !left.as_ref().is_some_and(is_same) {
                 create_folder(folder_of(&path))?;
@@ -134,7 +134,7 @@ impl Domains {
         })
     }
 
-    /// Starts a defined VM with another description, for this run alone.
+    /// Starts a defined VM with different XML, without changing its persistent definition.
     pub(super) async fn create(&self, vm: VmId, xml: String) -> Result<(), Refusal> {
         let file = self.folder.join(format!("{vm}.once.xml"));
         let path = file.clone();
@@ -144,12 +144,12 @@ impl Domains {
         created.map(drop).map_err(|failure| Refusal::from(failure).field("vm"))
     }
 
-    /// Removes the domain of a VM that is off, and the state of its TPM. Its other files stay.
+    /// Undefines a stopped VM, which deletes its TPM state. Its images and UEFI variables remain.
     pub(super) async fn undefine(&self, domain: &Domain) -> Result<(), Refusal> {
         self.undefine_with(domain, None).await
     }
 
-    /// The same, but the state of its TPM stays too. `root` is that of libvirt's daemon.
+    /// Undefines a stopped VM, but keeps its TPM state. `root` is the libvirt daemon's file system root.
     pub(super) async fn undefine_keeping_tpm(&self, domain: &Domain, root: &Path) -> Result<(), Refusal> {
         let described = Element::domain(&domain.xml)?;
         if described.all("devices/tpm").is_empty() {
@@ -157,7 +157,7 @@ impl Domains {
         }
         let kept = self.undefine_with(domain, Some("--keep-tpm")).await;
         let Some(state) = tpm_folder(&described).filter(|_| kept.is_err()) else { return kept };
-        // libvirt 8.0 has no such flag, and removes the VM's whole folder: that is out of its way meanwhile.
+        // libvirt 8.0 lacks `--keep-tpm` and deletes the VM's TPM directory, so rename that temporarily.
         let folder = within(root, folder_of(&state));
         if !folder.ends_with(domain.id.to_string()) {
             return kept;

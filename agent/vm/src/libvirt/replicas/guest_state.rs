@@ -1,5 +1,5 @@
-//! Puts a point's UEFI variables and TPM state where the VM finds them. At its home these replace files that its guest has
-//! written, so each of those is copied first (R15).
+//! Installs a recovery point's UEFI variables and TPM state for a VM. At the home site they replace files that the
+//! guest has written, so those are backed up first (R15).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,24 +15,24 @@ use super::machine_disk::{read_folder, tpm_folder, variables_file, within};
 use super::run_files;
 use crate::service::Terms;
 
-/// The folder for the files with which `vm` has left, if this is its home.
+/// Returns the backup directory for the previous state of `vm`, or `None` if this is not its home site.
 pub(super) fn folder(replicas: &Path, vm: VmId, terms: &Terms) -> Option<PathBuf> {
     let left_by = terms.left_by.as_deref().unwrap_or("0");
     terms.retired.is_some().then(|| replicas.join("replaced").join(format!("{vm}.{left_by}")))
 }
 
-/// The folders of one start. Every call blocks, and may be repeated.
+/// The directories involved in one failover. All methods are idempotent and perform blocking I/O.
 pub(super) struct Places {
-    /// The root of libvirt's daemon.
+    /// The libvirt daemon's file system root.
     pub(super) root: PathBuf,
-    /// That of the run's images.
+    /// The directory of the failover's images.
     pub(super) images: PathBuf,
-    /// At home: its [`folder`].
+    /// At the home site, the directory for replaced files; see [`folder`].
     pub(super) replaced: Option<PathBuf>,
 }
 
 impl Places {
-    /// Gives the domain `xml` the point's variables if there are `fitting` ones, and else those in its `own` file.
+    /// Installs the recovery point's variables if they are `compatible`, and otherwise those in the `local` file.
     pub(super) fn put_variables(&self, xml: &str, fitting: Option<&[u8]>, own: Option<PathBuf>) -> Result<(), Refusal> {
         let beside_images = |bytes: &[u8]| run_files::place_once(&run_files::variables(&self.images), bytes);
         let Some(own) = own else { return fitting.map_or(Ok(()), beside_images) };
@@ -46,7 +46,7 @@ impl Places {
         run_files::overwrite(&file, changed)
     }
 
-    /// Gives it the point's TPM state. A VM that had no TPM while it was away keeps the state that it has at home.
+    /// Installs the recovery point's TPM state. If the point has none, the VM keeps its state at the home site.
     pub(super) fn put_tpm(&self, xml: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<(), Refusal> {
         if let Some(replaced) = &self.replaced
             && let Some(own) = tpm_folder(&Element::domain(xml)?)
@@ -54,7 +54,7 @@ impl Places {
             let before = read_folder(&within(&self.root, &own))?;
             before.iter().try_for_each(|(name, bytes)| self.retain(name, bytes))?;
             if files.is_empty() && before.is_empty() {
-                // libvirt has removed it together with the domain of a failback that was given back.
+                // libvirt deleted the state with the domain of a rolled-back failback, so use the backup.
                 return run_files::place_tpm(&self.root, xml, &read_folder(replaced)?);
             }
             if files.is_empty() {
@@ -66,7 +66,7 @@ impl Places {
 
     fn retain(&self, name: &str, bytes: &[u8]) -> Result<(), Refusal> {
         let Some(folder) = &self.replaced else { return Ok(()) };
-        // They have the guest's keys.
+        // The files contain the guest's keys.
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
         made.map_err(|error| fault("create", folder, &error))?;
         folder.ancestors().skip(1).take(2).try_for_each(sync_folder)?;

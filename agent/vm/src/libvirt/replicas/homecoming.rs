@@ -1,4 +1,4 @@
-//! Reserves the old images of a VM while the agent writes into them what the VM wrote elsewhere.
+//! Reserves a VM's images during a failback or restore, so that no domain starts on them while they are written.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,17 +18,17 @@ use crate::service::{Image, VmReport};
 use crate::site::{Bars, Reservation, refuse_used};
 use crate::xml::escaped;
 
-/// How far below `/dev` the links to a volume lie: two folders in `disk/by-id`, more for a nested dataset of ZFS.
+/// How deep to search `/dev` for links to a volume. `disk/by-id` needs two levels, nested ZFS datasets more.
 const LINK_DEPTH: u8 = 6;
 
 impl Replicas {
-    /// As [`VmService::bars`](crate::VmService::bars).
+    /// Returns the start blocks and image reservations; see [`VmService::bars`](crate::VmService::bars).
     pub async fn bars(&self) -> Result<Bars, Refusal> {
         let hook = self.hook.clone();
         blocking(move || Ok(hook.bars())).await
     }
 
-    /// As [`VmService::reserve_images`](crate::VmService::reserve_images). `all` are the VMs of this host.
+    /// Implements [`VmService::reserve_images`](crate::VmService::reserve_images). `all` lists this host's VMs.
     pub async fn reserve_images(&self, vm: VmId, reservation: Reservation, all: Vec<VmReport>) -> Result<(), Refusal> {
         let (Reservation { images, terms }, hook) = (reservation, self.hook.clone());
         let are_old = !terms.for_other_node && !terms.in_place;
@@ -42,16 +42,16 @@ impl Replicas {
         blocking(move || {
             refuse_used(vm, &images, all.iter())?;
             hook.reserve(vm, &with_data_files(&images)?.iter().flat_map(sources).collect::<Vec<_>>())?;
-            // Only the host that writes a volume is sure to be able to open it: a secondary of DRBD cannot.
+            // Only the host that writes a volume can be expected to open it. A DRBD secondary cannot.
             images.iter().filter(|_| !terms.for_other_node).try_for_each(|image| uncache_volumes(&image.path))?;
-            // Their marks went with the VM's domain, so nobody would remove them later.
+            // Remove the old bitmaps now: their marks were deleted with the domain, so nothing else would.
             images.iter().filter(|_| are_old).try_for_each(remove_stored)
         })
         .await
     }
 }
 
-/// How a definition can name `image`: by any of its paths, as a volume of a pool, or by its name in the network.
+/// Returns the XML fragments by which a definition can refer to `image`: its paths, volume name or network name.
 fn sources(image: &Image) -> Vec<String> {
     if let Some(name) = network_name(&image.path) {
         return vec![format!(" name='{}'", escaped(name))];
@@ -70,7 +70,7 @@ fn sources(image: &Image) -> Vec<String> {
     sources
 }
 
-/// The links to `device` in `folder` and `depth` folders below it: LVM and udev give a volume several.
+/// Finds the symlinks to `device` up to `depth` levels below `folder`. LVM and udev create several per volume.
 fn links_to(device: &Path, folder: &Path, depth: u8) -> Vec<PathBuf> {
     let mut links = Vec::new();
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {

@@ -1,9 +1,9 @@
-//! Keeps libvirt from starting a VM that another cluster may run, whoever asks: a person, autostart, another program.
+//! The libvirt hook that blocks the start of a VM that another site may run, whether by a user, autostart or a program.
 //!
-//! libvirt runs `/etc/libvirt/hooks/qemu.d/landfall` before it starts a VM, also one that is defined or migrated here
-//! later, and starts none where the hook fails. The hook fails while a file with the VM's UUID lies in the folder of the
-//! locks. libvirt finds a new hook only when its daemon starts or is reloaded, so before the first lock a domain without
-//! disks has to prove that it works.
+//! libvirt runs `/etc/libvirt/hooks/qemu.d/landfall` before it starts any VM, even one defined or migrated here later,
+//! and aborts the start if the hook fails. The hook fails while the lock directory has a file named after the VM's
+//! UUID. libvirt discovers new hooks only on start or reload, so the hook is first verified with a diskless probe
+//! domain.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{ErrorKind, Write};
@@ -22,19 +22,19 @@ use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Trouble, Virsh};
 use crate::site::{Bars, HALF_WRITTEN};
 
-/// Where libvirt looks for hooks, from its daemon's root.
+/// The path of the hook, relative to the libvirt daemon's root.
 const HOOK: &str = "etc/libvirt/hooks/qemu.d/landfall";
-/// What the hook says, by which its refusal is known.
+/// The hook's error message, which also identifies its rejections.
 const SAID: &str = "another site has the right to run this VM";
-/// What it says to a VM that is failed over on another host.
+/// The hook's error message for a VM that is failed over on another host.
 const FAILED_OVER: &str = "this VM is failed over, and must stay on its host until it is protected again";
-/// The domain that proves that the hook works. It has no disk, and is never started where the hook works.
+/// The UUID of the diskless domain that verifies the hook. A working hook rejects its start.
 pub(in crate::libvirt) const PROOF: VmId = VmId(uuid::uuid!("1a9dfa11-0000-4000-8000-00000000100c"));
 
-/// How the UUID of a helper begins. The hook lets it have a reserved disk.
+/// The UUID prefix of helper domains, which the hook allows to open reserved disks.
 const HELPER: u128 = 0x1a9d_fa11_0001_4000_8000;
 
-/// The UUID of the helper `number`.
+/// Returns the UUID of the helper domain `number`.
 pub(in crate::libvirt) fn helper_id(number: u64) -> VmId {
     VmId(uuid::Uuid::from_u128((HELPER << 48) | u128::from(number % (1 << 48))))
 }
@@ -43,24 +43,24 @@ pub(in crate::libvirt) fn is_helper(vm: VmId) -> bool {
     vm.0.as_u128() >> 48 == HELPER
 }
 
-/// The hook of this host's libvirt, and the folder of its locks.
+/// The paths of the libvirt hook and of its lock directory.
 #[derive(Clone, Debug)]
 pub(super) struct Hook {
     file: PathBuf,
     locks: PathBuf,
 }
 
-/// What a proof of the hook depends on.
+/// The hook's ctime and the SELinux status. If either changes, the hook must be verified again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::libvirt) struct Conditions(Option<(i64, i64)>, Option<Vec<u8>>);
 
 impl Hook {
-    /// Nothing is done yet. `root` is that of libvirt's daemon, which must see `locks` by the same path.
+    /// Creates the handle without I/O. The libvirt daemon has the root `root`, and must see `locks` at the same path.
     pub(super) fn new(root: &Path, locks: PathBuf) -> Self {
         Self { file: root.join(HOOK), locks }
     }
 
-    /// Writes the hook where it is missing or another one; whether it did. Blocks.
+    /// Writes the hook if it is missing or different, and returns true if it did. Performs blocking I/O.
     pub(super) fn install(&self) -> Result<bool, Refusal> {
         let script = script(&self.locks);
         create_folder(&self.locks)?;
@@ -75,13 +75,13 @@ impl Hook {
         Ok(true)
     }
 
-    /// What changes when the hook gets another label or mode, or SELinux another policy or mode.
+    /// Returns a value that changes with the hook's label or mode, and with the SELinux policy or mode.
     pub(super) fn conditions(&self) -> Conditions {
         let changed = fs::metadata(&self.file).ok().map(|file| (file.ctime(), file.ctime_nsec()));
         Conditions(changed, fs::read("/sys/fs/selinux/status").ok())
     }
 
-    /// Keeps a VM from being started, or gives it free. Blocks.
+    /// Sets or clears the start block of `vm`. Performs blocking I/O.
     pub(super) fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let file = self.locks.join(vm.to_string());
         if locked {
@@ -96,8 +96,8 @@ impl Hook {
         sync_folder(&self.locks)
     }
 
-    /// Keeps every VM from being started whose definition has one of `sources` in a `<source>`; these are the old images
-    /// of `vm`. Blocks.
+    /// Reserves the images of `vm`: blocks the start of any VM with a `<source>` that contains one of `sources`. An
+    /// empty list clears the reservation. Performs blocking I/O.
     pub(super) fn reserve(&self, vm: VmId, sources: &[String]) -> Result<(), Refusal> {
         let file = self.locks.join(format!("{vm}.reserved"));
         create_folder(&self.locks)?;
@@ -107,7 +107,7 @@ impl Hook {
         }
     }
 
-    /// The marks that the hook heeds. Blocks.
+    /// Returns the start blocks and reservations that the hook enforces. Performs blocking I/O.
     pub(super) fn bars(&self) -> Bars {
         let names = || {
             fs::read_dir(&self.locks).into_iter().flatten().filter_map(|file| file.ok()?.file_name().into_string().ok())
@@ -119,17 +119,17 @@ impl Hook {
         }
     }
 
-    /// Whether a VM must not be started here.
+    /// Returns true if `vm` is blocked from starting on this host.
     pub(super) fn is_locked(&self, vm: VmId) -> bool {
         self.locks.join(vm.to_string()).exists()
     }
 
-    /// The file that says that a VM is off only because it is locked.
+    /// Returns the path of the marker file for a VM that was stopped only because of its start block.
     pub(super) fn stopped_file(&self, vm: VmId) -> PathBuf {
         self.locks.join(format!("{vm}.stopped"))
     }
 
-    /// Proves that libvirt asks the hook. `folder` is for the description of the domain that it must not start.
+    /// Verifies that libvirt runs the hook, by trying to start a blocked probe domain. Its XML is written to `folder`.
     pub(super) async fn prove(&self, virsh: &Virsh, host: &Host, folder: &Path) -> Result<(), Refusal> {
         let (file, kind, architecture) = (folder.join("hook-proof.xml"), host.kind(), &host.architecture);
         let xml = format!(
@@ -142,9 +142,9 @@ impl Hook {
             hook.lock(PROOF, true)
         })
         .await?;
-        // Version 0.2.0 could leave one behind, which would refuse this one.
+        // Version 0.2.0 could leave a probe domain running, which would conflict with the new one.
         drop(virsh.run(CHANGE, &["destroy", &PROOF.to_string()]).await);
-        // It ends with the connection, also if libvirt starts it only after this call has been given up.
+        // `--autodestroy` removes the domain on disconnect, even if libvirt starts it after this call has timed out.
         let started = virsh.run(CHANGE, &["create", &file.to_string_lossy(), "--paused", "--autodestroy"]).await;
         if started.is_ok() {
             drop(virsh.run(CHANGE, &["destroy", &PROOF.to_string()]).await);
@@ -206,7 +206,7 @@ fn has_selinux() -> bool {
     fs::read("/sys/fs/selinux/enforce").is_ok_and(|mode| mode.starts_with(b"1"))
 }
 
-/// libvirt starts no VM at all while a hook fails, so this one has been removed.
+/// Builds the error for a hook that libvirt cannot execute. The caller removes the hook, as it would block every VM.
 fn forbidden() -> Refusal {
     let message = format!(
         "libvirt is not permitted to run /{HOOK}, so Landfall removed the hook. A VM that is running at another \
@@ -218,7 +218,7 @@ fn forbidden() -> Refusal {
     )
 }
 
-/// The hook. libvirt gives it the VM's description, in which the name alone stands before the UUID, and has no line break.
+/// Returns the hook script. It reads the domain XML, in which only the single-line name precedes the UUID.
 fn script(locks: &Path) -> String {
     let locks = locks.to_string_lossy().replace('\'', r"'\''");
     let helper = helper_id(0).to_string();
@@ -267,7 +267,7 @@ exit 0
     )
 }
 
-/// QEMU's user passes through the folder of the service; what others may read there is a matter of each file.
+/// Creates a directory that QEMU's user can traverse but not list. Each file's own mode controls read access.
 pub(in crate::libvirt) fn create_folder(folder: &Path) -> Result<(), Refusal> {
     if folder.is_dir() {
         return Ok(());
@@ -280,10 +280,10 @@ pub(in crate::libvirt) fn create_folder(folder: &Path) -> Result<(), Refusal> {
     sync_folder(folder_of(folder))
 }
 
-/// Held while a file is written: a call that its caller has given up may still write the same one.
+/// Serializes file writes, because a cancelled call may still be writing the same file.
 static WRITING: Mutex<()> = Mutex::new(());
 
-/// Writes a file whole or not at all, durably. It has its mode only once it is complete: nobody runs half a program.
+/// Writes a file atomically and durably. `mode` is applied last, so a partial script is never executable.
 pub(in crate::libvirt) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Refusal> {
     let _alone = WRITING.lock();
     let fresh = temporary(path);

@@ -1,4 +1,4 @@
-//! What libvirt and QEMU of this host have: a VM of another host is defined here with as much of it as there is.
+//! Discovers the libvirt and QEMU capabilities of this host, to which definitions from other hosts are adapted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,32 +19,32 @@ use crate::libvirt::host::field;
 /// Where the kernel lists the network interfaces.
 const INTERFACES: &str = "sys/class/net";
 
-/// The folders of the descriptions by which libvirt chooses firmware (QEMU's `docs/interop/firmware.json`).
+/// The directories of the firmware descriptors that libvirt chooses from (QEMU's `docs/interop/firmware.json`).
 const FIRMWARE: [&str; 2] = ["usr/share/qemu/firmware", "etc/qemu/firmware"];
 
-/// The largest size of a page, in KiB, that a kernel uses for all memory: that of some ARM hosts.
+/// The largest base page size, used by some ARM hosts. Larger pages are huge pages.
 const USUAL_PAGE: u32 = 64;
 
-/// What this host has.
+/// The virtualization capabilities of this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Host {
-    /// Its own architecture.
+    /// The host's CPU architecture.
     pub architecture: String,
-    /// The machines of each architecture that QEMU can be here.
+    /// The supported guests, by architecture.
     pub guests: BTreeMap<String, Guest>,
-    /// The user that QEMU runs as.
+    /// The UID that QEMU runs as.
     pub user: u32,
-    /// The highest number of a processor.
+    /// The highest CPU number.
     pub last_processor: u32,
-    /// The highest number of a memory node.
+    /// The highest NUMA node number.
     pub last_node: u32,
-    /// Whether huge pages of memory are set aside for VMs.
+    /// Whether the host has reserved any huge pages.
     pub huge_pages: bool,
     /// Whether there is UEFI firmware for VMs.
     pub uefi: bool,
-    /// That firmware, in the order in which libvirt prefers it.
+    /// The installed UEFI firmware, in libvirt's order of preference.
     pub firmware: Vec<Firmware>,
-    /// The size of each file in the folders of that, by its path: older firmware has no description.
+    /// The size of every file in the firmware directories, by path. Older firmware has no descriptor.
     pub firmware_files: BTreeMap<String, u64>,
     /// The version of libvirt's daemon.
     pub version: (u32, u32),
@@ -52,58 +52,58 @@ pub struct Host {
     pub secrets: BTreeSet<String>,
     /// The libvirt networks that are defined, but not started.
     pub inactive_networks: BTreeSet<String>,
-    /// The names of its network filters.
+    /// The names of libvirt's network filters.
     pub filters: BTreeSet<String>,
     /// Whether TPMs can be emulated.
     pub tpm: bool,
-    /// The kinds of displays.
+    /// The supported graphics types.
     pub displays: BTreeSet<String>,
-    /// The models of video adapters.
+    /// The supported video adapter models.
     pub video: BTreeSet<String>,
     /// The Linux bridges.
     pub bridges: BTreeSet<String>,
-    /// All other interfaces: among them the bridges of Open vSwitch.
+    /// All interfaces that are not Linux bridges, including Open vSwitch bridges.
     pub interfaces: BTreeSet<String>,
-    /// The networks of libvirt that are active.
+    /// The active libvirt networks.
     pub networks: BTreeSet<String>,
-    /// What the networks of the other site are called here, where that differs.
+    /// Maps network names at the other site to local names, where they differ.
     pub renamed: BTreeMap<String, String>,
-    /// What its processors and memory offer.
+    /// The CPU and memory features available to VMs.
     pub offers: Offers,
-    /// What is known of the networks of libvirt that the VM would join.
+    /// The details of the libvirt networks that the VM might join.
     pub described: BTreeMap<String, Network>,
-    /// The Linux bridges that keep VLANs apart.
+    /// The Linux bridges that have VLAN filtering enabled.
     pub filtering: BTreeSet<String>,
-    /// Its time zone, such as `Europe/Berlin`.
+    /// The host's time zone, such as `Europe/Berlin`.
     pub time_zone: Option<String>,
-    /// The versions of its libvirt and QEMU, as `virsh` prints them.
+    /// The libvirt and QEMU versions, as printed by `virsh version`.
     pub software: String,
 }
 
-/// What QEMU can be for one architecture.
+/// QEMU's capabilities for one guest architecture.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Guest {
     /// The machine types.
     pub machines: BTreeSet<String>,
-    /// The kinds of domains: `kvm`, `qemu`.
+    /// The domain types, such as `kvm` and `qemu`.
     pub kinds: BTreeSet<String>,
 }
 
-/// UEFI firmware, as its package describes it.
+/// A UEFI firmware build, from its JSON descriptor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Firmware {
-    /// The file with its code.
+    /// The path of the firmware code.
     pub code: String,
-    /// The file with the variables of a new VM.
+    /// The path of the variable store template for new VMs.
     pub template: String,
-    /// The size of that.
+    /// The size of the variable store in bytes.
     pub variables: u64,
-    /// Whether it does Secure Boot.
+    /// Whether the firmware supports Secure Boot.
     pub secure: bool,
 }
 
 impl Guest {
-    /// The machine type `wanted`, or else the newest of its family.
+    /// Returns the machine type `wanted` if supported, or else the newest of its family.
     pub fn machine_for(&self, wanted: &str) -> Option<&str> {
         let family = || self.machines.get(["q35", "virt", "pc"].into_iter().find(|family| wanted.contains(family))?);
         self.machines.get(wanted).or_else(family).map(String::as_str)
@@ -111,8 +111,7 @@ impl Guest {
 }
 
 impl Host {
-    /// What this host has for a VM such as `domain`. Asks libvirt, and looks into `root`, which is `/` if libvirt's daemon
-    /// has no root of its own.
+    /// Queries the capabilities that are relevant to `domain`. `root` is the libvirt daemon's root, normally `/`.
     pub async fn read(
         virsh: &Virsh,
         root: &Path,
@@ -141,7 +140,7 @@ impl Host {
         Ok(host)
     }
 
-    /// Reads the networks, secrets and filters. A list that fails is no empty one, if `domain` may need it.
+    /// Lists the networks, secrets and filters. A failed query is an error only if `domain` may need that list.
     async fn read_lists(&mut self, virsh: &Virsh, domain: &Element) -> Result<(), Refusal> {
         let has_bridge = |adapter: &&Element| {
             self.renamed.is_empty()
@@ -170,7 +169,8 @@ impl Host {
         Ok(())
     }
 
-    /// What a VM can have depends on its machine: RHEL has UEFI for q35 alone. Only words of this host are in the question.
+    /// Builds the `domcapabilities` command for the VM's machine type; RHEL, for example, has UEFI only for q35. The
+    /// arguments are this host's own strings, never untrusted text from `domain`.
     fn question(&self, domain: &Element) -> Vec<&str> {
         let wanted = |attribute| domain.child("os").and_then(|os| os.of_child("type", attribute));
         let mut question = vec!["domcapabilities"];
@@ -216,9 +216,9 @@ impl Host {
                 (Some("cpu"), "vendor") => host.offers.vendor = text(element),
                 (Some("cpus"), "cpu") => host.last_processor = host.last_processor.max(number("id")),
                 (Some("cells"), "cell") => host.last_node = host.last_node.max(number("id")),
-                // Of the size that all memory has there are always some.
+                // Ignore the base page size, whose count is never zero.
                 (Some("cell"), "pages") if number("size") > USUAL_PAGE => host.huge_pages |= text(element) != "0",
-                // `+64055:+64055`: of the rights of files, not of SELinux.
+                // Use the DAC label, such as `+64055:+64055`, and ignore the SELinux label.
                 (Some("secmodel"), "baselabel") => {
                     let label = text(element);
                     let user = label.strip_prefix('+').and_then(|label| label.split(':').next()?.parse().ok());
@@ -262,13 +262,13 @@ impl Host {
         Ok(())
     }
 
-    /// The kind of the fastest domains of this host's own architecture.
+    /// Returns `kvm` if it is available for the host's architecture, and otherwise `qemu`.
     pub fn kind(&self) -> &str {
         let kinds = self.guests.get(&self.architecture).map(|guest| &guest.kinds);
         if kinds.is_some_and(|kinds| kinds.contains("kvm")) { "kvm" } else { "qemu" }
     }
 
-    /// What a network of the other site is called here.
+    /// Returns the local name of a network of the other site.
     pub fn name_of<'a>(&'a self, network: &'a str) -> &'a str {
         self.renamed.get(network).map_or(network, String::as_str)
     }

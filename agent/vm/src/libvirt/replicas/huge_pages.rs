@@ -1,5 +1,5 @@
-//! The huge pages of VMs that are defined, but not started yet. The kernel still lists them as free, so VMs that start
-//! together would all count on the same ones.
+//! Accounts for the huge pages of VMs that are defined but not yet started. The kernel still reports these pages as
+//! free, so VMs that fail over together would otherwise count the same pages.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use crate::admission::Demand;
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     claims: parking_lot::Mutex<BTreeMap<VmId, Demand>>,
-    /// Held while pages are counted, and while QEMU takes them.
+    /// Held while free pages are counted, and while QEMU allocates them.
     pub(super) turn: Mutex<()>,
 }
 
 impl Claims {
-    /// Takes what VMs other than `vm` have claimed out of the `free` pages.
+    /// Subtracts the claims of all VMs except `vm` from the `free` page counts.
     pub(super) fn subtract(&self, vm: VmId, free: &mut BTreeMap<u64, u64>) {
         for (_, Demand { bytes, page_kib }) in self.claims.lock().iter().filter(|(other, _)| **other != vm) {
             if let Some(size) = page_kib
@@ -39,7 +39,7 @@ impl Claims {
         self.claims.lock().remove(&vm);
     }
 
-    /// Ends the claim of a VM that starts now. Nobody counts until the result is dropped.
+    /// Releases the claim of a VM that is about to start. The returned guard blocks counting until it is dropped.
     pub(super) async fn redeem(&self, vm: VmId) -> Option<MutexGuard<'_, ()>> {
         self.claims.lock().get(&vm)?;
         let turn = self.turn.lock().await;

@@ -1,15 +1,15 @@
-//! What a VM is beside its disks, as one more small disk: `machine`.
+//! The synthetic `machine` disk, which holds a VM's definition, UEFI variables and TPM state.
 //!
-//! Its description, UEFI variables and TPM state travel with each instant in the way of every disk, so that each recovery
-//! point has those that belong to it. The disk is a tar of fixed size:
+//! It is replicated like any other disk, so each recovery point has the matching state. The disk is a tar archive of
+//! fixed size:
 //!
 //! ```text
-//!   domain.xml    its definition, as `virsh dumpxml --inactive --security-info` gives one
-//!   original      there, and empty, if no site has adapted that
-//!   files/NAME    its small boot files, such as a cloud-init seed
-//!   nvram         the UEFI variables; missing where the VM has none
-//!   tpm/NAME      the files of its TPM's state
-//!   autostart     there, and empty, where the VM starts with its host
+//!   domain.xml    the definition, as from `virsh dumpxml --inactive --security-info`
+//!   original      empty; present if no site has adapted the definition
+//!   files/NAME    small boot files, such as a cloud-init seed
+//!   nvram         the UEFI variables, if the VM has any
+//!   tpm/NAME      the TPM state files
+//!   autostart     empty; present if the VM starts when its host boots
 //! ```
 
 use std::collections::BTreeMap;
@@ -29,17 +29,17 @@ use crate::codes;
 #[doc(hidden)]
 pub use crate::launching::is_disk_of_guest;
 
-/// The disk's name among those of its VM.
+/// The target name of the `machine` disk.
 pub const TARGET: &str = crate::launching::MACHINE_DISK;
-/// Its size: UEFI variables take half a MiB on x86, and TPM state some KiB.
+/// The size of the `machine` disk. UEFI variables take half a MiB on x86, and TPM state a few KiB.
 pub const BYTES: u64 = 8 << 20;
-/// The longest description: libvirt's own bound for what it sends is 32 MiB, a VM with a hundred devices has 60 KiB.
+/// The maximum size of a definition. libvirt allows 32 MiB, but a VM with a hundred devices needs only 60 KiB.
 const XML_MAX: u64 = 1 << 20;
-/// The most files of a TPM's state, of which swtpm has three, and the most boot files.
+/// The maximum number of TPM state files (swtpm has three), and separately of boot files.
 pub(in crate::libvirt) const FILES_MAX: usize = 16;
-/// The room that boot files leave for the description, and for the headers of all files.
+/// The space reserved for the definition and the tar headers, which boot files cannot use.
 const RESERVED: u64 = XML_MAX + (64 << 10);
-/// How often files that change are read anew: a guest writes them when it starts, and hardly ever later.
+/// How often the state files are reread until two reads agree. Guests rarely write them after booting.
 const READINGS: usize = 10;
 
 const XML: &str = "domain.xml";
@@ -49,24 +49,24 @@ const FILES: &str = "files/";
 const ORIGINAL: &str = "original";
 const AUTOSTART: &str = "autostart";
 
-/// What a VM is beside its disks.
+/// The contents of a `machine` disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// Its description.
+    /// The domain XML.
     pub xml: String,
-    /// Its UEFI variables.
+    /// The UEFI variable store.
     pub variables: Option<Vec<u8>>,
-    /// The files of its TPM's state by name.
+    /// The TPM state files, by name.
     pub tpm: BTreeMap<String, Vec<u8>>,
-    /// Whether it starts with its host.
+    /// Whether the VM starts when its host boots.
     pub autostart: bool,
-    /// Its small boot files by name.
+    /// The small boot files, by name.
     pub files: BTreeMap<String, Vec<u8>>,
-    /// Whether the description is the VM's definition. Version 0.1.0 sends what a failover has made of it.
+    /// Whether `xml` is the unadapted definition. Version 0.1.0 sends the definition as adapted by a failover.
     pub is_original: bool,
 }
 
-/// Writes the disk, whole or not at all. Not synced: it is read at once, and made anew for the next instant.
+/// Writes the disk atomically. It is not synced, because it is read immediately and rewritten in each cycle.
 pub fn write(path: &Path, machine: &Machine) -> Result<(), Refusal> {
     let mut packing = Packing::begin(path)?;
     let mut add = |name: &str, bytes: &[u8]| packing.add(name, bytes.len() as u64, bytes);
@@ -83,14 +83,14 @@ pub fn write(path: &Path, machine: &Machine) -> Result<(), Refusal> {
     packing.finish(BYTES, false)
 }
 
-/// Reads the disk out of an image, or out of the chain of a recovery point. Blocks.
+/// Reads the disk from a raw image or the qcow2 chain of a recovery point. Performs blocking I/O.
 pub fn read(image: &Path) -> Result<Machine, Refusal> {
     let broken = |error: io::Error| damaged(image, &format!("cannot be unpacked: {error}"));
     let (mut machine, mut has_xml) = (Machine::default(), false);
     for entry in Archive::new(Content::open(image, BYTES)?).entries().map_err(broken)? {
         let mut entry = entry.map_err(broken)?;
         let (name, mut bytes) = (name_of(image, &entry)?, Vec::new());
-        // Sizes are the archive's own words: nothing longer than itself is read.
+        // Entry sizes are untrusted, so never read more than the size of the disk.
         if entry.by_ref().take(BYTES).read_to_end(&mut bytes).map_err(broken)? as u64 != entry.size() {
             return Err(damaged(image, &format!("is truncated in the middle of {}", quoted(&name))));
         }
@@ -109,7 +109,7 @@ pub fn read(image: &Path) -> Result<Machine, Refusal> {
                 let (files, file) = match (other.strip_prefix(TPM), other.strip_prefix(FILES)) {
                     (Some(file), _) => (&mut machine.tpm, file),
                     (_, Some(file)) => (&mut machine.files, file),
-                    // What a newer version adds is none of ours.
+                    // Ignore entries added by newer versions.
                     _ => continue,
                 };
                 if !is_plain(file) || files.len() == FILES_MAX {
@@ -122,15 +122,15 @@ pub fn read(image: &Path) -> Result<Machine, Refusal> {
     if has_xml { Ok(machine) } else { Err(damaged(image, "contains no VM definition")) }
 }
 
-/// Whether `name` is that of a file in its folder, and no hidden one such as a lock.
+/// Returns true if `name` is a simple file name, and not that of a hidden file such as a lock.
 fn is_plain(name: &str) -> bool {
     (1..=100).contains(&name.len())
         && !name.starts_with('.')
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
-/// Collects what belongs to the domain of this host that `xml` describes. `root` is `/` if libvirt's daemon has no root
-/// of its own. Blocks.
+/// Collects the UEFI variables, TPM state and small boot files of the local domain `xml`. `root` is the libvirt
+/// daemon's root, normally `/`. Performs blocking I/O.
 pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusal> {
     let domain = Element::domain(xml)?;
     let variables = variables_file(&domain).map(|file| within(root, &file));
@@ -159,7 +159,7 @@ pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusa
     .remedy("Landfall retries automatically"))
 }
 
-/// The boot files that fit into `room`; media come last. The other site names those that are missing.
+/// Reads the boot files that fit into `budget` bytes, removable media last. The other site reports missing files.
 fn small_files(root: &Path, mut domain: Element, mut room: u64) -> BTreeMap<String, Vec<u8>> {
     let is_raw = |drive: &Element| drive.of_child("driver", "type").is_none_or(|format| format == "raw");
     domain.ensure("devices").children.retain(|device| !is_medium(device) || is_raw(device));
@@ -180,7 +180,7 @@ fn small_files(root: &Path, mut domain: Element, mut room: u64) -> BTreeMap<Stri
     found
 }
 
-/// The file of the UEFI variables of a domain.
+/// Returns the path of a domain's UEFI variable store.
 pub(super) fn variables_file(domain: &Element) -> Option<PathBuf> {
     let os = domain.child("os")?;
     let named = os.child("nvram").map(|file| file.of_child("source", "file").unwrap_or(file.text.trim()).to_owned());
@@ -192,7 +192,7 @@ pub(super) fn variables_file(domain: &Element) -> Option<PathBuf> {
     named.filter(|path| path.starts_with('/')).or_else(unnamed).map(PathBuf::from)
 }
 
-/// The folder with the state of a domain's TPM. State in a single file is a boot file.
+/// Returns the directory of a domain's TPM state. State in a single file is handled as a boot file instead.
 pub(super) fn tpm_folder(domain: &Element) -> Option<PathBuf> {
     let backend = domain.all("devices/tpm/backend").into_iter().find(|backend| backend.is("type", &["emulator"]))?;
     if let Some(source) = backend.child("source") {
@@ -203,7 +203,7 @@ pub(super) fn tpm_folder(domain: &Element) -> Option<PathBuf> {
     Some(Path::new("/var/lib/libvirt/swtpm").join(id.to_string()).join(version))
 }
 
-/// `path`, as libvirt's daemon sees it, from here.
+/// Resolves the libvirt daemon's `path` against its `root`.
 pub(super) fn within(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
@@ -211,7 +211,7 @@ pub(super) fn within(root: &Path, path: &Path) -> PathBuf {
 fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, Refusal> {
     let failed = |error: io::Error| fault("read", path, &error);
     let file = match File::open(path) {
-        // A VM that has never run has none yet.
+        // A VM that has never run has no state files yet.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         file => file.map_err(failed)?,
     };

@@ -1,4 +1,4 @@
-//! What a network of libvirt does with the adapters that join it.
+//! Reads the properties of libvirt networks that determine their support for VLANs and port groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,24 +9,24 @@ use super::host::Host;
 use crate::libvirt::daemon::virsh::{ASK, Failure, Virsh};
 use crate::xml::child;
 
-/// The most networks that are asked about for one VM: another site decides how many adapters it has.
+/// The maximum number of networks queried per VM, since another site controls the number of adapters.
 const NETWORKS_MAX: usize = 32;
 
-/// One network.
+/// The properties of one libvirt network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Network {
-    /// Its bridge. Without one, an adapter takes a device of the host.
+    /// The network's bridge. Without one, adapters attach directly to a host device.
     pub bridge: Option<String>,
-    /// Whether that bridge is one of Open vSwitch.
+    /// Whether the bridge is an Open vSwitch bridge.
     pub is_switch: bool,
-    /// Whether its adapters are functions of a card, which tags their frames itself.
+    /// Whether adapters are passed-through NIC functions, for which the NIC applies VLAN tags.
     pub is_card: bool,
-    /// The names of its port groups.
+    /// The names of the port groups.
     pub groups: BTreeSet<String>,
 }
 
 impl Network {
-    /// The active networks of `host` that the adapters of `domain` may come to join.
+    /// Reads the active networks of `host` that the adapters of `domain` might join.
     pub(super) async fn read_all(
         virsh: &Virsh,
         host: &Host,

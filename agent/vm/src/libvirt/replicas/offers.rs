@@ -1,4 +1,4 @@
-//! What the processors, the memory and the clock of this host offer a VM. An empty set means that libvirt does not say.
+//! The CPU features, huge pages and time zone of this host. An empty set means that libvirt does not report it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -6,19 +6,19 @@ use std::path::Path;
 
 use roxmltree::Document;
 
-/// Where libvirt names the features of x86 processors that it knows.
+/// libvirt's list of known x86 CPU features.
 const FEATURES: &str = "usr/share/libvirt/cpu_map/x86_features.xml";
-/// Where the kernel has a folder for each size of huge pages (`Documentation/admin-guide/mm/hugetlbpage.rst`).
+/// The sysfs directory with one entry per huge page size (`Documentation/admin-guide/mm/hugetlbpage.rst`).
 const HUGE_PAGES: &str = "sys/kernel/mm/hugepages";
 
-/// What a VM can have here.
+/// The CPU and memory features that this host offers to VMs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Offers {
-    /// Who has made its processors.
+    /// The CPU vendor.
     pub vendor: String,
-    /// The models of processors.
+    /// The known CPU models.
     pub cpu_models: BTreeSet<String>,
-    /// The names of their features.
+    /// The known CPU feature names.
     pub cpu_features: BTreeSet<String>,
     /// The Hyper-V enlightenments.
     pub enlightenments: BTreeSet<String>,
@@ -29,7 +29,7 @@ pub struct Offers {
 }
 
 impl Offers {
-    /// Adds what libvirt's capabilities lack. Blocks briefly.
+    /// Reads the CPU features and free huge pages, which libvirt's capabilities omit. Performs brief blocking I/O.
     pub(super) fn read_files(&mut self, root: &Path) {
         let text = fs::read_to_string(root.join(FEATURES)).unwrap_or_default();
         if let Ok(features) = Document::parse(&text) {
@@ -46,7 +46,7 @@ impl Offers {
     }
 }
 
-/// The time zone of the host whose root this is, as `localtime(5)` describes it.
+/// Returns the time zone configured under `root`; see `localtime(5)`.
 pub(in crate::libvirt) fn time_zone(root: &Path) -> Option<String> {
     let linked = fs::read_link(root.join("etc/localtime")).ok();
     let linked = linked.and_then(|file| Some(file.to_str()?.split_once("zoneinfo/")?.1.to_owned()));

@@ -1,7 +1,7 @@
-//! What a domain was derived from, so that the VM's definition travels on and not this host's adaptation of it.
+//! Records the definition that a domain was derived from, so that this host's adaptations are not replicated onward.
 //!
-//! The record has the definition, and libvirt's print of the domain when it was new. Later differences from that print
-//! are the owner's changes.
+//! The record holds the original definition and a baseline: libvirt's XML of the newly defined domain. Any later
+//! difference from the baseline is a change by the user.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -21,29 +21,29 @@ use super::machine_disk::Machine;
 #[derive(Serialize, Deserialize)]
 struct Record {
     original: String,
-    /// `None` until the domain is defined.
+    /// The baseline XML from libvirt. `None` until the domain is defined.
     print: Option<String>,
-    /// The domain without what this host lacked at the failover, if it is defined with all that.
+    /// The fallback XML without the resources that this host lacked, if the defined domain still refers to them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     adapted: Option<String>,
 }
 
-/// The record of one VM. Every call blocks.
+/// The path of one VM's origin record. Its methods perform blocking I/O.
 #[derive(Clone, Debug)]
 pub(in crate::libvirt) struct Origin(PathBuf);
 
 impl Origin {
-    /// That of `vm` in the service's folder of replicas.
+    /// Returns the handle for `vm` in the service's replica directory.
     pub(in crate::libvirt) fn of(replicas: &Path, vm: VmId) -> Self {
         Self(replicas.join("origins").join(format!("{vm}.json")))
     }
 
-    /// Records the definition of a domain that is about to be defined.
+    /// Saves the original definition of a domain that is about to be defined.
     pub(super) fn begin(&self, original: String, adapted: Option<String>) -> Result<(), Refusal> {
         self.write(&Record { original, print: None, adapted })
     }
 
-    /// Records libvirt's print of it, unless there is one.
+    /// Saves libvirt's XML of the new domain as the baseline, unless there already is one.
     pub(super) fn complete(&self, print: String) -> Result<(), Refusal> {
         match self.read()? {
             Some(record @ Record { print: None, .. }) => self.write(&Record { print: Some(print), ..record }),
@@ -51,7 +51,7 @@ impl Origin {
         }
     }
 
-    /// The adapted domain, with the owner's changes that its definition has `now`.
+    /// Returns the fallback XML, if any, merged with the user's changes in the `current` definition.
     pub(super) fn adapted(&self, now: &str) -> Result<Option<String>, Refusal> {
         let Some(Record { print: Some(print), adapted: Some(adapted), .. }) = self.read()? else { return Ok(None) };
         Ok(Some(merge(&Element::domain(&print)?, &Element::domain(now)?, &Element::domain(&adapted)?).to_string()))
@@ -61,7 +61,7 @@ impl Origin {
         durable::remove(&self.0)
     }
 
-    /// Replaces the description of the domain in `machine` by the VM's definition.
+    /// Replaces the adapted XML in `machine` with the original definition plus the user's changes.
     pub(in crate::libvirt) fn restore(&self, machine: &mut Machine) -> Result<(), Refusal> {
         let plain = |xml: &str| {
             let mut domain = Element::domain(xml)?;
@@ -70,7 +70,7 @@ impl Origin {
         };
         let now = plain(&machine.xml)?;
         let Some(Record { original, print, .. }) = self.read()? else {
-            // Version 0.1.0 has derived it, or another node from which it has migrated.
+            // Even without a record, version 0.1.0 or the VM's previous host may have adapted the domain.
             let mut files = now.all("devices/disk/source").into_iter().filter_map(|source| source.get("file"));
             machine.is_original = !files.any(is_of_a_failover);
             machine.xml = now.to_string();
@@ -92,12 +92,12 @@ impl Origin {
     fn write(&self, record: &Record) -> Result<(), Refusal> {
         let text = serde_json::to_string(record).map_err(|error| fault("write", &self.0, &error.into()))?;
         create_folder(folder_of(&self.0))?;
-        // It has the passwords of displays.
+        // Definitions can contain display passwords.
         write(&self.0, &text, 0o600)
     }
 }
 
-/// Whether a disk's file is `run-ID/images/FILE`.
+/// Returns true if `file` is an image of a failover, which has the path `run-ID/images/FILE`.
 pub(in crate::libvirt) fn is_of_a_failover(file: &str) -> bool {
     let mut folders = file.rsplit('/').skip(1);
     folders.next() == Some("images") && folders.next().is_some_and(|run| run.starts_with("run-"))

@@ -1,5 +1,5 @@
-//! The instructions that a guest has where it runs, and lacks on another host. Its definition does not say, and QEMU starts
-//! without them; but a guest that was built for them does not boot.
+//! Detects CPU features that a guest would lose on another host. The definition does not list them, and QEMU starts
+//! without them, but a guest that was compiled for them does not boot.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,16 +14,16 @@ use super::machine_disk::Machine;
 use crate::codes;
 use crate::instant::Note;
 
-/// The file of a `machine` disk that lists them.
+/// The file in the `machine` disk that lists the guest's CPU features.
 pub(in crate::libvirt) const FEATURES: &str = "cpu-features";
-/// The features of x86 that programs are commonly built for, as the kernel names them. Most others differ between any two
-/// hosts, and no guest misses them.
+/// The x86 features that software commonly requires, by their kernel names. Most other features vary between hosts
+/// without affecting guests.
 const INSTRUCTIONS: &str = "ssse3 sse4_1 sse4_2 popcnt cx16 aes avx avx2 bmi1 bmi2 f16c fma abm movbe \
                             avx512f avx512bw avx512cd avx512dq avx512vl";
-/// How many of libvirt's models may be based on each other.
+/// The maximum inheritance depth of libvirt's CPU models.
 const MODELS_MAX: usize = 16;
 
-/// Those of the host with this `root`; `None` if it is no x86. Blocks briefly.
+/// Returns the host's relevant CPU features, or `None` if it is not x86. Performs brief blocking I/O.
 fn of_host(root: &Path) -> Option<Vec<&'static str>> {
     let mut lines = BufReader::new(fs::File::open(root.join("proc/cpuinfo")).ok()?).lines().map_while(Result::ok);
     Some(known(&lines.find(|line| line.starts_with("flags"))?).collect())
@@ -33,7 +33,7 @@ fn known(words: &str) -> impl Iterator<Item = &'static str> {
     INSTRUCTIONS.split(' ').filter(|name| words.split_whitespace().any(|word| word == *name))
 }
 
-/// The features of one of libvirt's models.
+/// Returns the features of libvirt's CPU model `name`, including inherited ones.
 fn of_model(root: &Path, name: &str, depth: usize) -> Option<BTreeSet<String>> {
     (depth < MODELS_MAX && !name.contains('/')).then_some(())?;
     let text = fs::read_to_string(root.join(format!("usr/share/libvirt/cpu_map/x86_{name}.xml"))).ok()?;
@@ -50,7 +50,7 @@ fn of_model(root: &Path, name: &str, depth: usize) -> Option<BTreeSet<String>> {
     Some(features)
 }
 
-/// The content of [`FEATURES`] for a domain of this host. An emulated processor does not depend on its host's.
+/// Returns the content of [`FEATURES`] for a local domain. `None` for an emulated CPU, which is host-independent.
 pub(in crate::libvirt) fn of_guest(root: &Path, domain: &Element) -> Option<String> {
     let processor = domain.child("cpu").filter(|_| domain.is("type", &["kvm"]))?;
     let model = match processor.get("mode") {
@@ -68,7 +68,7 @@ pub(in crate::libvirt) fn of_guest(root: &Path, domain: &Element) -> Option<Stri
     Some(features.join(" "))
 }
 
-/// The note on what the VM of `machine` has, and this host lacks.
+/// Returns a note if the VM in `machine` had CPU features that this host lacks.
 pub(super) fn loss(root: &Path, vm: VmId, machine: &Machine) -> Option<Note> {
     let had = str::from_utf8(machine.files.get(FEATURES)?).ok()?;
     let here = of_host(root)?;

@@ -1,5 +1,5 @@
-//! What a failover of a replica would find on this node, known on quiet days: the domain is derived from its newest
-//! recovery point, and tried. Nothing is defined.
+//! The preflight check, which predicts whether a replica could fail over to this host. It derives the domain from the
+//! newest recovery point and tries a paused start. Nothing is defined persistently.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,16 +28,16 @@ use crate::launching::Starter;
 use crate::libvirt::daemon::virsh::printable;
 use crate::service::{TRIAL_FAILED, Terms, VmRole};
 
-/// For how long a good rehearsal counts while the point's description stays: a host can lose a bridge or a secret.
+/// How long a clean result is cached for an unchanged definition. The host can lose a bridge or secret meanwhile.
 const GOOD_FOR: Duration = Duration::from_secs(120);
 
-/// The most letters of libvirt's words that are passed on.
+/// The length, in characters, above which libvirt's error messages are shortened.
 const SAID_MAX: usize = 400;
 
-/// For how long a rehearsal counts that has found something, which the operator may be mending.
+/// How long a result with problems is cached. It is short, because the operator may be fixing them.
 const BAD_FOR: Duration = Duration::from_secs(10);
 
-/// The last rehearsal of a VM.
+/// The cached result of a VM's last preflight check.
 #[derive(Clone, Debug)]
 pub(super) struct Rehearsed {
     newest: Content,
@@ -46,23 +46,23 @@ pub(super) struct Rehearsed {
     until: Instant,
 }
 
-/// What a rehearsal depends on in a point.
+/// The properties of a recovery point that affect the preflight result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Content {
     machine: Root,
     targets: Vec<String>,
 }
 
-/// The newest point of a replica, as far as it matters here.
+/// The parts of a replica's newest recovery point that the check needs.
 struct Newest {
-    /// The image of its `machine` disk.
+    /// The image of the point's `machine` disk.
     machine: PathBuf,
     content: Content,
 }
 
 impl Replicas {
-    /// Whether a registered replica can run here with all that it needs, as an older agent asks it. [`Replicas::notes`] then has
-    /// what a failover would change.
+    /// Fails if a registered replica cannot run here with everything it needs. Used by older agents. Afterwards,
+    /// [`Replicas::notes`] reports what a failover would change.
     pub async fn can_run(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
         if let Starter::Program(command) = Starter::of(command) {
             return Err(launching::needs_folders(command));
@@ -74,24 +74,24 @@ impl Replicas {
         admission::refusal(&verdict).map_or(Ok(()), Err)
     }
 
-    /// As [`VmService::admit`](crate::VmService::admit).
+    /// Implements [`VmService::admit`](crate::VmService::admit).
     pub(in crate::libvirt) async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         if let Starter::Program(command) = Starter::of(&candidate.command) {
             return Verdict::of_check(Err(launching::needs_folders(command)));
         }
-        // This agent shows the notes itself, so those for an older one would go stale.
+        // Current agents report the notes themselves, so notes saved for an older agent would go stale.
         if self.notes_file(vm).exists() && self.folder_of_replica(vm).await?.is_some() {
             self.set_notes(vm, Vec::new()).await?;
         }
         let mut candidate = candidate.clone();
-        // Its old definition is set aside only once it is back.
+        // Before a failback, the VM's old domain is not retired yet, so use its current definition.
         if candidate.fetched.is_some()
             && let Some(old) = self.domains.find(vm).await?.filter(|old| old.role.is_none())
         {
             candidate.terms.retired = Some(old.xml);
         }
         let mut verdict = self.rehearse(vm, &candidate).await?;
-        // A plan says what the VM leaves behind if it starts from its replica.
+        // A failover plan must mention the snapshots that a start from the replica would leave behind.
         if candidate.fetched.is_none() && candidate.freshness == Freshness::Now {
             let folder = self.folder.clone();
             let notes = blocking(move || Ok(snapshots::notes(&folder))).await?.into_iter();
@@ -122,7 +122,7 @@ impl Replicas {
             return Ok(known.verdict.clone());
         }
         let verdict = self.judge(vm, candidate, &newest).await?;
-        // Such a note changes as soon as this node gets a network or a firmware, or loses a mount.
+        // These notes change as soon as the host gains a network or firmware, or loses a mount.
         let awaits_remedy =
             |note: &Note| admission::is_loss(note) || [codes::DISK_STAYED, codes::NOT_TRIED].contains(&&*note.code);
         let is_good = admission::refusal(&verdict).is_none() && !verdict.notes.iter().any(awaits_remedy);
@@ -158,7 +158,7 @@ impl Replicas {
         }
         let trial = self.trial_of(&domain, &host, machine, candidate, wanted).await?;
         let remedy = trial.closed.as_ref().map(|folder| run_files::how_to_open(folder, host.user));
-        // A trial takes usual pages, so their lack says nothing of a VM with huge ones.
+        // The trial start uses normal pages, so a shortage says nothing about a VM that uses huge pages.
         let counts_shortage = candidate.freshness == Freshness::Now && verdict.demand.page_kib.is_none();
         match self.trials.outcome(trial, &host, candidate.freshness).await {
             Some(Outcome::Starts) => {}
@@ -178,7 +178,7 @@ impl Replicas {
         Ok(verdict)
     }
 
-    /// The trial of `domain`, which was derived for `wanted`.
+    /// Prepares the trial start for `domain`, which was derived for `wanted`.
     async fn trial_of(
         &self,
         domain: &Element,
@@ -212,7 +212,7 @@ impl Replicas {
     }
 }
 
-/// libvirt's words without their middle, if they are long: the cause comes last.
+/// Shortens a long libvirt message by removing its middle, because the cause comes last.
 fn shortened(said: &str) -> String {
     match said.char_indices().nth_back(SAID_MAX / 2).filter(|_| said.chars().count() > SAID_MAX) {
         Some((end, _)) => format!("{} ... {}", printable(said, SAID_MAX / 2), printable(&said[end..], SAID_MAX)),
@@ -233,7 +233,7 @@ fn does_not_start(vm: VmId, said: &str, remedy: Option<String>) -> Refusal {
     }))
 }
 
-/// The newest point of the replica in `folder`; `None` if there is none, or none with a `machine` disk. Blocks.
+/// Loads the newest point of the replica in `folder`, if it has a `machine` disk. Performs blocking I/O.
 fn newest(folder: &Path) -> Result<Option<Newest>, Refusal> {
     let layout = Layout::new(folder);
     let Some(manifest) = Manifest::load(&layout.path(MANIFEST))? else { return Ok(None) };
@@ -245,7 +245,7 @@ fn newest(folder: &Path) -> Result<Option<Newest>, Refusal> {
     }))
 }
 
-/// What a failover would want. No file is made for it, so the paths are made up.
+/// Builds the `Wanted` of a hypothetical failover. No files are created, so the paths are placeholders.
 fn wanted(vm: VmId, machine: &Machine, targets: &[String]) -> Wanted {
     let path = |name: &str| Path::new("/").join(name);
     let disks = targets.iter().filter(|target| is_disk_of_guest(target));

@@ -1,7 +1,7 @@
-//! The domain that stands for a replica: people find it where they look for VMs, and nobody can start it.
+//! Builds the placeholder domain of a replica, which shows up in VM lists but cannot be started.
 //!
-//! Its disks lie in a folder that never exists, so libvirt itself refuses to start it, by hand or with the host, and finds
-//! nothing of the replica to remove with it.
+//! Its disks are in a directory that never exists. So libvirt rejects manual and automatic starts, and deleting the
+//! domain with its storage cannot delete replica data.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -14,12 +14,12 @@ use super::role::Role;
 use crate::service::{Registration, VmRole};
 use crate::xml::escaped;
 
-/// The folder within the replica's that never exists. Its name is what a person reads who tries to start the domain.
+/// The nonexistent directory. Its name explains the error to a user who tries to start the domain.
 const NEVER: &str = "started-by-landfall-failover-only";
-/// The disk that the domain has where the VM has none: without any it could be started.
+/// The dummy disk for a VM without disks, whose placeholder could otherwise be started.
 const NO_DISK: &str = "vda";
 
-/// The description of the domain `name` for a replica.
+/// Returns the XML of a replica's placeholder domain, named `name`.
 pub(super) fn replica(registration: &Registration, name: &str, host: &Host) -> String {
     let (vm, primary) = (&registration.vm, &registration.primary);
     let mut out = format!(
@@ -60,13 +60,13 @@ pub(super) fn replica(registration: &Registration, name: &str, host: &Host) -> S
     out + "</devices></domain>"
 }
 
-/// The role of that domain.
+/// Returns the role metadata of a replica's placeholder domain.
 pub(super) fn role(registration: &Registration) -> Role {
     let folder = registration.folder.to_string_lossy().into_owned();
     Role { part: VmRole::Replica, folder, autostart: false }
 }
 
-/// The disks' names as libvirt takes them: their own where they are such, else the next one that is free.
+/// Maps `targets` to device names that libvirt accepts, replacing invalid ones with unused names.
 fn names(targets: &[&str]) -> Vec<String> {
     let is_usual = |name: &str| {
         let letters = ["vd", "sd", "hd", "xvd"].iter().find_map(|kind| name.strip_prefix(kind));

@@ -1,4 +1,4 @@
-//! What says in a domain's own description that it belongs to a replica.
+//! The metadata element that identifies a domain as a replica, a test VM or a failed-over VM.
 
 use landfall_proto::id::VmId;
 use roxmltree::Node;
@@ -7,27 +7,27 @@ use super::definition::tree::Element;
 use crate::service::VmRole;
 use crate::xml::{child, content};
 
-/// The namespace of the element `role` in a domain's metadata. A domain without one is this node's own.
+/// The XML namespace of the `role` metadata element. A domain without that element is a primary VM.
 pub const ROLE: &str = "urn:landfall:role";
-/// What the namespaces of all metadata of ours begin with.
+/// The common prefix of all of Landfall's metadata namespaces.
 pub(super) const OURS: &str = "urn:landfall:";
 
-/// Which part a domain of a replica plays.
+/// The role metadata of a domain that Landfall has defined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
-    /// The part: never that of a primary.
+    /// The kind of role. Never `Primary`.
     pub part: VmRole,
-    /// The folder of its files: of the replica, or of the images that it runs from.
+    /// The directory of the replica, or of the images that the VM runs from.
     pub folder: String,
-    /// Whether the VM was started with its host where it comes from, and is to be here once it is this node's own.
+    /// Whether the VM had autostart at its original site. The setting is restored when the VM becomes a primary.
     pub autostart: bool,
 }
 
 impl Role {
-    /// The role in the description of a domain; `None` where it is this node's own.
+    /// Reads the role from a domain's XML. Returns `None` for a primary VM.
     pub fn of(domain: Node<'_, '_>) -> Option<Self> {
         let role = child(domain, "metadata")?.children().find(|element| element.has_tag_name((ROLE, "role")))?;
-        // A clone has the metadata of its model. Version 0.1.0 named no UUID.
+        // A clone inherits the metadata, so check the UUID. Version 0.1.0 did not record one.
         let own = child(domain, "uuid").map(content).unwrap_or_default();
         if role.attribute("vm").is_some_and(|vm| !vm.eq_ignore_ascii_case(own.trim())) {
             return None;
@@ -35,14 +35,14 @@ impl Role {
         let part = match role.attribute("part") {
             Some("test") => VmRole::Test,
             Some("failed-over") => VmRole::FailedOver,
-            // None, or a word of a newer version: what is not known must not be started.
+            // Treat a missing or unknown value as a replica, so that the domain is never started.
             _ => VmRole::Replica,
         };
         let folder = role.attribute("folder").unwrap_or_default().to_owned();
         Some(Self { part, folder, autostart: role.attribute("autostart") == Some("yes") })
     }
 
-    /// The element for the `<metadata>` of the domain `vm`.
+    /// Builds the `<metadata>` child for the domain `vm`.
     pub(super) fn element(&self, vm: VmId) -> Element {
         let part = match self.part {
             VmRole::Primary | VmRole::Replica => "replica",

@@ -1,4 +1,4 @@
-//! Defines the domain of a test or a failover: derived from the point, with its files beside its images.
+//! Defines the domain of a test or failover from a recovery point, and installs its files next to its images.
 
 use std::fs;
 use std::path::Path;
@@ -39,7 +39,7 @@ impl Replicas {
         let known = found.as_ref().and_then(|found| found.role.as_ref());
         if known.is_none_or(|known| known.part != part || known.folder != role.folder) {
             self.domains.refuse_running(id).await?;
-            // Another site may have added the UUID to make the name its own.
+            // Another site may have appended the UUID to make the name unique.
             let name = registration.vm.name.as_str();
             let name = self.domains.free_name(name.strip_suffix(&format!(" ({id})")).unwrap_or(name), id).await?;
             let (machine, wanted) = {
@@ -78,7 +78,7 @@ impl Replicas {
             if let Some(found) = found.filter(|found| found.name != name) {
                 self.domains.undefine(&found).await?;
             }
-            // Before the domain, after which this is not done again.
+            // Save the notes first, because a retry skips this block once the domain is defined.
             self.set_notes(id, [missing, notes].concat()).await?;
             self.domains.define(id, xml).await?;
         }
@@ -86,7 +86,7 @@ impl Replicas {
         blocking(move || origin.complete(print)).await
     }
 
-    /// Starts a VM at its home without what the host lacks, and leaves its definition as it is. Whether that was tried.
+    /// Starts a returned VM with its fallback XML, which omits missing resources. Returns false if there is none.
     pub(super) async fn start_adapted(&self, found: &Domain) -> Result<bool, Refusal> {
         let (origin, now) = (self.origin(found.id), found.xml.clone());
         match blocking(move || origin.adapted(&now)).await? {
@@ -95,7 +95,7 @@ impl Replicas {
         }
     }
 
-    /// Derives `wanted` for this host as it is now, and claims its huge pages. Gives `machine` back.
+    /// Derives the domain for the host's current state, and claims its huge pages. Also returns `machine`.
     pub(super) async fn derive(
         &self,
         machine: Machine,
@@ -114,7 +114,7 @@ impl Replicas {
         Ok((derived, machine))
     }
 
-    /// What this host has now for the VM of `machine`.
+    /// Queries the host's current capabilities for the VM in `machine`.
     pub(super) async fn host_for(&self, machine: &Machine, terms: &Terms) -> Result<Host, Refusal> {
         let mut domain = Element::domain(&machine.xml)?;
         if let Some(retired) = &terms.retired {
@@ -144,7 +144,7 @@ impl Replicas {
     }
 }
 
-/// Puts the boot files beside the images, and says what is to be defined of them. Blocks.
+/// Extracts the boot files next to the images, and describes the domain to derive. Performs blocking I/O.
 fn prepare(
     registration: &Registration,
     run: &Startup,
@@ -156,7 +156,7 @@ fn prepare(
     let addressed = registration.vm.adapters.iter().filter(|adapter| !adapter.network.is_empty());
     let addresses = addressed.map(|adapter| (adapter.mac.to_ascii_lowercase(), adapter.network.clone()));
     let addresses: std::collections::BTreeMap<_, _> = addresses.collect();
-    // Ours would say DHCP, while the guest's own seed has the addresses of its home.
+    // Skip Landfall's seed, which would select DHCP, if the guest's own seed has its home addresses.
     let seed = run
         .seed
         .clone()

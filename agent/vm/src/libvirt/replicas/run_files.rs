@@ -1,5 +1,4 @@
-//! The files of a failed-over VM, beside the images that the agent makes: its UEFI variables, its boot files and the
-//! state of its TPM.
+//! Manages a failed-over VM's UEFI variables, boot files and TPM state. The agent creates the disk images.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,10 +24,10 @@ use super::machine_disk::{self, Machine, gather, is_disk_of_guest, tpm_folder, w
 use super::origin::Origin;
 use crate::service::{Startup, StartupImage};
 
-/// The most bytes of a disk that is taken for a cloud-init seed.
+/// The size of the largest disk that is considered as a cloud-init seed.
 const SEED_MAX: u64 = 64 << 20;
 
-/// The files of each disk, top first. The disks `machine` and `boot` are none of the guest's.
+/// Returns the backing chain of each guest disk, top first. Skips the synthetic `machine` and `boot` disks.
 pub(super) fn chains(images: &[StartupImage]) -> Result<BTreeMap<String, Vec<Layer>>, Refusal> {
     let disks = images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
     disks.map(|image| Ok((image.target.to_string(), layers(&image.path)?))).collect()
@@ -42,20 +41,20 @@ fn layers(image: &Path) -> Result<Vec<Layer>, Refusal> {
     let (files, base) = qcow2::chain(image)?;
     let overlays = files.into_iter().map(|file| Layer { path: file.path, format: ImageFormat::Qcow2 });
     let mut layers: Vec<Layer> = overlays.chain(base.map(raw)).collect();
-    // The names in the images lead up and down again.
+    // Backing file names are relative, and contain `..`.
     for layer in layers.iter_mut().skip(1) {
         layer.path = fs::canonicalize(&layer.path).map_err(|error| fault("find", &layer.path, &error))?;
     }
     Ok(layers)
 }
 
-/// Gives the overlays that the VM writes to QEMU's `user`: their label keeps libvirt from that.
+/// Makes QEMU's `user` the owner of the writable overlays. libvirt does not, because relabeling is disabled.
 pub(super) fn give_overlays(disks: &BTreeMap<String, Vec<Layer>>, user: u32) -> Result<(), Refusal> {
     let mut tops = disks.values().filter(|layers| layers.len() > 1 && user != 0).map(|layers| &layers[0].path);
     tops.try_for_each(|top| chown(top, Some(user), None).map_err(|error| fault("change", top, &error)))
 }
 
-/// The generation of a VM that runs from these images: another one for each failover, the same when it is registered again.
+/// Derives the VM generation ID from the image directory, so it is unique per failover but stable across retries.
 pub(super) fn generation(images: &Path, vm: VmId) -> Uuid {
     let mut hasher = blake3::Hasher::new();
     hasher.update(vm.0.as_bytes()).update(images.as_os_str().as_encoded_bytes());
@@ -64,19 +63,19 @@ pub(super) fn generation(images: &Path, vm: VmId) -> Uuid {
     uuid::Builder::from_random_bytes(bytes).into_uuid()
 }
 
-/// Where the UEFI variables of a VM are that runs from these images.
+/// Returns the path of the UEFI variable store in the directory `images`.
 pub(super) fn variables(images: &Path) -> PathBuf {
     images.join("machine.nvram")
 }
 
-/// Writes a file of the VM, unless it is there: it is complete then, and may be newer.
+/// Writes `file` atomically unless it exists. An existing file is complete, and may have newer guest data.
 pub(super) fn place_once(file: &Path, content: &[u8]) -> Result<(), Refusal> {
     if file.exists() { Ok(()) } else { replace(file, content) }
 }
 
-/// Writes a file that keeps its owner and its label. If a crash cuts that off, the VM is not defined yet.
+/// Overwrites `file` in place, keeping its owner and label. A crash is harmless, as the VM is not defined yet.
 pub(super) fn overwrite(file: &Path, content: &[u8]) -> Result<(), Refusal> {
-    // It is not emptied first: the next try knows by its size which variables fit.
+    // Do not truncate first: a retry uses the file's size to decide which variables are compatible.
     let written = fs::OpenOptions::new().write(true).open(file).and_then(|mut open| {
         open.write_all(content)?;
         open.set_len(content.len() as u64)?;
@@ -85,13 +84,13 @@ pub(super) fn overwrite(file: &Path, content: &[u8]) -> Result<(), Refusal> {
     written.map_err(|error| fault("write", file, &error))
 }
 
-/// The last part of the name is ours: an image's format is known by it.
+/// Returns the local path of a boot file. The extension is fixed, because extensions determine image formats.
 fn boot_file(images: &Path, name: &str) -> PathBuf {
     images.join(format!("machine.{name}.file"))
 }
 
-/// Gives a TPM's state in a single file to the user that runs swtpm; libvirt does that only for folders. That user owns
-/// swtpm's logs, once libvirt has tried to start it. Whether the file had another owner.
+/// Makes swtpm's user the owner of a single-file TPM state, which libvirt does only for directories. That user is found
+/// from swtpm's log directory, which exists after a start attempt. Returns true if the owner changed.
 pub(super) fn give_tpm_state(root: &Path, images: &Path) -> Result<bool, Refusal> {
     let file = boot_file(images, TPM_STATE);
     let (Ok(logs), Ok(state)) = (fs::metadata(root.join("var/log/swtpm/libvirt/qemu")), fs::metadata(&file)) else {
@@ -101,7 +100,7 @@ pub(super) fn give_tpm_state(root: &Path, images: &Path) -> Result<bool, Refusal
     Ok(state.uid() != logs.uid())
 }
 
-/// Writes the boot files of a point beside its images. Gives their paths by their names.
+/// Extracts a recovery point's boot files into `images`, and returns their paths by name.
 pub(super) fn place_boot_files(
     images: &Path,
     machine: &Machine,
@@ -114,9 +113,9 @@ pub(super) fn place_boot_files(
     Ok(large.iter().chain(machine.files.keys()).map(|name| (name.clone(), place(name))).collect())
 }
 
-/// Whether the VM has a cloud-init seed of its own, as a CD or as a small disk.
+/// Returns true if the VM has its own cloud-init seed, as a CD or a small disk.
 pub(in crate::libvirt) fn has_own_seed(machine: &Machine, images: &[StartupImage]) -> bool {
-    // Where ISO 9660, FAT16 and FAT32 have the label of a volume.
+    // The offsets of the volume label in ISO 9660, FAT16 and FAT32.
     const LABELS: [usize; 3] = [32_808, 43, 71];
     let is_seed = |bytes: &[u8]| {
         let has =
@@ -131,16 +130,16 @@ pub(in crate::libvirt) fn has_own_seed(machine: &Machine, images: &[StartupImage
     machine.files.values().any(|bytes| is_seed(bytes)) || disks.any(|bytes| is_seed(&bytes))
 }
 
-/// Whether QEMU can open `image` with `cache='none'`.
+/// Returns true if QEMU can open `image` with `cache='none'`.
 pub(super) fn has_direct_io(image: &Path) -> bool {
     rustix::fs::open(image, OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty()).is_ok()
 }
 
-/// Puts the state of a TPM where libvirt looks for it; what another failover has left there goes.
+/// Writes the TPM state where libvirt expects it, deleting any state from an earlier failover.
 pub(super) fn place_tpm(root: &Path, xml: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<(), Refusal> {
     let folder = tpm_folder(&Element::domain(xml)?).map(|folder| within(root, &folder));
     let Some(folder) = folder else { return Ok(()) };
-    // Only files go: at the VM's home the folder is its owner's choice, and may be a mount point.
+    // Delete only files: at the home site, the user chose the directory, and it may be a mount point.
     match fs::read_dir(&folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         entries => {
@@ -149,21 +148,21 @@ pub(super) fn place_tpm(root: &Path, xml: &str, files: &BTreeMap<String, Vec<u8>
             entries.filter(is_state).try_for_each(|entry| remove(&entry.path()))?;
         }
     }
-    // Without state libvirt makes a new one, as for a VM that has never run.
+    // Without state files, libvirt creates a new TPM.
     if files.is_empty() {
         return Ok(());
     }
     super::hook::create_folder(folder_of(&folder))?;
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder);
     made.map_err(|error| fault("create", &folder, &error))?;
-    // swtpm names all its files so.
+    // The names of all swtpm state files start with `tpm`.
     for (name, content) in files.iter().filter(|(name, _)| name.starts_with("tpm")) {
         replace(&folder.join(name), content)?;
     }
     sync_folder(folder_of(&folder))
 }
 
-/// Keeps what the VM is at its end beside its images, as `machine.raw`, as long as those are there.
+/// Saves a stopped VM's definition and firmware state as `machine.raw` in `images`, if that directory exists.
 pub(super) fn keep(root: &Path, xml: &str, origin: &Origin, images: &Path, autostart: bool) -> Result<(), Refusal> {
     if !images.is_dir() {
         return Ok(());
@@ -173,7 +172,7 @@ pub(super) fn keep(root: &Path, xml: &str, origin: &Origin, images: &Path, autos
     machine_disk::write(&images.join("machine.raw"), &machine)
 }
 
-/// The remedy for a [`closed_folder`].
+/// Returns the remedy for a directory found by [`closed_folder`].
 pub(super) fn how_to_open(folder: &Path, user: u32) -> String {
     format!(
         "give the QEMU user (uid {user}) access to the directory with `chmod o+x {}`",
@@ -181,7 +180,7 @@ pub(super) fn how_to_open(folder: &Path, user: u32) -> String {
     )
 }
 
-/// The first folder above `path` that `user` cannot pass through. Groups and access lists are not looked at.
+/// Returns the topmost ancestor of `path` that `user` cannot traverse. Ignores groups and ACLs.
 pub(super) fn closed_folder(path: &Path, user: u32) -> Option<PathBuf> {
     let is_closed = |folder: &&Path| {
         let meta = fs::metadata(folder);

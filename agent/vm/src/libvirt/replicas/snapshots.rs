@@ -1,9 +1,9 @@
-//! The snapshots of a VM that is set aside, and the checkpoints of other programs. libvirt forgets them with the domain,
-//! while their data stays in the VM's images. So their descriptions are kept until the VM runs from those images again.
+//! Saves the metadata of a retired VM's snapshots and of other programs' checkpoints. libvirt deletes it with the
+//! domain, although the data remains in the images. The metadata is restored when the VM returns to those images.
 //!
 //! ```text
-//!   snapshots/VM.PROMOTION/saved             what was saved; it goes when the VM is this node's own again
-//!   snapshots/VM.PROMOTION/0001-snapshot.xml parents first; each goes when libvirt has it again
+//!   snapshots/VM.PROMOTION/saved             the index; deleted when the VM is a primary again
+//!   snapshots/VM.PROMOTION/0001-snapshot.xml parents first; each is deleted once it is redefined
 //! ```
 
 use std::fs;
@@ -28,29 +28,29 @@ use crate::retired;
 
 const SNAPSHOTS: &str = "snapshots";
 const SAVED: &str = "saved";
-/// The most names in a note.
+/// The maximum number of snapshot names in a note.
 const NAMED_MAX: usize = 5;
 
-/// A snapshot or a checkpoint whose description is in a file.
+/// The index entry of a saved snapshot or checkpoint.
 #[derive(Debug, Serialize, Deserialize)]
 struct Saved {
-    /// `snapshot` or `checkpoint`, as the commands of `virsh` begin.
+    /// `snapshot` or `checkpoint`, used as the prefix of `virsh` commands.
     kind: String,
     name: String,
     is_current: bool,
     file: String,
 }
 
-/// A folder of descriptions.
+/// The directory of snapshot metadata that was saved for one VM and failover.
 struct Aside {
     vm: VmId,
     promotion: PromotionId,
     folder: PathBuf,
-    /// `None` once the VM has come back without them.
+    /// The index. `None` if the VM has returned and the remaining files were not restored.
     saved: Option<Vec<Saved>>,
 }
 
-/// All such folders in that of the service. Blocks.
+/// Lists all directories of saved snapshot metadata. Performs blocking I/O.
 fn asides(replicas: &Path) -> Vec<Aside> {
     let aside = |folder: PathBuf| {
         let (vm, promotion) = folder.file_name()?.to_str()?.split_once('.')?;
@@ -66,7 +66,7 @@ fn asides(replicas: &Path) -> Vec<Aside> {
         .collect()
 }
 
-/// Whether each disk that a VM still has of its `retired` definition lies where it did.
+/// Returns true if the two definitions have disks in common, and each of those has the same source in both.
 fn has_same_images(retired: &str, now: &str) -> bool {
     let (Ok(retired), Ok(now)) = (domain::Domain::parse(retired), domain::Domain::parse(now)) else { return false };
     let present = |old: &domain::Disk| now.disks.iter().find(|disk| disk.target == old.target);
@@ -74,7 +74,7 @@ fn has_same_images(retired: &str, now: &str) -> bool {
     !same.is_empty() && !same.contains(&false)
 }
 
-/// What people should know of the descriptions in the service's folder `replicas`. Blocks.
+/// Returns a note for each directory of saved snapshot metadata under `replicas`. Performs blocking I/O.
 pub(super) fn notes(replicas: &Path) -> Vec<Note> {
     let note = |Aside { vm, folder, saved, .. }| {
         let folder = quoted(&folder.to_string_lossy());
@@ -109,7 +109,7 @@ pub(super) fn notes(replicas: &Path) -> Vec<Note> {
 }
 
 impl Replicas {
-    /// Saves what libvirt is about to forget of `vm`, which gives way to the promotion `id`.
+    /// Saves the snapshot and checkpoint metadata of `vm`, before it is undefined for the failover `id`.
     pub(super) async fn save_snapshots(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
         let (virsh, uuid) = (&self.domains.virsh, vm.to_string());
         let current = match virsh.run(ASK, &["snapshot-current", &uuid, "--name"]).await {
@@ -131,7 +131,7 @@ impl Replicas {
         }
         let folder = self.folder.join(SNAPSHOTS).join(format!("{vm}.{id}"));
         blocking(move || {
-            // An `undefine` that failed halfway has taken some of them already.
+            // Keep an existing index: an interrupted `undefine` may have deleted some snapshots since.
             if saved.is_empty() || folder.join(SAVED).exists() {
                 return Ok(());
             }
@@ -144,7 +144,7 @@ impl Replicas {
         .await
     }
 
-    /// Gives libvirt back what was saved of a VM that becomes this node's own, if it has its images of that time.
+    /// Redefines the saved snapshots of a VM that becomes a primary, if it uses its original images again.
     pub(super) async fn restore_snapshots(&self, found: &Domain) -> Result<(), Refusal> {
         let (replicas, vm) = (self.folder.clone(), found.id);
         let waiting = blocking(move || {
@@ -155,7 +155,7 @@ impl Replicas {
         for (retired, Aside { folder, saved, .. }) in waiting.await? {
             let Some(saved) = saved else { continue };
             let mut done = vec![folder.join(SAVED)];
-            // A revert would otherwise take the VM back to images that it has left.
+            // With different images, a revert would switch the VM back to the abandoned ones.
             if has_same_images(&retired, &found.xml) {
                 for one in &saved {
                     let file = folder.join(&one.file);
@@ -164,7 +164,7 @@ impl Replicas {
             }
             blocking(move || {
                 done.iter().try_for_each(|file| remove(file))?;
-                // It stays unless it is empty.
+                // This fails, as intended, if unrestored files remain.
                 _ = fs::remove_dir(folder);
                 Ok(())
             })
@@ -173,7 +173,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// Whether libvirt takes the description in `file`.
+    /// Redefines the snapshot or checkpoint in `file`. Returns false if libvirt rejects it.
     async fn redefine(&self, vm: VmId, saved: &Saved, file: &Path) -> Result<bool, Refusal> {
         let (verb, uuid, file) = (format!("{}-create", saved.kind), vm.to_string(), file.to_string_lossy());
         let mut words = vec![verb.as_str(), &uuid, &file, "--redefine"];

@@ -1,4 +1,4 @@
-//! A host with a libvirt daemon of its own, in namespaces that end with it.
+//! A test fixture that runs a private libvirt daemon in its own namespaces.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,11 +11,11 @@ use tempfile::TempDir;
 
 use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure, Virsh};
 
-/// QEMU is asked what it can do before the first answer, which takes some ten seconds on a busy machine.
+/// The daemon's startup timeout. It first probes QEMU, which takes tens of seconds on a busy machine.
 const BEGIN: Duration = Duration::from_secs(90);
 
-/// What the host does: its daemon has folders and interfaces of its own, and no KVM. The shell takes note of processes that
-/// end, and ends them all when its standard input does: with the test, however that ends.
+/// Starts libvirtd with private directories and interfaces, and without KVM. The shell reaps orphans as PID 1, and
+/// exits when its standard input closes. So all processes end with the test, however the test ends.
 const SCRIPT: &str = r#"
 set -e
 mount --make-rprivate /
@@ -34,7 +34,7 @@ libvirtd --pid-file "$0/libvirtd.pid" </dev/null &
 cat >"$0/input"
 "#;
 
-/// A running host. All its processes end with it.
+/// A running test host. Dropping it kills all of its processes.
 pub(super) struct TestNode {
     process: Child,
     pub(super) folder: TempDir,
@@ -42,7 +42,7 @@ pub(super) struct TestNode {
 }
 
 impl TestNode {
-    /// `None`, said loudly, where this machine cannot do it.
+    /// Starts the host. Prints a skip message and returns `None` if root access or a program is missing.
     pub(super) fn start() -> Option<Self> {
         let is_there = |program: &str| {
             let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
@@ -56,7 +56,7 @@ impl TestNode {
             return None;
         }
         let folder = tempfile::tempdir().unwrap();
-        // QEMU's user passes through.
+        // QEMU's user must be able to traverse the directory.
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o711)).unwrap();
         let etc = folder.path().join("etc/libvirt");
         fs::create_dir_all(&etc).unwrap();
@@ -84,20 +84,20 @@ impl TestNode {
         Some(node)
     }
 
-    /// The root of the daemon, seen from here.
+    /// Returns the path of the daemon's file system root under `/proc`.
     pub(super) fn root(&self) -> PathBuf {
         let id = self.process.id();
         let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap();
         Path::new("/proc").join(children.trim()).join("root")
     }
 
-    /// Runs a command among the daemon's mounts.
+    /// Runs a command in the daemon's mount namespace.
     pub(super) fn inside(&self, words: &[&str]) {
         let mounts = format!("--mount={}", self.root().with_file_name("ns/mnt").display());
         assert!(Command::new("nsenter").arg(mounts).args(words).status().unwrap().success(), "{words:?}");
     }
 
-    /// What `systemctl reload libvirtd` does.
+    /// Sends SIGHUP to the daemon, like `systemctl reload libvirtd`.
     pub(super) fn reload(&self) {
         let shell = self.root();
         let shell = shell.parent().unwrap();
@@ -114,12 +114,12 @@ impl TestNode {
         self.virsh.run(CHANGE, words).await
     }
 
-    /// The description of a domain that is defined.
+    /// Returns the persistent XML of a domain.
     pub(super) async fn xml(&self, vm: &str) -> String {
         self.virsh.run(ASK, &["dumpxml", "--inactive", "--security-info", vm]).await.unwrap()
     }
 
-    /// How many adapters of VMs are on the bridge.
+    /// Returns the number of adapters attached to the test bridge.
     pub(super) fn ports(&self) -> usize {
         fs::read_dir(self.root().join("sys/class/net/br-dr/brif")).unwrap().count()
     }
@@ -127,7 +127,7 @@ impl TestNode {
 
 impl Drop for TestNode {
     fn drop(&mut self) {
-        // With the first process of its namespace all others go.
+        // Killing PID 1 of the namespace kills all of its processes.
         _ = self.process.kill();
         _ = self.process.wait();
     }

@@ -1,5 +1,5 @@
-//! Has libvirt and QEMU judge a definition (R19): a paused, transient domain is ended at once. Its disks are empty, but
-//! are made like those of a failover, and lie in the same storage.
+//! Tests a definition with a *trial* start (R19): a paused, transient domain that is destroyed immediately. Its disks
+//! are empty, but have the same layout and storage as those of a real failover.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,67 +23,67 @@ use crate::aside::blocking;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Failure, Trouble, Virsh};
 
-/// The name of each trial, and of its folder in the storage: one runs at a time.
+/// The name of the trial domain and of its directory. Only one trial runs at a time.
 pub(super) const NAME: &str = "landfall-trial";
-/// For how long a trial counts that has passed.
+/// How long a successful result is cached.
 const PASSED_FOR: Duration = Duration::from_secs(24 * 3600);
-/// The pause after the first failure. It doubles up to the second figure: each try starts QEMU twice, and fills its log.
+/// The initial retry delay, which doubles up to the maximum. A failed attempt starts QEMU twice and grows its log.
 const FAILED_FOR: Duration = Duration::from_secs(30);
 const FAILED_FOR_MOST: Duration = Duration::from_secs(16 * 60);
-/// For how long a failure counts for a command: the operator may just have mended its cause.
+/// How long a failure is cached for interactive commands, since the operator may have just fixed its cause.
 const JUST_NOW: Duration = Duration::from_secs(5);
-/// How long a caller waits for the outcome. The trial goes on, and the next call gets it.
+/// How long a caller waits for the result. After that the trial continues, and a later call gets the result.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// The size of its disks.
+/// The size of each trial disk.
 const DISK_BYTES: u64 = 1 << 20;
-/// The file that stands for a recovery point.
+/// The backing file that stands in for a recovery point.
 const BASE: &str = "base.qcow2";
 
-/// Its UUID is that of a helper, which nothing takes for a VM.
+/// Returns the trial domain's UUID. It is in the helper range, so the domain is never listed as a VM.
 pub(in crate::libvirt) fn id() -> VmId {
     helper_id(u64::MAX)
 }
 
-/// The files of one disk of a trial in `folder`.
+/// Returns the backing chain of the trial disk `number` in `folder`.
 pub(super) fn disk(folder: &Path, number: usize) -> Vec<Layer> {
     [&format!("disk-{number}.qcow2"), BASE]
         .map(|name| Layer { path: folder.join(name), format: ImageFormat::Qcow2 })
         .into()
 }
 
-/// How a trial has ended. The texts are libvirt's, or the kernel's.
+/// The result of a trial start. The strings are error messages from libvirt or the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Starts,
     Fails(String),
-    /// Memory or room is short at this moment, which says nothing of the night.
+    /// Memory or disk space is short right now, which may not be the case in a real failover.
     Short(String),
-    /// libvirt has not answered.
+    /// libvirt was unreachable or busy.
     Unanswered(String),
-    /// This host starts no trial of any VM.
+    /// Even a minimal domain fails to start on this host, so the VM could not be tested.
     Untried(String),
 }
 
-/// A domain that is to be tried.
+/// The domain and files for one trial start.
 pub(super) struct Trial {
     pub(super) xml: String,
-    /// The folder of its files, which exists only meanwhile.
+    /// The temporary directory for the trial's files.
     pub(super) folder: PathBuf,
-    /// The folder above that which QEMU's user seems unable to enter.
+    /// An ancestor directory that QEMU's user appears unable to traverse.
     pub(super) closed: Option<PathBuf>,
     pub(super) disks: BTreeMap<String, Vec<Layer>>,
-    /// The content of its UEFI variables, if it begins with some.
+    /// The initial UEFI variables, if any.
     pub(super) variables: Option<Vec<u8>>,
 }
 
 impl Trial {
-    /// Trials with the same key end alike.
+    /// Returns the cache key. Trials with equal keys have the same result.
     fn key(&self, host: &Host) -> [u8; 32] {
         let flash = self.variables.as_ref().map(Vec::len);
         blake3::hash(format!("{} {} {:?} {flash:?}", self.xml, host.software, self.closed).as_bytes()).into()
     }
 
-    /// Blocks.
+    /// Creates the trial's disks and UEFI variable store. Performs blocking I/O.
     fn make_files(&self, user: u32) -> Result<(), Refusal> {
         clear(&self.folder);
         create_folder(&self.folder)?;
@@ -97,12 +97,12 @@ impl Trial {
     }
 }
 
-/// The last outcome of a trial.
+/// The cached result of a trial.
 #[derive(Clone, Debug)]
 struct Judged {
     outcome: Outcome,
     at: Instant,
-    /// When it is repeated on a quiet day.
+    /// How long background checks reuse the result.
     pause: Duration,
 }
 
@@ -121,11 +121,11 @@ impl Judged {
     }
 }
 
-/// The trials of a host.
+/// Runs a host's trial starts one at a time, and caches their results.
 #[derive(Clone, Debug)]
 pub(super) struct Trials {
     virsh: Virsh,
-    /// Where the definition is that libvirt is to read.
+    /// The directory for the XML file that is passed to `virsh`.
     folder: PathBuf,
     judged: Arc<parking_lot::Mutex<BTreeMap<[u8; 32], Judged>>>,
     turn: Arc<Mutex<()>>,
@@ -136,12 +136,12 @@ impl Trials {
         Self { virsh, folder, judged: Arc::default(), turn: Arc::default() }
     }
 
-    /// The outcome of `trial`; `None` while there is none yet. VMs that are alike share one.
+    /// Returns the result of `trial`, or `None` while it is pending. VMs with identical trials share a result.
     pub(super) async fn outcome(&self, trial: Trial, host: &Host, freshness: Freshness) -> Option<Outcome> {
         let key = trial.key(host);
         let known = || self.judged.lock().get(&key).cloned();
         if known().is_none_or(|judged| judged.at.elapsed() >= judged.lasts(freshness)) {
-            // A caller that gives up must not leave the domain behind.
+            // Spawn a task, so that a cancelled caller cannot leave the domain running.
             let tried = tokio::spawn(self.clone().renew(trial, host.clone(), Instant::now()));
             if timeout(PATIENCE, tried).await.is_err() && freshness == Freshness::Now {
                 return None;
@@ -150,7 +150,7 @@ impl Trials {
         known().map(|judged| judged.outcome)
     }
 
-    /// Judges `trial` in its turn, unless another call has done so since it was `asked` for.
+    /// Runs `trial` and caches the result, unless another call has done so since `requested_at`.
     async fn renew(self, trial: Trial, host: Host, asked: Instant) {
         let _turn = self.turn.lock().await;
         let key = trial.key(&host);
@@ -192,7 +192,7 @@ impl Trials {
     async fn run(&self, xml: String) -> Result<Result<(), Failure>, Refusal> {
         let file = self.file();
         blocking(move || create_folder(durable::folder_of(&file)).and_then(|()| write(&file, &xml, 0o600))).await?;
-        // It ends with the connection, also if libvirt starts it only after this call has been given up.
+        // `--autodestroy` removes the domain on disconnect, even if libvirt starts it after this call has timed out.
         let started =
             self.virsh.run(CHANGE, &["create", &self.file().to_string_lossy(), "--paused", "--autodestroy"]).await;
         _ = self.virsh.each_undiagnosed(CHANGE, &[&["destroy", &id().to_string()]]).await;
@@ -200,7 +200,7 @@ impl Trials {
     }
 }
 
-/// Removes a folder of scratch files. What stays goes with the next trial.
+/// Deletes a directory of trial files. Errors are ignored, since the next trial tries again.
 fn clear(folder: &Path) {
     for file in std::fs::read_dir(folder).into_iter().flatten().flatten() {
         _ = durable::remove(&file.path());
@@ -208,7 +208,7 @@ fn clear(folder: &Path) {
     _ = std::fs::remove_dir(folder);
 }
 
-/// The least domain. If that does not start either, the fault is neither the VM's nor its storage's.
+/// Returns a minimal domain. If this also fails to start, neither the VM nor its storage is the cause.
 fn control(host: &Host) -> String {
     format!(
         "<domain type='{}'><name>{NAME}</name><uuid>{}</uuid><memory unit='MiB'>16</memory>\

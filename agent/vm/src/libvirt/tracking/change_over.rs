@@ -1,7 +1,7 @@
-//! Moves a disk's bitmaps into QEMU's memory with its first internal snapshot, and back into its image after the last.
+//! Moves a disk's dirty bitmaps into QEMU's memory while it has internal snapshots, and back into the image afterwards.
 //!
-//! A bitmap keeps its name and its bits, so no disk of a running VM is read for that. One that is not certain to be whole
-//! is dropped instead. A revert starts a new QEMU, which has no bitmap: so a comparison follows each.
+//! A moved bitmap keeps its name and contents, so a running VM needs no resync. A possibly incomplete bitmap is dropped
+//! instead. Reverting to a snapshot starts a new QEMU without bitmaps, so every revert causes a resync.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use crate::libvirt::reading::off::is_off;
 use crate::libvirt::replicas::is_locked;
 use crate::retired::REPLICAS;
 
-/// The bytes that one bit of a stored bitmap stands for, as in those that libvirt makes.
+/// The bytes per bit of a stored bitmap, the same as in bitmaps that libvirt creates.
 const STORED_GRAIN: u64 = 65_536;
 
-/// Whether a disk of `domain` has bitmaps in the wrong place that can be moved or dropped now.
+/// Returns true if the disk has misplaced bitmaps that can be moved or dropped now.
 pub(in crate::libvirt) fn is_due(host: &Host, domain: &Domain, found: &DiskImage) -> bool {
     if !host.uses_monitor || !found.can_store() {
         return false;
@@ -33,7 +33,7 @@ pub(in crate::libvirt) fn is_due(host: &Host, domain: &Domain, found: &DiskImage
     let is_stored = !found.stored().is_empty();
     match domain.run {
         Some(_) => domain.marks.iter().any(|mark| is_misplaced(mark, found)) || (found.in_memory && is_stored),
-        // A bitmap that is not complete may be in use on another host. The images of a barred VM must not change.
+        // An incomplete bitmap may be in use on another host. The images of a start-blocked VM must not change.
         None => {
             found.in_memory
                 && is_stored
@@ -48,7 +48,7 @@ fn is_misplaced(mark: &Recorded, found: &DiskImage) -> bool {
     if found.tracked { mark.in_memory.contains(target) } else { mark.disks.contains_key(target) }
 }
 
-/// Changes over the disks among `found` that are due. Whether there were any. The caller has the VM's turn.
+/// Moves or drops misplaced bitmaps, and returns true if any disk was due. The caller must hold the VM's lock.
 pub(in crate::libvirt) async fn run(
     host: &Arc<Host>,
     seen: &DomainState,
@@ -62,7 +62,7 @@ pub(in crate::libvirt) async fn run(
     if seen.domain.run.is_none() {
         return remove_from_idle(host, due.iter().map(|found| found.image.clone()).collect()).await.map(|()| true);
     }
-    // A QEMU that has let go of its images can change no bitmap in them.
+    // QEMU cannot change bitmaps in inactive images.
     if is_off(seen, found).await {
         return Ok(false);
     }
@@ -70,7 +70,7 @@ pub(in crate::libvirt) async fn run(
     let mut marks = seen.domain.marks.clone();
     for found in due {
         let Some(node) = top_node(&nodes, found) else { continue };
-        // Below an external snapshot, a bitmap in memory records the commit, and is whole again after the pivot.
+        // Below an external snapshot, an in-memory bitmap records the commit, and is complete again after the pivot.
         if found.tracked && node.bitmaps.iter().all(|bitmap| bitmap.persistent || !bitmap.name.starts_with(OURS)) {
             continue;
         }
@@ -83,7 +83,7 @@ pub(in crate::libvirt) async fn run(
     Ok(true)
 }
 
-/// Moves those bitmaps in the wrong place that cover one of `marks`, and removes the others. Gives the names of the moved.
+/// Moves the misplaced bitmaps that fully cover one of `marks`, and removes the rest. Returns the moved names.
 async fn move_all(
     virsh: &Virsh,
     vm: VmId,
@@ -102,7 +102,7 @@ async fn move_all(
             monitor::together(virsh, vm, vec![removal(node, name)]).await?;
             continue;
         }
-        // A transaction frees a name only at its end, so the bits go by way of another one.
+        // A transaction frees a name only when it commits, so go through a temporary bitmap.
         let passing = format!("{name}-passing");
         let fine = grain(found.image.bytes);
         let away = json!({ "node": node.name, "name": passing, "granularity": fine });
@@ -115,7 +115,7 @@ async fn move_all(
     Ok(moved)
 }
 
-/// Replaces the bitmap `old` by `new`, which has these `options`.
+/// Returns the transaction actions that replace the bitmap `old` with a copy `new`, created with `options`.
 fn replacement(node: &Node, old: &str, new: &str, options: Value) -> Vec<(&'static str, Value)> {
     vec![("block-dirty-bitmap-add", options), merge(&node.name, old, &node.name, new), removal(node, old)]
 }
@@ -124,7 +124,7 @@ fn removal(node: &Node, name: &str) -> (&'static str, Value) {
     ("block-dirty-bitmap-remove", json!({ "node": node.name, "name": name }))
 }
 
-/// Has `mark` name the new place of its bitmap, if that is among the `moved`, and no place otherwise.
+/// Records the new location of the disk's bitmap in `mark`, or removes the disk if its bitmap was not `moved`.
 fn relabel(mark: &mut Recorded, found: &DiskImage, moved: &BTreeSet<String>) {
     let target = found.image.target.as_str();
     mark.disks.remove(target);

@@ -1,7 +1,7 @@
-//! What libvirt knows of Landfall's bitmaps: nothing, but for as long as a job is open.
+//! Temporarily declares Landfall's dirty bitmaps as libvirt checkpoints, and deletes bitmaps.
 //!
-//! A checkpoint that stays keeps operators from `virsh undefine` and from snapshots of a VM that is off, and backup
-//! programs refuse the VM. So a bitmap is declared as a checkpoint when a job needs it or when it is to be deleted.
+//! A permanent checkpoint would block `virsh undefine` and offline snapshots, and other backup programs would reject
+//! the VM. So a checkpoint exists only while a backup job needs the bitmap, or while the bitmap is being deleted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,18 +26,18 @@ use crate::retired::REPLICAS;
 use crate::service::{Image, ImageFormat};
 use crate::xml::escaped;
 
-/// The most bitmaps that no mark names which are deleted from an image at a time: others wait for the VM meanwhile.
+/// The maximum number of stale bitmaps deleted per image and cycle. Other jobs of the VM wait meanwhile.
 const SWEEP_MAX: usize = 8;
 
-/// A bitmap: its name, and its disk.
+/// A bitmap's name and the target of its disk.
 pub(in crate::libvirt) type Bitmap = (String, String);
 
-/// Landfall's among the checkpoints that `virsh checkpoint-list --name` prints.
+/// Returns Landfall's checkpoints from the output of `virsh checkpoint-list --name`.
 pub(in crate::libvirt) fn ours(listed: &str) -> Vec<String> {
     listed.lines().map(str::trim).filter(|name| name.starts_with(OURS)).map(str::to_owned).collect()
 }
 
-/// The description by which libvirt knows the bitmaps `name` of these disks as a checkpoint.
+/// Writes the XML that declares the bitmaps `name` on `disks` as a libvirt checkpoint.
 pub(in crate::libvirt) async fn redefinition(host: &Host, name: &str, disks: &[String]) -> Result<XmlFile, Refusal> {
     let (name, created) = (escaped(name), host.clock.wall().0 / 1000);
     let disk = |target: &String| format!("<disk name='{}' checkpoint='bitmap' bitmap='{name}'/>", escaped(target));
@@ -49,8 +49,8 @@ pub(in crate::libvirt) async fn redefinition(host: &Host, name: &str, disks: &[S
     .await
 }
 
-/// The bitmaps of a VM that no mark among `kept` names: those of its `earlier` marks, and those that its images have
-/// from marks that were lost, as a transient VM's are whenever it stops.
+/// Returns bitmaps that no mark in `kept` refers to. They belong to `earlier` marks or to lost ones; a transient VM
+/// loses its marks whenever it stops.
 pub(in crate::libvirt) fn stale(found: &[DiskImage], earlier: &[Recorded], kept: &[Recorded]) -> BTreeSet<Bitmap> {
     found.iter().flat_map(|found| unkept(found, earlier, kept).take(SWEEP_MAX)).collect()
 }
@@ -62,13 +62,13 @@ fn unkept<'a>(
 ) -> impl Iterator<Item = Bitmap> + 'a {
     let target = found.image.target.as_str();
     let marked = earlier.iter().filter(move |mark| mark.disks.contains_key(target)).map(|mark| &mark.checkpoint);
-    // Not those of backing files, which may be other VMs' too.
+    // Skip backing files, which other VMs may share.
     let stored = found.stored().iter().map(|(name, _)| name);
     let is_stale = move |name: &&String| found.can_store() && kept.iter().all(|kept| kept.checkpoint != **name);
     marked.chain(stored).filter(is_stale).map(move |name| (name.clone(), target.to_owned()))
 }
 
-/// Commands for one `virsh`, and the files that they read.
+/// A batch of `virsh` commands, with the temporary files that they read.
 #[derive(Default)]
 pub(in crate::libvirt) struct Script {
     commands: Vec<Vec<String>>,
@@ -76,13 +76,13 @@ pub(in crate::libvirt) struct Script {
 }
 
 impl Script {
-    /// Adds a command about `vm`.
+    /// Appends a command for `vm`.
     pub(in crate::libvirt) fn add(&mut self, verb: &str, vm: VmId, more: &[&str]) {
         self.commands.push([verb, &vm.to_string()].iter().chain(more).map(|word| (*word).to_owned()).collect());
     }
 
-    /// Deletes bitmaps of a running VM. One by one: libvirt deletes none of a checkpoint's if one is missing, and a
-    /// killed QEMU has not saved its newest ones.
+    /// Appends commands that delete `bitmaps` of a running VM. Each gets its own checkpoint: libvirt deletes nothing if
+    /// one bitmap of a checkpoint is missing, and a killed QEMU has not saved its newest bitmaps.
     pub(in crate::libvirt) async fn delete(
         &mut self,
         host: &Host,
@@ -98,7 +98,7 @@ impl Script {
         Ok(())
     }
 
-    /// Runs all commands, whatever fails.
+    /// Runs all commands, continuing after errors.
     pub(in crate::libvirt) async fn run(self, virsh: &Virsh) -> Result<(), Failure> {
         if self.commands.is_empty() {
             return Ok(());
@@ -115,11 +115,11 @@ async fn list(virsh: &Virsh, id: &str) -> Result<Vec<String>, Failure> {
     }
 }
 
-/// Has libvirt forget Landfall's checkpoints of `vm`; the bitmaps stay that its marks name. A job on another socket than
-/// `ended` is a newer service's, which does that itself.
+/// Removes Landfall's checkpoints of `vm` from libvirt, keeping the bitmaps that marks refer to. Does nothing if a
+/// Landfall job runs on a socket other than `ended`: it belongs to a newer service process, which cleans up itself.
 pub(in crate::libvirt) async fn withdraw(virsh: &Virsh, vm: VmId, ended: &str) -> Result<(), Failure> {
     let id = vm.to_string();
-    // In this order: a job that has made one of these checkpoints is still open then, or has written its mark.
+    // List the checkpoints first. The job that created one is then either still open, or has written its mark.
     let names = list(virsh, &id).await?;
     if names.is_empty() || job_socket(virsh, vm).await?.is_some_and(|open| open.starts_with(SOCKET) && open != ended) {
         return Ok(());
@@ -130,7 +130,7 @@ pub(in crate::libvirt) async fn withdraw(virsh: &Virsh, vm: VmId, ended: &str) -
         if marks.iter().all(|mark| mark.checkpoint != *name) {
             script.add("checkpoint-delete", vm, &[name]);
         }
-        // Also if that has failed: the VM is off, or the bitmap is gone.
+        // Remove the metadata even if the full deletion fails because the VM is off or the bitmap is gone.
         script.add("checkpoint-delete", vm, &[name, "--metadata"]);
     }
     match script.run(virsh).await {
@@ -139,9 +139,9 @@ pub(in crate::libvirt) async fn withdraw(virsh: &Virsh, vm: VmId, ended: &str) -
     }
 }
 
-/// Removes Landfall's bitmaps from an image file. QEMU's lock refuses one that any host has open. Blocks.
+/// Removes Landfall's bitmaps from an image file. Fails if QEMU has it open on any host. Performs blocking I/O.
 pub(in crate::libvirt) fn remove_stored(image: &Image) -> Result<(), Refusal> {
-    // The lock on a volume does not reach other hosts, where its VM may run.
+    // Skip block devices: their locks are not visible to other hosts, where the VM may be running.
     if qemu::is_device(&image.path) {
         return Ok(());
     }
@@ -153,7 +153,7 @@ pub(in crate::libvirt) fn remove_stored(image: &Image) -> Result<(), Refusal> {
 pub(super) async fn remove_from_idle(host: &Host, images: Vec<Image>) -> Result<(), Refusal> {
     let uses = uses::read(&host.virsh, &host.private.join(REPLICAS)).await;
     blocking(move || {
-        // A template keeps its bitmaps: nobody writes the base of another image.
+        // Skip templates: the backing file of another image must not be modified.
         let uses = Ok(with_neighbours(uses, &images)?.into_iter().filter(|one| one.is_base).collect());
         images.iter().filter(|image| refuse_used(&image.path, &uses, |_| true).is_ok()).try_for_each(remove_stored)
     })
@@ -168,7 +168,7 @@ async fn delete_all(host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) -> Result<
     if failure.trouble != Trouble::Other {
         return Err(failure.into());
     }
-    // Deleting a bitmap that is gone fails too. libvirt validates only one that is there.
+    // Deleting a missing bitmap also fails, so use validation to find out whether each one is gone.
     for (name, disk) in bitmaps {
         let file = redefinition(host, &name, &[disk]).await?;
         let validate = ["checkpoint-create", &vm.to_string(), &file.path(), "--redefine", "--redefine-validate"];
@@ -180,8 +180,8 @@ async fn delete_all(host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) -> Result<
     Ok(())
 }
 
-/// The bitmaps that the running QEMU will store in images with internal snapshots. After a cycle that was cut short,
-/// neither a mark nor the image names each of them, and one is enough to fail a revert.
+/// Returns the bitmaps that QEMU will store in images with internal snapshots, any of which would make a revert fail.
+/// QEMU is queried because, after an interrupted cycle, neither the marks nor the image list them all.
 async fn hindering_reverts(host: &Host, vm: VmId, found: &[DiskImage]) -> Result<BTreeSet<Bitmap>, Failure> {
     let mut bitmaps = BTreeSet::new();
     for found in found.iter().filter(|found| host.uses_monitor && found.can_store() && found.snapshots > 0) {
@@ -204,7 +204,7 @@ pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Resu
         let mut bitmaps = hindering_reverts(host, vm, &found).await?;
         bitmaps.extend(found.iter().flat_map(|found| unkept(found, &seen.domain.marks, &[])));
         if let Err(refusal) = delete_all(host, vm, bitmaps).await {
-            // The marks must stay: an image lists a new bitmap only once its QEMU has ended.
+            // Keep the marks for a retry: an image lists a new bitmap only after QEMU has exited.
             drop(withdraw(&host.virsh, vm, "").await);
             return Err(refusal);
         }

@@ -1,8 +1,8 @@
-//! What the bitmaps of a mark had recorded when the mark was set on a VM that was off.
+//! Validates the dirty bitmaps of marks that were set while the VM was off.
 //!
-//! No bitmap can be begun then, so the mark shares an earlier one. That covers the changes since the mark only while it
-//! has every bit that it had: an image that is restored from a copy has the bitmap too, but not the later writes. The
-//! ranges are too many for the VM's metadata, and lie in a file of this node. Without it the disks are compared.
+//! No bitmap can be added to a stopped VM, so such a mark shares an earlier mark's bitmap. That is valid only while the
+//! bitmap retains every bit that it had then: an image restored from a backup has the bitmap, but not the later writes.
+//! The ranges are too large for the VM's metadata, so they are saved in a local file. Without it, disks are resynced.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,10 +18,10 @@ use crate::instant::View;
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::host::Host;
 
-/// The most ranges that are kept of a disk: 6 MB of text.
+/// The maximum number of ranges saved per disk, about 6 MB of JSON.
 const RANGES_MAX: usize = 1 << 18;
 
-/// What was written, by disk.
+/// The dirty byte ranges of each disk.
 pub(in crate::libvirt) type Written = BTreeMap<String, Vec<Range<u64>>>;
 
 fn file(host: &Host, vm: VmId) -> PathBuf {
@@ -37,7 +37,7 @@ async fn load(host: &Host, vm: VmId) -> BTreeMap<String, Written> {
     aside(move || serde_json::from_slice(&fs::read(file).ok()?).ok()).await.ok().flatten().unwrap_or_default()
 }
 
-/// What the servers of `views` report as written. A disk of which that is not known is left out.
+/// Queries the dirty ranges from the NBD servers of `views`. Omits disks whose changes are unknown.
 pub(in crate::libvirt) async fn written(views: &[View], found: &[DiskImage]) -> Written {
     let export = |view: &View| {
         let bytes = found.iter().find(|found| found.image.target == view.target)?.image.bytes;
@@ -53,7 +53,7 @@ pub(in crate::libvirt) async fn written(views: &[View], found: &[DiskImage]) -> 
     aside(move || exports.into_iter().filter_map(ask).collect()).await.unwrap_or_default()
 }
 
-/// Takes the changes from each view whose bitmap lacks something that it had at `since`. It has `now`.
+/// Disables change tracking for each view whose `current` ranges do not include those saved for the mark `since`.
 pub(in crate::libvirt) async fn verify(host: &Host, vm: VmId, since: &Recorded, now: &Written, views: &mut [View]) {
     let then = load(host, vm).await.remove(&key(since)).unwrap_or_default();
     for view in views {
@@ -62,8 +62,8 @@ pub(in crate::libvirt) async fn verify(host: &Host, vm: VmId, since: &Recorded, 
     }
 }
 
-/// Keeps what was `written` at `mark`, and what is known of the marks that are `kept`. Nothing is synced: a file that
-/// is lost costs a comparison.
+/// Saves the dirty ranges for `mark`, and drops those of marks that are not `kept`. The file is not synced, because
+/// losing it only causes a resync.
 pub(in crate::libvirt) async fn save(host: &Host, vm: VmId, mark: &Recorded, mut written: Written, kept: &[Recorded]) {
     let (mut all, file) = (load(host, vm).await, file(host, vm));
     all.retain(|known, _| kept.iter().any(|kept| key(kept) == *known));
@@ -78,12 +78,12 @@ pub(in crate::libvirt) async fn save(host: &Host, vm: VmId, mark: &Recorded, mut
     }
 }
 
-/// The VM has no such mark any more.
+/// Deletes the saved ranges of a VM that no longer has a shared mark.
 pub(in crate::libvirt) fn forget(host: &Host, vm: VmId) {
     _ = fs::remove_file(file(host, vm));
 }
 
-/// Whether each of `parts` lies within one of `all`, which are in order and do not touch.
+/// Returns true if each of `parts` is within one range of `all`, which must be sorted and non-adjacent.
 fn contains(all: &[Range<u64>], parts: &[Range<u64>]) -> bool {
     parts
         .iter()

@@ -11,10 +11,10 @@ use landfall_proto::id::VmId;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long an event may come after the list that shows it.
+/// How long an event may lag behind the domain list that shows its effect.
 const LATE: Duration = Duration::from_secs(3);
 
-/// How far a VM has got whose events were all in order.
+/// The progress of a shutdown whose events have all been as expected so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// No event has shown yet that `virsh event` is subscribed.
@@ -24,7 +24,7 @@ enum Stage {
     Stopped,
 }
 
-/// The VMs that are watched. One that is missing has not ended in order.
+/// The shutdowns being monitored. A VM is removed as soon as its shutdown is known not to be orderly.
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct Endings(watch::Sender<BTreeMap<VmId, Stage>>);
 
@@ -38,12 +38,12 @@ impl Endings {
         self.0.send_modify(|all| _ = all.remove(&vm));
     }
 
-    /// Events may have been missed.
+    /// Treats all monitored shutdowns as not orderly, because events may have been missed.
     pub(in crate::libvirt) fn forget_all(&self) {
         self.0.send_modify(BTreeMap::clear);
     }
 
-    /// Takes in an event of `vm`: its kind, and what it says.
+    /// Advances the state of `vm` for a libvirt event with this `kind` and `detail` text.
     pub(in crate::libvirt) fn event(&self, vm: VmId, kind: &str, says: &str) {
         self.0.send_if_modified(|all| {
             let Some(stage) = all.remove(&vm) else { return false };
@@ -61,7 +61,7 @@ impl Endings {
         });
     }
 
-    /// Whether the guest of `vm` has ended before its QEMU, and the VM has stayed off since.
+    /// Returns true if the guest of `vm` shut down before its QEMU exited, and the VM has stayed off since.
     pub(super) async fn was_orderly(&self, vm: VmId) -> bool {
         let mut all = self.0.subscribe();
         let decided = all.wait_for(|all| all.get(&vm).is_none_or(|stage| *stage == Stage::Stopped));

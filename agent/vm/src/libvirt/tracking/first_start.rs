@@ -1,7 +1,7 @@
-//! Begins the bitmaps of a failed-over VM before its guest first writes, so that its first cycle reads only what is new.
+//! Creates a failed-over VM's dirty bitmaps before the guest first writes, so that its first cycle is incremental.
 //!
-//! No other VM's image gets a bitmap while it is off: `qemu-img` locks it, and a start in that moment would fail. A raw disk
-//! has its bitmap in QEMU's memory, so a VM that has come home to one is started paused.
+//! Other stopped VMs never get a bitmap, because `qemu-img` locks the image and a concurrent start would fail. Raw
+//! disks have their bitmaps in QEMU's memory, so a VM that has failed back to a raw disk is started paused.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,19 +25,19 @@ use crate::libvirt::replicas::{Replicas, is_locked};
 use crate::retired::REPLICAS;
 use crate::service::VmRole;
 
-/// The VMs that have come home to raw disks, and have not run since.
+/// The VMs that have failed back to raw disks and have not been started since.
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct Unstarted(Mutex<BTreeMap<VmId, Arrived>>);
 
 #[derive(Debug)]
 struct Arrived {
     recorded: Recorded,
-    /// Its disks when they held the content of that mark.
+    /// The modification stamps of the disks at the time of the mark.
     stamps: Stamps,
 }
 
-/// Gives the images among `found` a bitmap that `mark` names: its empty overlays, or all while the VM is locked.
-/// Does nothing for any other VM.
+/// Creates the bitmaps for `mark` in a stopped, failed-over VM that has no marks. Covers all qcow2 images if the VM has
+/// a start block, and otherwise only empty overlays.
 pub(in crate::libvirt) async fn begin_bitmaps(
     host: &Host,
     seen: &DomainState,
@@ -60,7 +60,7 @@ pub(in crate::libvirt) async fn begin_bitmaps(
         for found in &unwritten {
             qemu::change(&["bitmap", "--add", "-f", "qcow2"], &found.image.path, &checkpoint)?;
         }
-        // Only an image of which that still holds has had no write before its bitmap.
+        // Check again, to rule out a write just before the bitmap was added.
         let disks = unwritten.into_iter().filter(is_unwritten).map(layers).collect();
         Ok(Recorded { mark, checkpoint, disks, in_memory: Default::default(), shared: false, stamp: None })
     })
@@ -77,7 +77,7 @@ pub(in crate::libvirt) async fn begin_bitmaps(
     Ok(())
 }
 
-/// Starts `vm`. If it has just come home to raw disks, its guest runs only once their bitmaps are begun.
+/// Starts `vm`. After a failback to raw disks, keeps the guest paused until their bitmaps exist.
 pub(in crate::libvirt) async fn start(
     host: &Arc<Host>,
     catalog: &Catalog,
@@ -111,7 +111,7 @@ async fn begin_in_memory(host: &Arc<Host>, vm: VmId, recorded: Recorded) -> Resu
     let found = host.images(&seen.domain).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     let mut memory = Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await;
     memory.begin(&host.virsh, &recorded.checkpoint).await;
-    // A VM that had to be started without some device runs already.
+    // A VM that was started with its fallback XML is not paused, so writes may have been missed.
     if host.query(vm).await?.state != "paused (user)" {
         return Ok(());
     }

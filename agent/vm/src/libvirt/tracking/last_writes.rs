@@ -1,11 +1,11 @@
-//! The last writes of a VM that is shut down, to disks whose bitmaps end with QEMU.
+//! Preserves change tracking across a shutdown, for disks whose dirty bitmaps exist only in QEMU's memory.
 //!
-//! QEMU copies what the guest overwrites into a *witness*: a qcow2 image that drops the data, and whose own bitmap so
-//! records the writes. QEMU stores that bitmap only if it ends in order, and `qemu-img` refuses it otherwise.
-//! QEMU also stores it for a migration, so it is trusted only if [`super::endings`] has seen none, and while the
-//! [`Stamps`] of the disks are unchanged.
+//! A QEMU block job copies overwritten data to a *witness*: a qcow2 image that discards the data, but records the
+//! writes in its own bitmap. QEMU saves that bitmap on a clean exit; otherwise `qemu-img` rejects it. QEMU also saves
+//! it for a migration, so it is trusted only if [`super::endings`] saw none, and while the disks' [`Stamps`] are
+//! unchanged.
 //!
-//! libvirt must not know of that job: with one of its own open, it waits 30 s when the guest's agent closes its channel.
+//! The job bypasses libvirt, which would stall for 30 s if the guest agent disconnected during one of its own jobs.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -36,21 +36,21 @@ use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::host::{DomainState, Host};
 use crate::libvirt::reading::sockets::socket;
 
-/// The name of the bitmap in a witness, and in its copy.
+/// The name of the bitmap in a witness image, and in the overlay that it is copied to.
 pub(in crate::libvirt) const LAST: &str = "last-writes";
-/// What QEMU copies at a time, and only once: a finer bitmap would miss the second write.
+/// The bitmap granularity. QEMU copies each cluster only once, so a finer bitmap would miss later writes to it.
 const CLUSTER: &str = "65536";
-/// The tables of a witness take eight bytes a cluster, and its bitmap one bit: less than this part of the disk.
+/// The disk size divided by this bounds a witness's metadata: eight bytes and one bit per cluster.
 const TABLES_PART: u64 = 8000;
-/// What its header and its other tables take at most.
+/// An upper bound on the header and the remaining tables of a witness image.
 const SLACK_BYTES: u64 = 1 << 20;
 
-/// A file that goes with this value.
+/// A file that is deleted on drop.
 #[derive(Debug)]
 struct Owned(PathBuf);
 
 impl Owned {
-    /// Makes an empty one that only its owner can read.
+    /// Creates an empty file with mode 0600.
     fn create(path: PathBuf) -> Result<(Self, File), Refusal> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
         file.map_err(|error| fault("create", &path, &error)).map(|file| (Self(path), file))
@@ -63,21 +63,22 @@ impl Drop for Owned {
     }
 }
 
-/// The witness of one disk. It lies in libvirt's folder of the VM, which AppArmor and SELinux let QEMU write.
+/// The image that tracks one disk's writes. It is in the VM's runtime directory, which a confined QEMU may write.
 #[derive(Debug)]
 struct Witness {
     path: Owned,
-    /// libvirt removes that folder when QEMU has ended.
+    /// Kept open, because libvirt deletes the runtime directory when QEMU exits.
     file: File,
     bytes: u64,
 }
 
 impl Witness {
-    /// Makes it at `path`, by way of `scratch`: no program is given a path in a folder that QEMU can change. Blocks.
+    /// Builds the witness at `scratch` and copies it to `path`, so that `qemu-img` never opens a path that QEMU could
+    /// tamper with. Performs blocking I/O.
     fn create(path: PathBuf, scratch: PathBuf, bytes: u64) -> Result<Self, Refusal> {
         let data = Owned(scratch.with_extension("data"));
         let (draft, mut content) = Owned::create(scratch)?;
-        // qemu-img makes an empty data file of the disk's size, which nothing opens again. Memory takes one that ext4 does not.
+        // `qemu-img` creates an unused sparse data file of the disk's size. A memfd allows sizes that ext4 does not.
         let memory =
             memfd_create("data", MemfdFlags::CLOEXEC).map_err(|error| fault("create", &data.0, &error.into()))?;
         let data_file = match room::largest_file(folder_of(&data.0))? < bytes {
@@ -97,7 +98,7 @@ impl Witness {
         Ok(Self { path, file, bytes })
     }
 
-    /// Makes an empty image at `front` that has its bitmap. Blocks.
+    /// Creates an empty qcow2 overlay at `front` with a copy of the witness's bitmap. Performs blocking I/O.
     fn read(&self, front: PathBuf) -> Result<Owned, Refusal> {
         let (copy, mut content) = Owned::create(front.with_extension("witness"))?;
         let mut file = &self.file;
@@ -112,7 +113,7 @@ impl Witness {
     }
 }
 
-/// Reserves all that the witness of a disk of `bytes` can grow to. If it could not grow, the guest's writes would fail.
+/// Preallocates the witness for a disk of size `bytes`. If it ran out of space, the guest's writes would fail.
 fn reserve(file: &File, bytes: u64) -> io::Result<()> {
     match fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes / TABLES_PART + SLACK_BYTES) {
         Err(Errno::OPNOTSUPP) => Ok(()),
@@ -120,7 +121,7 @@ fn reserve(file: &File, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// How QEMU opens the witness at `path`. It takes no lock: libvirt's AppArmor profile allows none in that folder.
+/// Returns the QEMU options for the witness at `path`. Locking is off, since libvirt's AppArmor profile denies it.
 fn options(path: &Path, bytes: u64) -> Value {
     let file = json!({ "driver": "file", "filename": path.to_string_lossy(), "locking": "off" });
     json!({ "driver": "qcow2", "file": file, "data-file": { "driver": "null-co", "size": bytes }, "backing": null })
@@ -130,18 +131,18 @@ fn as_file_name(path: &Path, bytes: u64) -> String {
     format!("json:{}", options(path, bytes))
 }
 
-/// The job over a shutdown.
+/// Tracks the writes of one VM during its shutdown.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Shutdown {
     vm: VmId,
     found: Vec<DiskImage>,
-    /// The marks since which the witnesses know all writes.
+    /// The marks since which the witness bitmaps cover all writes.
     marks: Vec<Mark>,
     witnesses: BTreeMap<String, Arc<Witness>>,
 }
 
 impl Shutdown {
-    /// Begins the job `number`; `None` if no bitmap would be lost.
+    /// Starts tracking. Returns `None` if the VM has no in-memory bitmap to preserve.
     pub(in crate::libvirt) async fn begin(
         host: &Host,
         catalog: &Catalog,
@@ -172,7 +173,7 @@ impl Shutdown {
         host.guard.arm(&Armed::Witnesses(vm))?;
         let opened = async {
             catalog.endings.watch(vm);
-            // This changes nothing. It causes an event, and waits for a migration that is under way.
+            // Rewriting the same marks triggers an event, and waits for any migration in progress.
             host.write_marks(vm, false, true, &seen.domain.marks).await?;
             for (disk, witness) in &job.witnesses {
                 let mut node = options(&witness.path.0, witness.bytes);
@@ -190,10 +191,10 @@ impl Shutdown {
         }
     }
 
-    /// Ends it. If the job has lasted until QEMU ended, the last writes are kept.
+    /// Stops tracking, and saves the bitmaps if the VM shut down cleanly.
     pub(in crate::libvirt) async fn end(self, host: &Arc<Host>, catalog: &Catalog) {
         if catalog.endings.was_orderly(self.vm).await {
-            // The event of the stop may still change the number of the run.
+            // Poll first, because the stop event may still change the VM's run number.
             catalog.invalidate(self.vm);
             drop(catalog.poll(host).await);
             if let Err(refusal) = self.keep(host, catalog).await {
@@ -227,7 +228,7 @@ impl Shutdown {
     }
 }
 
-/// What is known of the VMs that were shut down so.
+/// The dirty bitmaps saved from tracked shutdowns, by VM.
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct LastWrites(Mutex<BTreeMap<VmId, Last>>);
 
@@ -238,16 +239,16 @@ struct Last {
     fronts: BTreeMap<String, Front>,
 }
 
-/// An empty image with the bitmap of a disk, to be served in front of that.
+/// An empty qcow2 image that holds a disk's dirty bitmap, and is served as an overlay on that disk.
 #[derive(Debug)]
 struct Front {
     image: Owned,
-    /// The size that QEMU knew. The disk may have been enlarged behind its back.
+    /// The disk size as QEMU saw it. The volume may have been enlarged without QEMU's knowledge.
     bytes: u64,
 }
 
 impl LastWrites {
-    /// The images whose bitmap covers all writes between `mark` and `now`, for those of `disks` that have one.
+    /// Returns, by disk, the overlays whose bitmaps cover all writes since `mark`. `now` holds the current stamps.
     pub(in crate::libvirt) fn since(
         &self,
         vm: VmId,
@@ -264,7 +265,7 @@ impl LastWrites {
         fronts.filter(fits).map(|(disk, front)| (disk.clone(), front.image.0.clone())).collect()
     }
 
-    /// `mark` was set while the VM was off, so the bitmaps cover more than all since. Of the others only `keep` stays.
+    /// Adds a `mark` set while the VM was off, for which the bitmaps are a superset. Drops other marks except `keep`.
     pub(in crate::libvirt) fn add(&self, vm: VmId, mark: Mark, keep: Option<Mark>) {
         if let Some(last) = self.0.lock().get_mut(&vm) {
             last.marks.retain(|old| Some(*old) == keep);
@@ -272,7 +273,7 @@ impl LastWrites {
         }
     }
 
-    /// The VM runs again, or is not replicated any more.
+    /// Discards the saved bitmaps of `vm`, for example because it is running again or no longer replicated.
     pub(in crate::libvirt) fn forget(&self, vm: VmId) {
         self.0.lock().remove(&vm);
     }

@@ -1,8 +1,8 @@
-//! Instants that are remembered with the VM: each is a bitmap in its images, named by a mark in the domain's metadata.
+//! Change tracking *marks*: records in a domain's metadata that name the dirty bitmaps started at a point in time.
 //!
-//! An external snapshot continues a bitmap in the new image, where it lacks the earlier writes. Nothing in an image tells
-//! such a continuation from a whole bitmap, and `blockpull` or `qemu-img convert` leave it alone. So a mark names the files
-//! that each disk had, and [`Recorded::layers`] trusts a bitmap only if its beginning is still among them.
+//! An external snapshot continues a bitmap in the new image, without the earlier writes. Such a continuation looks like
+//! a complete bitmap, and is all that remains after `blockpull` or `qemu-img convert`. So a mark records each disk's
+//! backing chain, and [`Recorded::layers`] trusts a bitmap only if the chain still contains its start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,21 +13,21 @@ use crate::instant::Mark;
 use crate::libvirt::disks::image::DiskImage;
 use crate::xml::escaped;
 
-/// The namespace of the marks, and the key by which `virsh metadata` finds them.
+/// The XML namespace of the marks, which `virsh metadata` uses as their key.
 pub(in crate::libvirt) const MARKS: &str = "urn:landfall:marks";
-/// How the names of Landfall's bitmaps and checkpoints begin.
+/// The name prefix of Landfall's bitmaps and checkpoints.
 pub(in crate::libvirt) const OURS: &str = "landfall-";
 
-/// An instant that is remembered.
+/// A mark as stored in the domain's metadata: a point in time, and the bitmaps that track writes since then.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::libvirt) struct Recorded {
-    /// Its name for the agent.
+    /// The agent's identifier for the point in time.
     pub mark: Mark,
-    /// The name of the bitmaps that cover what was written since.
+    /// The name of the dirty bitmaps, and of their libvirt checkpoint.
     pub checkpoint: String,
-    /// The disks that have one, each with its layers at the time, top first. Version 0.1.0 recorded no layers.
+    /// The disks with a stored bitmap, each with its layer IDs at the time, top first. Version 0.1.0 recorded no IDs.
     pub disks: BTreeMap<String, Vec<String>>,
-    /// The disks that have one in QEMU's memory instead.
+    /// The disks whose bitmap is in QEMU's memory instead.
     pub in_memory: BTreeSet<String>,
     /// Whether the bitmaps are those of an earlier mark: see [`super::covered`].
     pub shared: bool,
@@ -36,11 +36,11 @@ pub(in crate::libvirt) struct Recorded {
 }
 
 impl Recorded {
-    /// Over how many layers from the top the bitmap of a disk is spread; `None` unless it is certain that those cover
-    /// every write since. The top layer's own bitmap is still to be checked: only QEMU knows it while the VM runs.
+    /// Returns the number of layers, from the top, that the disk's bitmap spans, or `None` if it may miss writes. The
+    /// caller must still check the top layer's bitmap, which only QEMU knows while the VM runs.
     ///
-    /// `watched`: the VM has run under this service's eyes since, and nothing was pulled. Only then is a commit trusted,
-    /// because it merges a continuation whose beginning is lost as if that were whole.
+    /// `watched` means that this service has seen all of the VM's events since the mark, and no block pull. Only then
+    /// is a block commit trusted, because it merges an incomplete bitmap as if it were complete.
     pub(in crate::libvirt) fn layers(&self, found: &DiskImage, watched: bool) -> Option<usize> {
         let then = self.disks.get(found.image.target.as_str()).filter(|_| found.can_store())?;
         let lowest = found.layers.iter().rposition(|layer| layer.bitmap(&self.checkpoint).is_some()).unwrap_or(0);
@@ -55,12 +55,12 @@ impl Recorded {
     }
 }
 
-/// A disk as a mark records it.
+/// Returns the disk's target and layer IDs, as a mark records them.
 pub(in crate::libvirt) fn layers(found: &DiskImage) -> (String, Vec<String>) {
     (found.image.target.to_string(), found.layers.iter().map(|layer| layer.id.clone()).collect())
 }
 
-/// The marks of the domain `root`.
+/// Parses the marks in the domain XML `root`.
 pub(in crate::libvirt) fn read(root: Node<'_, '_>) -> Vec<Recorded> {
     let metadata = root.children().filter(|node| node.has_tag_name("metadata")).flat_map(|node| node.children());
     let marks = metadata.filter(|node| node.has_tag_name((MARKS, "marks"))).flat_map(|node| node.children());
@@ -92,7 +92,7 @@ fn mark(hex: &str) -> Option<Mark> {
     Some(Mark(Root(bytes)))
 }
 
-/// The marks as `virsh metadata --set` takes them.
+/// Serializes `marks` for `virsh metadata --set`.
 pub(in crate::libvirt) fn written(marks: &[Recorded]) -> String {
     let each = marks.iter().map(|Recorded { mark, checkpoint, disks, in_memory, shared, stamp }| {
         let (targets, layers): (Vec<&str>, Vec<String>) =

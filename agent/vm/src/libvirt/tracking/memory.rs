@@ -1,7 +1,7 @@
-//! Bitmaps in QEMU's memory, for disks whose images cannot store one, or must not.
+//! Dirty bitmaps in QEMU's memory, for disks whose images cannot or must not store them.
 //!
-//! A bitmap is begun before its instant and never disabled, so it covers more than all writes since. It hangs on the node
-//! of QEMU that the guest writes to, and ends with that: a stop, a migration or a copy leaves none, and the disk is compared.
+//! A bitmap is created before its point-in-time view and never disabled, so it covers a superset of the later writes.
+//! It belongs to the disk's top block node. A stop, migration or block copy destroys it, and the disk is then resynced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,15 +16,15 @@ use crate::libvirt::daemon::virsh::{ASK, Failure, Trouble, Virsh};
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::domain::Domain;
 
-/// The bytes that one bit stands for, on disks up to 1 TiB.
+/// The bytes per bitmap bit, for disks of up to 1 TiB.
 const GRAIN: u64 = 4096;
-/// The most bits of a bitmap: 32 MiB.
+/// The maximum number of bits in a bitmap, which then takes 32 MiB.
 const BITS_MAX: u64 = 1 << 28;
 
-/// How the names begin of the nodes and jobs that record the writes of a shutdown. The disk's name follows.
+/// The name prefix of the block nodes and jobs that track writes during a shutdown. The disk's target follows.
 pub(super) const WITNESS: &str = "lf-last-";
 
-/// A node of QEMU's graph of disks.
+/// A node in QEMU's block graph.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct Node {
     #[serde(rename = "node-name")]
@@ -37,25 +37,25 @@ pub(super) struct Node {
 pub(super) struct Bitmap {
     #[serde(default)]
     pub name: String,
-    /// The bytes that it marks.
+    /// The number of dirty bytes.
     count: u64,
     pub recording: bool,
     pub persistent: bool,
 }
 
-/// What QEMU had in its memory when an instant began.
+/// The state of a VM's in-memory bitmaps when a point-in-time view was opened.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Memory {
     vm: VmId,
     nodes: Vec<Node>,
-    /// For each disk that is tracked here, its node and its size.
+    /// The top node name and the size of each disk that is tracked in memory.
     disks: BTreeMap<String, (String, u64)>,
-    /// The name of the bitmaps that the instant has begun.
+    /// The name of the bitmaps created for this view, if any.
     own: Option<String>,
 }
 
 impl Memory {
-    /// Asks the QEMU of `domain`, if it has such disks or has had them. If it does not answer, nothing is known.
+    /// Queries QEMU if the VM has or had disks tracked in memory. If the query fails, no disk counts as tracked.
     pub(in crate::libvirt) async fn look(
         virsh: &Virsh,
         domain: &Domain,
@@ -72,7 +72,7 @@ impl Memory {
                 }
             }
         }
-        // Only if a service was killed together with its guard.
+        // Such nodes remain only if a service was killed together with its guard process.
         if nodes.iter().any(|node| node.name.starts_with(WITNESS)) {
             drop(end_witnesses(virsh, domain.id).await);
         }
@@ -83,7 +83,7 @@ impl Memory {
         Self { vm: domain.id, nodes, disks, own: None }
     }
 
-    /// How many bytes of `disk` were written `since`, at most; `None` unless a bitmap covers all that time.
+    /// Returns an upper bound on the bytes written to `disk` since the mark, or `None` if no bitmap covers that time.
     pub(in crate::libvirt) fn written(&self, disk: &str, since: &Recorded) -> Option<u64> {
         let (top, _) = self.disks.get(disk).filter(|_| since.in_memory.contains(disk))?;
         let bitmaps = self.nodes.iter().filter(|node| node.name == *top).flat_map(|node| &node.bitmaps);
@@ -91,7 +91,7 @@ impl Memory {
         bitmaps.filter(covers).map(|found| found.count).next()
     }
 
-    /// Begins the bitmaps `name`. Without them the instant is good all the same, and the next one compares.
+    /// Creates the bitmap `name` on each disk. On failure, this view is still valid, but the next cycle resyncs.
     pub(in crate::libvirt) async fn begin(&mut self, virsh: &Virsh, name: &str) {
         let add = |(top, bytes): &(String, u64)| {
             ("block-dirty-bitmap-add", json!({ "node": top, "name": name, "granularity": grain(*bytes) }))
@@ -104,18 +104,18 @@ impl Memory {
         }
     }
 
-    /// Whether any disk can be tracked here.
+    /// Returns true if any disk is tracked in memory.
     pub(in crate::libvirt) fn is_used(&self) -> bool {
         !self.disks.is_empty()
     }
 
-    /// The disks whose bitmap was begun.
+    /// Returns the disks for which a new bitmap was created.
     pub(in crate::libvirt) fn begun(&self) -> BTreeSet<String> {
         self.own.iter().flat_map(|_| self.disks.keys().cloned()).collect()
     }
 
-    /// Has the server of the open job show each disk a second time, with a copy of the bitmap of `since` under the name
-    /// `shown`. Gives the names of these exports by disk. Copies and exports end with the job.
+    /// Adds a second NBD export for each disk to the open backup job, with a copy of the bitmap of `since` named
+    /// `copy_name`. Returns the export names by disk. The copies and exports are removed with the job.
     pub(in crate::libvirt) async fn export(
         &self,
         virsh: &Virsh,
@@ -141,7 +141,7 @@ impl Memory {
         Ok(exports)
     }
 
-    /// From now on, the bitmap `name` in the witness of each of `disks` covers all writes since any of `marks`.
+    /// Starts the shutdown tracking jobs for `disks`, and merges the bitmaps of `marks` into each witness's `name`.
     pub(super) async fn witness(
         &self,
         virsh: &Virsh,
@@ -161,7 +161,7 @@ impl Memory {
         monitor::together(virsh, self.vm, actions).await
     }
 
-    /// Landfall's bitmaps that no mark among `kept` names, each with its node.
+    /// Returns the node and name of each in-memory Landfall bitmap that no mark in `kept` refers to.
     pub(in crate::libvirt) fn stale(&self, kept: &[Recorded]) -> Vec<(&str, &str)> {
         let found = self.nodes.iter().flat_map(|node| {
             let ours = node.bitmaps.iter().filter(|found| !found.persistent && found.name.starts_with(OURS));
@@ -171,7 +171,7 @@ impl Memory {
         found.chain(own).filter(|(_, name)| kept.iter().all(|kept| kept.checkpoint != *name)).collect()
     }
 
-    /// Removes them. Whether none is left: else the next instant finds them.
+    /// Removes the stale bitmaps, and returns true on success. Otherwise the next cycle retries.
     pub(in crate::libvirt) async fn sweep(&self, virsh: &Virsh, kept: &[Recorded]) -> bool {
         let stale = self.stale(kept).into_iter();
         let removals: Vec<_> =
@@ -180,7 +180,7 @@ impl Memory {
     }
 }
 
-/// Removes the bitmaps `name` of `vm` unless a mark names them. Fails only if it is worth another try.
+/// Removes the in-memory bitmaps `name` of `vm`, unless a mark refers to them. Returns only retryable errors.
 pub(in crate::libvirt) async fn remove_unmarked(virsh: &Virsh, vm: VmId, name: &str) -> Result<(), Failure> {
     let removed = async {
         let xml = virsh.run(ASK, &["dumpxml", &vm.to_string()]).await?;
@@ -201,11 +201,11 @@ pub(in crate::libvirt) async fn remove_unmarked(virsh: &Virsh, vm: VmId, name: &
     }
 }
 
-/// Ends the jobs that record the writes of a shutdown of `vm`. Fails only if it is worth another try.
+/// Cancels the jobs that track writes during the shutdown of `vm`. Returns only retryable errors.
 pub(in crate::libvirt) async fn end_witnesses(virsh: &Virsh, vm: VmId) -> Result<(), Failure> {
     let ended = async {
         for node in named_nodes(virsh, vm).await?.into_iter().filter(|node| node.name.starts_with(WITNESS)) {
-            // First: QEMU would store the bitmap as complete, although the guest writes on.
+            // Remove the bitmap first, or QEMU would save it as complete while the guest keeps writing.
             let bitmap = json!({ "node": node.name, "name": super::last_writes::LAST });
             if let Err(failure @ Failure { trouble: Trouble::NoDaemon | Trouble::Silent, .. }) =
                 monitor::run(virsh, vm, "block-dirty-bitmap-remove", bitmap).await
@@ -223,9 +223,9 @@ pub(in crate::libvirt) async fn end_witnesses(virsh: &Virsh, vm: VmId) -> Result
     }
 }
 
-/// The node that the guest writes to.
+/// Returns the block node that the guest writes to.
 pub(super) fn top_node<'a>(nodes: &'a [Node], found: &DiskImage) -> Option<&'a Node> {
-    // libvirt leaves the node of the format out where that is raw, since 10.0.
+    // Since 10.0, libvirt omits the format node of raw disks.
     let names = ["format", "storage"].map(|part| format!("libvirt-{}-{part}", found.index.unwrap_or_default()));
     names.iter().find_map(|name| nodes.iter().find(|node| node.name == *name))
 }
@@ -244,7 +244,7 @@ pub(super) async fn named_nodes(virsh: &Virsh, vm: VmId) -> Result<Vec<Node>, Fa
     serde_json::from_value(nodes).map_err(|error| Failure { trouble: Trouble::Other, said: error.to_string() })
 }
 
-/// The node of each disk's scratch file in the open job. It shows the disk as it was at the instant.
+/// Returns the scratch node of each disk in the open backup job. That node presents the disk as of the job's start.
 async fn scratch_nodes(virsh: &Virsh, vm: VmId) -> Result<BTreeMap<String, String>, Failure> {
     let xml = virsh.run(ASK, &["backup-dumpxml", &vm.to_string()]).await?;
     let job = Document::parse(&xml).map_err(|error| Failure { trouble: Trouble::Other, said: error.to_string() })?;

@@ -1,16 +1,16 @@
-//! Tracks what a VM has written since an earlier instant, so that the rest of its disks need not be read.
+//! Tracks a VM's writes since an earlier point-in-time view, so that only changed blocks need to be read.
 //!
-//! A wrong answer makes a wrong replica, so any doubt leads to a resync. These are all the ways to skip reading a libvirt disk:
+//! A missed write corrupts the replica, so any doubt causes a resync. Reads are skipped only on this evidence:
 //!
 //! | evidence | module | why it is complete |
 //! |---|---|---|
-//! | a bitmap in a qcow2 image | [`marks`] | QEMU flags it as unusable after a crash, and the mark names the files that it began in |
+//! | a bitmap in a qcow2 image | [`marks`] | QEMU flags it as unusable after a crash, and the mark records the backing chain |
 //! | a bitmap in QEMU's memory | [`memory`] | it is still recording, on the node that the guest writes to |
 //! | a bitmap that moved between the two | [`change_over`] | each step is one transaction, and only complete bitmaps move |
 //! | an older bitmap, for a mark set while the VM was off | [`covered`] | it still has every bit that it had then |
-//! | a bitmap added before a first start | [`first_start`] | the VM was barred, or its image was empty |
-//! | the bitmap of a shutdown | [`last_writes`] | [`endings`] has seen every event, and no migration |
-//! | an empty bitmap | `reading::idle` | it is one of the above, and the image's time or size is unchanged |
+//! | a bitmap added before a first start | [`first_start`] | the VM was blocked from starting, or its image was empty |
+//! | a bitmap saved during a shutdown | [`last_writes`] | [`endings`] has seen every event, and no migration |
+//! | an empty bitmap | `capture::idle` | it is one of the above, and the image's time or size is unchanged |
 //! | file times and device counters | [`untouched`] | they are unchanged, and the VM has not started on this host |
 //!
 //! None of these shows what another host has written to a shared volume. The agent's `send::other_hosts` checks that.

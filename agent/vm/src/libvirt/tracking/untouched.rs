@@ -23,32 +23,32 @@ use crate::libvirt::host::Host;
 use crate::libvirt::replicas::is_locked;
 use crate::retired::REPLICAS;
 
-/// What changes when an image is written.
+/// A value that changes when an image is written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Stamp {
-    /// What its file system says.
+    /// The metadata of a regular file.
     File(FileStamp),
-    /// What this host's kernel has counted. It does not see other hosts.
+    /// The kernel's write counters for a block device. They miss writes by other hosts.
     Device(String),
-    /// Nothing can be asked of a network volume. It counts as unchanged until its VM runs or moves.
+    /// A network volume, which cannot be checked. It counts as unchanged until its VM runs or moves.
     Network,
-    /// Nothing.
+    /// No stamp is available, so writes cannot be ruled out.
     Unknown,
 }
 
-/// The disks of a VM that is off, at one moment.
+/// The modification stamps of a stopped VM's disks at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::libvirt) struct Stamps {
-    /// The number of the VM's run, which changes when it is started.
+    /// The VM's run number, which changes when it is started.
     pub run: u64,
-    /// Each image, backing file and external data file.
+    /// The stamp of each image, backing file and external data file.
     all: Vec<(PathBuf, Stamp)>,
-    /// Whether the VM has a device and is about to move. Then that is compared once more, for the writes of other hosts.
+    /// Whether the VM has a non-file disk and is about to move. This forces a resync, to catch other hosts' writes.
     is_leaving: bool,
 }
 
 impl Stamps {
-    /// Those of the disks that were `found`.
+    /// Reads the current stamps of the given disks.
     pub(in crate::libvirt) async fn of(host: &Host, vm: VmId, run: u64, found: &[DiskImage]) -> Self {
         let disks = found.to_vec();
         let paths = aside(move || {
@@ -60,12 +60,12 @@ impl Stamps {
         Self { run, all, is_leaving: has_device && is_locked(&host.private.join(REPLICAS), vm) }
     }
 
-    /// Whether they are still the same.
+    /// Rereads the stamps, and returns true if none has changed.
     pub(in crate::libvirt) async fn hold(&self) -> bool {
         read(self.all.iter().map(|(path, _)| path.clone()).collect()).await == self.all
     }
 
-    /// Whether any write after `now`, in nanoseconds, would change them. A file that was written just now may keep its time.
+    /// Returns true if any write after `now` (in ns) would change a stamp. A just-written file may keep its mtime.
     pub(in crate::libvirt) fn are_quiet(&self, now: i128) -> bool {
         let is_quiet = |(_, stamp): &(PathBuf, Stamp)| match stamp {
             Stamp::File(file) => now - file.mtime_nanos > QUIET_NANOS,
@@ -75,12 +75,12 @@ impl Stamps {
         !self.all.is_empty() && self.all.iter().all(is_quiet)
     }
 
-    /// Whether they tell of every write that matters: of each disk, or the VM is barred from starting anywhere.
+    /// Returns true if no write can go unnoticed: every disk has a stamp, or the VM is blocked from starting.
     pub(super) fn are_telling(&self) -> bool {
         self.is_leaving || self.are_known()
     }
 
-    /// Whether each disk has one.
+    /// Returns true if every disk has a usable stamp.
     pub(super) fn are_known(&self) -> bool {
         self.all.iter().all(|(_, stamp)| *stamp != Stamp::Unknown)
     }
@@ -90,7 +90,7 @@ async fn read(paths: Vec<PathBuf>) -> Vec<(PathBuf, Stamp)> {
     let stamp = |path: &Path| match stored_in(path) {
         _ if network_name(path).is_some() => Some(Stamp::Network),
         device if is_device(device) => counted(device).map(Stamp::Device),
-        // A helper gets its label, which changes this time.
+        // Ignore the ctime, which changes when the file is relabeled for a helper domain.
         file if is_encrypted(path) => Some(Stamp::File(FileStamp { ctime_nanos: 0, ..FileStamp::of(file).ok()?? })),
         file => FileStamp::of(file).ok().flatten().map(Stamp::File),
     };
@@ -98,13 +98,13 @@ async fn read(paths: Vec<PathBuf>) -> Vec<(PathBuf, Stamp)> {
     aside(read).await.unwrap_or_default()
 }
 
-/// Which medium the device has, its size, and the sectors that were written and discarded; `None` if it does not count.
-/// The files are those of the kernel's `Documentation/ABI/stable/sysfs-block`.
+/// Returns a device's media sequence number, size, and written and discarded sectors, or `None` if it keeps no
+/// statistics. See the kernel's `Documentation/ABI/stable/sysfs-block`.
 fn counted(device: &Path) -> Option<String> {
     let number = fs::metadata(device).ok()?.rdev();
     let folder = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)));
     let value = |name: &str| fs::read_to_string(folder.join(name)).ok().map(|text| text.trim().to_owned());
-    // Device mapper counted before it began to say so. A partition has neither, and is written through its disk too.
+    // Older device mapper counts without setting `iostats`. Partitions are excluded: their parent can be written too.
     if value("queue/iostats")? != "1" && !folder.join("dm").exists() {
         return None;
     }
@@ -113,16 +113,16 @@ fn counted(device: &Path) -> Option<String> {
     Some(format!("{number} {} {} {} {}", value("diskseq")?, value("size")?, fields.get(6)?, fields.get(13)?))
 }
 
-/// The marks that were set while a VM was off, with its disks as they were. No bitmap can be begun then: without this, a
-/// VM that has not run since its first copy would be read whole for each point.
+/// The last mark set on each stopped VM, with its disks' stamps. No bitmap can be added to a stopped VM, so without
+/// this, a VM that has not run since its initial replication would be read in full for each recovery point.
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct Untouched(Mutex<BTreeMap<VmId, (Mark, Stamps)>>);
 
 impl Untouched {
-    /// The most VMs that are remembered.
+    /// The maximum number of VMs with an entry.
     const MAX: usize = 4096;
 
-    /// Whether nothing was written between `mark` and `now`.
+    /// Returns true if the stamps `now` equal those recorded for `mark`.
     pub(in crate::libvirt) fn since(&self, vm: VmId, mark: Mark, now: &Stamps) -> bool {
         self.0.lock().get(&vm).is_some_and(|(known, then)| *known == mark && then == now)
     }

@@ -1,4 +1,4 @@
-//! Finds out what a guest has at its home, and how it could be given something else.
+//! Discovers a guest's network configuration at its primary site, and how a failover could change its addresses.
 
 use landfall_proto::model::{Adapter, GuestAdapter, GuestNetwork, Readdressing};
 
@@ -10,14 +10,14 @@ use crate::libvirt::host::Host;
 use crate::libvirt::replicas::{machine_disk, run_files};
 use crate::service::{ImageFormat, StartupImage};
 
-/// `None` if the guest is busy, such as frozen for a recovery point.
+/// Returns the guest's network configuration, or `None` if the guest is busy, for example frozen.
 pub(in crate::libvirt) async fn learn(host: &Host, known: &Entry) -> Option<GuestNetwork> {
     let (domain, agent) = (&known.domain, GuestAgent { virsh: &host.virsh, vm: known.domain.id });
     let table = if domain.has_agent { agent.interfaces().await } else { None };
     let mut network = GuestNetwork { readdressing: Readdressing::NoAgent, adapters: Vec::new() };
     if let Some(table) = table {
         network = GuestNetwork { readdressing: Readdressing::ByAgent, adapters: listed(&domain.adapters, &table) };
-        // Each command past libvirt makes it call the VM tainted.
+        // Raw agent commands make libvirt flag the VM as tainted, so they need `uses_monitor`.
         if host.uses_monitor && !agent.runs_programs().await? {
             network.readdressing = Readdressing::NoExec;
         } else if host.uses_monitor && programs::is_windows(&agent.system().await?) {
@@ -44,7 +44,7 @@ pub(in crate::libvirt) async fn learn(host: &Host, known: &Entry) -> Option<Gues
     Some(network)
 }
 
-/// The agent's own list knows no gateways, and does not tell what is leased.
+/// Converts the guest agent's interface table, which has no gateways and does not identify DHCP leases.
 fn listed(adapters: &[Adapter], table: &str) -> Vec<GuestAdapter> {
     let found = interfaces(table);
     let of = |adapter: &Adapter| {
@@ -58,7 +58,7 @@ fn listed(adapters: &[Adapter], table: &str) -> Vec<GuestAdapter> {
 
 async fn has_seed(known: &Entry) -> bool {
     let images = known.report().map(|report| report.images).unwrap_or_default().into_iter();
-    // A seed is a raw file, and other disks of a running VM are better left unopened.
+    // A cloud-init seed is a raw file. Avoid opening the other disks of a running VM.
     let images = images.filter(|image| image.format == ImageFormat::Raw && !image.path.starts_with("/dev"));
     let images: Vec<StartupImage> =
         images.map(|image| StartupImage { target: image.target, path: image.path }).collect();

@@ -1,6 +1,7 @@
-//! Gives a guest that is away the addresses of its failover, through its agent, after each of its boots.
+//! Sets a failed-over guest's IP addresses through its guest agent, after each boot.
 //!
-//! Nothing on its disk changes. Once it has kept them for a minute it is left alone, so that people can change them.
+//! The guest's stored configuration is not changed. Once the guest has kept the addresses for a minute, they are no
+//! longer enforced, so an administrator can change them.
 
 mod learning;
 mod programs;
@@ -26,16 +27,16 @@ use crate::libvirt::domain::Domain;
 use crate::libvirt::replicas::addresses::ADDRESSES;
 use crate::site::{ADDRESSES_NOT_SET, Addressed};
 
-/// For so long the guest's own configuration may come first, be it cloud-init or a DHCP client that gets no answer.
+/// How long to wait for the guest's own network setup, such as cloud-init or an unanswered DHCP client.
 const GUEST_FIRST: Duration = Duration::from_secs(90);
-/// How often the addresses are set in one boot: each time may cut the guest's connections.
+/// The maximum number of attempts per boot. Each attempt can break the guest's connections.
 const TRIES: u32 = 4;
-/// The pauses before each further look at a guest that has them.
+/// The delays before each recheck of a guest that has the right addresses.
 const LOOKS_AFTER: [Duration; 2] = [Duration::from_secs(15), Duration::from_secs(45)];
-/// The pause between two looks at one that has not. It grows with the time since the boot.
+/// The range of the retry delay while addresses are missing. The delay grows with the time since boot.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
-/// The boots of the guests that are given addresses.
+/// Tracks the address assignment for the current boot of each failed-over guest.
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct Addressing {
     boots: Mutex<BTreeMap<VmId, Arc<Boot>>>,
@@ -43,23 +44,23 @@ pub(in crate::libvirt) struct Addressing {
 
 #[derive(Debug, Default)]
 struct Boot {
-    /// libvirt's number of the VM's run.
+    /// libvirt's domain ID, which changes with each start.
     run: Option<u32>,
-    /// Held while the guest is asked.
+    /// Locked while the guest agent is being called.
     tried: tokio::sync::Mutex<Tried>,
     fault: Mutex<Option<Refusal>>,
 }
 
 #[derive(Debug, Default)]
 struct Tried {
-    /// When its agent first answered.
+    /// The time of the guest agent's first response.
     since: Option<Instant>,
     count: u32,
-    /// What went wrong last.
+    /// The reason why the last attempt failed.
     why: String,
 }
 
-/// What of the addresses of `adapters` no interface has.
+/// Returns the planned addresses of `adapters` that the guest's interfaces lack.
 fn missing(adapters: &[Adapter], found: &[Interface]) -> Vec<HostAddress> {
     let has =
         |adapter: &Adapter, address| found.iter().any(|one| one.mac == adapter.mac && one.address == Some(address));
@@ -94,7 +95,7 @@ impl Addressing {
         addressed
     }
 
-    /// The guests that do not take their addresses.
+    /// Returns a note for each guest whose addresses could not be set.
     pub(in crate::libvirt) fn notes(&self) -> Vec<Note> {
         let note = |(vm, boot): (&VmId, &Arc<Boot>)| {
             let Refusal { code, message, remedy, .. } = boot.fault.lock().clone()?;
@@ -103,7 +104,7 @@ impl Addressing {
         self.boots.lock().iter().filter_map(note).collect()
     }
 
-    /// Follows each boot of each such guest.
+    /// Runs forever, and starts an assignment task whenever a guest with failover addresses boots.
     pub(in crate::libvirt) async fn follow(self: Arc<Self>, virsh: Virsh, catalog: Arc<Catalog>) {
         let (mut polls, mut tasks) = (catalog.polls(), JoinSet::new());
         let mut followed = BTreeMap::<(VmId, Option<u32>), AbortHandle>::new();
@@ -176,7 +177,7 @@ impl Tried {
     }
 
     async fn set(&mut self, agent: GuestAgent<'_>, adapters: &[Adapter], found: &[Interface], is_late: bool) {
-        // The last try is kept for a guest that is slow to bring its own configuration up.
+        // Save the last attempt for a guest whose own network setup is slow.
         if !is_late && self.count + 1 >= TRIES {
             return;
         }
@@ -209,7 +210,7 @@ impl Tried {
     }
 }
 
-/// `netsh` switches DHCP off for good, and the guest would come home without it.
+/// Fails if an adapter to be changed uses DHCP. `netsh` would disable DHCP permanently, even after a failback.
 async fn refuse_leases(agent: GuestAgent<'_>, adapters: &[Adapter]) -> Result<(), String> {
     let leasing = programs::leasing(agent).await?;
     let is_changed = |adapter: &&Adapter| !adapter.network.of(Family::Ipv4).addresses.is_empty();

@@ -1,4 +1,4 @@
-//! What runs in a guest to read or set its addresses, and the reading of what it prints.
+//! Builds the commands that read or set IP addresses inside a guest, and parses their output.
 
 use std::net::IpAddr;
 
@@ -6,14 +6,14 @@ use landfall_proto::model::{Adapter, Addresses, Family, GuestAdapter, HostAddres
 
 use crate::libvirt::guests::guest_agent::GuestAgent;
 
-/// The functions for Linux. Only addresses and hardware addresses are put into their calls.
+/// The shell functions for Linux guests. Only IP and MAC addresses are interpolated into their calls.
 const SCRIPT: &str = include_str!("network.sh");
-/// The same for the name servers of Windows.
+/// The PowerShell script that sets the DNS servers of a Windows guest.
 const NAME_SERVERS: &str = include_str!("name_servers.ps1");
 /// The script's exit code while the guest is still configuring its network.
 pub(super) const NOT_YET: i64 = 75;
 
-/// A program that a guest is to run.
+/// A command to run inside a guest.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Call {
     pub path: &'static str,
@@ -29,7 +29,7 @@ pub(super) struct Interface {
     pub address: Option<HostAddress>,
 }
 
-/// The rows of that table. A name may have spaces.
+/// Parses the output of `virsh domifaddr --full`. Interface names can contain spaces.
 pub(super) fn interfaces(table: &str) -> Vec<Interface> {
     let row = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -39,7 +39,7 @@ pub(super) fn interfaces(table: &str) -> Vec<Interface> {
     table.lines().filter_map(row).collect()
 }
 
-/// By what `virsh guestinfo --os` prints.
+/// Returns true if `system`, the output of `virsh guestinfo --os`, identifies Windows.
 pub(super) fn is_windows(system: &str) -> bool {
     system.lines().any(|line| line.starts_with("os.id") && line.trim_end().ends_with("mswindows"))
 }
@@ -56,7 +56,7 @@ pub(super) fn script_that_reads(adapters: &[Adapter]) -> String {
     format!("{SCRIPT}\nreport {} </dev/null\n", adapters.iter().map(mac_of).collect::<Vec<_>>().join(" "))
 }
 
-/// If it `is_late`, the guest's own configuration is not waited for.
+/// Builds the script that sets a Linux guest's addresses. Unless `is_late`, it defers to the guest's own setup.
 pub(super) fn script_that_sets(adapters: &[Adapter], is_late: bool) -> String {
     let given = || adapters.iter().filter(|adapter| !adapter.network.is_empty());
     let give = |adapter: &Adapter| {
@@ -66,7 +66,7 @@ pub(super) fn script_that_sets(adapters: &[Adapter], is_late: bool) -> String {
     let wait = if is_late { String::new() } else { format!("! is_starting || exit {NOT_YET}\n") };
     let servers = word(given().flat_map(|adapter| &adapter.network.dns));
     let gives: String = given().map(give).collect();
-    // In braces, the shell has read all before a program could read its input.
+    // The braces make the shell read the whole block before any command can consume the script from stdin.
     format!("{SCRIPT}\n{{\n{wait}failed=0\nask_servers {servers}\n{gives}exit $failed\n}} </dev/null\n")
 }
 
@@ -75,7 +75,7 @@ fn powershell(command: &str) -> Call {
     Call { path: "powershell.exe", arguments, input: String::new() }
 }
 
-/// What gives a Windows guest the addresses and name servers of `adapters`, for this boot.
+/// Returns the commands that set a Windows guest's addresses and DNS servers until its next boot.
 pub(super) fn calls_for_windows(adapters: &[Adapter], found: &[Interface]) -> Vec<Call> {
     let servers = adapters.iter().flat_map(|adapter| &adapter.network.dns).map(ToString::to_string);
     let servers = servers.collect::<Vec<_>>().join(";");
@@ -87,7 +87,7 @@ pub(super) fn calls_for_windows(adapters: &[Adapter], found: &[Interface]) -> Ve
         .collect()
 }
 
-/// The hardware addresses of the adapters that a Windows guest has set to DHCP. `netsh` would tell them in its own language.
+/// Returns the MAC addresses of a Windows guest's DHCP adapters. Avoids `netsh`, whose output is localized.
 pub(super) async fn leasing(agent: GuestAgent<'_>) -> Result<Vec<String>, String> {
     let command = "Get-CimInstance Win32_NetworkAdapterConfiguration -Filter DHCPEnabled=True -ErrorAction Stop \
                    | ForEach-Object MACAddress";
@@ -99,7 +99,7 @@ pub(super) async fn leasing(agent: GuestAgent<'_>) -> Result<Vec<String>, String
     }
 }
 
-/// The arguments of each call of `netsh`. It cannot set name servers for one boot alone.
+/// Returns the arguments of each `netsh` call. DNS servers are omitted, as `netsh` can only set them permanently.
 fn netsh(adapters: &[Adapter], found: &[Interface]) -> Vec<Vec<String>> {
     let mut calls = Vec::new();
     for adapter in adapters {
@@ -122,7 +122,7 @@ fn netsh(adapters: &[Adapter], found: &[Interface]) -> Vec<Vec<String>> {
     calls
 }
 
-/// Whether an address leads beyond its own link.
+/// Returns true if the address is not link-local.
 pub(super) fn is_global(address: &HostAddress) -> bool {
     match address.ip() {
         IpAddr::V4(address) => !address.is_link_local(),
@@ -130,7 +130,7 @@ pub(super) fn is_global(address: &HostAddress) -> bool {
     }
 }
 
-/// What the function `report` has printed.
+/// Parses the output of the shell function `report`.
 pub(super) fn reported(output: &str) -> Vec<GuestAdapter> {
     let (mut adapters, mut servers) = (Vec::<GuestAdapter>::new(), Vec::<IpAddr>::new());
     for line in output.lines() {

@@ -1,4 +1,4 @@
-//! The network adapters of a derived domain: on the network of the same name here, or on none.
+//! Connects each adapter of a derived domain to the corresponding local network, or leaves it disconnected.
 
 use landfall_proto::refusal::quoted;
 
@@ -6,9 +6,9 @@ use super::Deriving;
 use super::tree::Element;
 use crate::codes;
 
-/// The attributes of an adapter that say how it is attached to its host.
+/// The attributes that specify how an adapter is attached to its host.
 pub(super) const ATTACHMENT_ATTRIBUTES: [&str; 3] = ["type", "managed", "trustGuestRxFilters"];
-/// And its elements that do.
+/// The child elements that specify how an adapter is attached to its host.
 pub(super) const ATTACHMENT: [&str; 15] = [
     "source",
     "target",
@@ -27,10 +27,10 @@ pub(super) const ATTACHMENT: [&str; 15] = [
     "route",
 ];
 
-/// The first libvirt that gives a port of a Linux bridge its VLAN.
+/// The first libvirt version that supports VLAN tags on Linux bridges.
 const TAGS_ON_BRIDGES_SINCE: (u32, u32) = (11, 0);
 
-/// The port group or the only VLAN of `adapter`.
+/// Returns the adapter's single VLAN tag, or else its port group.
 fn lane_of(adapter: &Element) -> Option<String> {
     let tag = match adapter.all("vlan/tag")[..] {
         [only] if adapter.of_child("vlan", "trunk") != Some("yes") => only.get("id"),
@@ -43,7 +43,7 @@ pub(super) fn mac_of(adapter: &Element) -> String {
     adapter.of_child("mac", "address").unwrap_or_default().to_ascii_lowercase()
 }
 
-/// Puts an adapter on no bridge at all: with its cable unplugged alone, it would still have a port there.
+/// Detaches an adapter from every network. Only setting its link down would still leave a port on the bridge.
 pub(super) fn unplug(adapter: &mut Element) {
     if !adapter.is("type", &["bridge", "network", "ethernet", "direct"]) {
         adapter.remove(&["driver"]);
@@ -54,7 +54,7 @@ pub(super) fn unplug(adapter: &mut Element) {
     adapter.children.push(Element::new("link").with("state", "down"));
 }
 
-/// Connects an unplugged adapter to the test network. No frame of it reaches an interface of the host.
+/// Connects an unplugged adapter to the test network, whose frames never reach a host interface.
 fn plug(adapter: &mut Element, kind: &str, source: Element) {
     adapter.remove(&["link", "driver", "mtu", "tune", "coalesce"]);
     adapter.set("type", kind);
@@ -66,7 +66,7 @@ fn on_loopback(name: &str, port: u16) -> Element {
 }
 
 impl Deriving<'_> {
-    /// The adapter of a test reaches only the agent's test network, if that has a place for it.
+    /// Isolates a test VM's adapter, and connects it to the agent's test network if that has a port for it.
     fn connect_test(&self, adapter: &mut Element, mac: &str) {
         unplug(adapter);
         if let Some(port) = self.terms.cable_ports.get(mac) {
@@ -90,13 +90,13 @@ impl Deriving<'_> {
             "bridge" | "network" => kind.as_str(),
             "direct" => "dev",
             "ethernet" if !is_own && adapter.child("script").is_none() => {
-                // One that was not connected before is no news.
+                // Do not report an adapter that was already disconnected.
                 if adapter.of_child("link", "state") != Some("down") {
                     self.note_unconnected(&mac, "it used a tap device that was set up by the original host", None);
                 }
                 return unplug(adapter);
             }
-            // Only a trusted or own definition has other kinds.
+            // Other types occur only in trusted or local definitions.
             _ => return,
         };
         let name = adapter.of_child("source", key).unwrap_or_default().to_owned();
@@ -104,7 +104,7 @@ impl Deriving<'_> {
         if is_own && self.network(&kind, &name, is_switch).is_some_and(|(found, _)| found == kind) {
             return;
         }
-        // The operator may have named a network that is this VLAN or port group.
+        // The configuration can map this VLAN or port group to a separate network.
         let lane = lane_of(adapter).map(|lane| format!("{name}/{lane}"));
         let own_network = lane.as_ref().and_then(|lane| self.host.renamed.get(lane));
         if own_network.is_some() {
@@ -116,11 +116,11 @@ impl Deriving<'_> {
             self.note_forbidden(&mac, here);
             return unplug(adapter);
         }
-        // One that the operator has named is taken for a bridge of Open vSwitch if it is none of the kernel's.
+        // An explicitly mapped interface that is not a Linux bridge is assumed to be an Open vSwitch bridge.
         let is_named = own_network.is_some() || self.host.renamed.contains_key(&name);
         let found = self.network(&kind, here, is_switch || is_named);
         let why_unfit = found.and_then(|(kind_now, _)| self.loses_lane(adapter, kind_now, here));
-        // At home, a bridge of the same name does not stand in for a network that is down.
+        // At the home site, a bridge with the same name is no substitute for an inactive network.
         if is_own && (!is_named || found.is_none() || why_unfit.is_some()) {
             if keeps_all {
                 return;
@@ -139,7 +139,7 @@ impl Deriving<'_> {
             self.note_unconnected(&mac, &why, lane.as_deref());
             return unplug(adapter);
         }
-        // With the same kind, how it is attached stays: a mode, or a group of ports.
+        // If the type is unchanged, keep source settings such as the mode and port group.
         if kind != kind_now {
             adapter.remove(&["source"]);
             adapter.set("type", kind_now);
@@ -147,7 +147,7 @@ impl Deriving<'_> {
         let source = adapter.ensure("source");
         source.unset(&["bridge", "network", "dev"]);
         source.set(key, here);
-        // A bridge of Open vSwitch takes adapters in another way than the kernel's own.
+        // Open vSwitch bridges need a `virtualport` element, and Linux bridges must not have one.
         let is_switch_now = kind_now == "bridge" && self.host.interfaces.contains(here);
         if !(is_switch && is_switch_now) {
             adapter.remove(&["virtualport"]);
@@ -155,7 +155,7 @@ impl Deriving<'_> {
         }
     }
 
-    /// Why `adapter` would not be in its VLAN or port group, if it joined the network `name` as `kind`.
+    /// Returns the reason, if any, why `adapter` would lose its VLAN or port group on the network `name`.
     fn loses_lane(&self, adapter: &Element, kind: &str, name: &str) -> Option<String> {
         let host = self.host;
         let network = host.described.get(name).filter(|_| kind == "network");
@@ -179,7 +179,7 @@ impl Deriving<'_> {
         })
     }
 
-    /// A VM that comes home must not lose an adapter because a network is down for a moment.
+    /// Reports an inactive home network as missing, so that a brief outage does not cost a returning VM its adapter.
     fn miss_own_network(&mut self, mac: &str, name: &str) {
         let message = format!("the network {} of adapter {} is not active on this host", quoted(name), quoted(mac));
         self.missing(
@@ -189,7 +189,7 @@ impl Deriving<'_> {
         );
     }
 
-    /// How an adapter of `kind` joins what is called `name` here: its kind, and the attribute for the name.
+    /// Returns the interface type and `source` attribute that connect an adapter of type `kind` to the local `name`.
     fn network(&self, kind: &str, name: &str, is_switch: bool) -> Option<(&'static str, &'static str)> {
         let host = self.host;
         match kind {
@@ -235,12 +235,12 @@ impl Deriving<'_> {
         self.note(codes::ADAPTER_UNCONNECTED, format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
     }
 
-    /// `network` is the name that the adapter's network has at the other site.
+    /// Adds a note about a disconnected adapter. `network` is its network's name at the other site.
     pub(super) fn note_unconnected(&mut self, mac: &str, why: &str, network: Option<&str>) {
         if self.is_test() {
             return;
         }
-        // The adapter has an interface of its own on this host, which can be put on any bridge while the VM runs.
+        // The adapter still has a tap device, which can be added to any bridge while the VM runs.
         let mut remedy = format!(
             "to connect the running VM, find its interface with `virsh domiflist {vm}`, then run `ip link set \
              INTERFACE master BRIDGE` and `virsh domif-setlink {vm} INTERFACE up`",

@@ -1,4 +1,4 @@
-//! The allow-list: copies what `allowed.txt` names into a new document, and names everything else.
+//! Filters an untrusted definition: copies what `allowed.txt` permits into a new document, and reports the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -6,14 +6,14 @@ use std::sync::LazyLock;
 use super::adapters::unplug;
 use super::tree::Element;
 
-/// Stands for the text of an element among its attributes.
+/// The pseudo-attribute that stands for an element's text.
 const TEXT: &str = "#";
 
-/// What an element may have.
+/// The allow-list entry for one element path.
 #[derive(Clone, Debug, Default)]
 struct Rule {
     repeats: bool,
-    /// What follows each name in the list, such as `~text` or `=a|b`.
+    /// The constraint on each allowed attribute, such as `~text` or `=a|b`.
     values: BTreeMap<&'static str, &'static str>,
 }
 
@@ -37,7 +37,7 @@ fn below(parent: &str, name: &str) -> String {
     if parent.is_empty() { name.to_owned() } else { format!("{parent}/{name}") }
 }
 
-/// Whether `text` can be neither a path nor an option, of QEMU or of a shell command.
+/// Returns true if `text` has no characters that could form a path, a QEMU option list or shell syntax.
 pub(super) fn is_word(text: &str) -> bool {
     !text.starts_with('.') && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.:+-".contains(&byte))
 }
@@ -53,7 +53,7 @@ fn fits(kind: &str, value: &str) -> bool {
     }
 }
 
-/// What is allowed of `domain`, and the paths of what is not.
+/// Returns the allowed part of `domain`, and the XML paths of everything that was removed.
 pub(super) fn filter(domain: &Element) -> (Element, BTreeSet<String>) {
     let (mut copy, mut left_out) = (Element::new("domain"), BTreeSet::new());
     copy.set("type", domain.get("type").filter(|kind| is_word(kind)).unwrap_or_default());
@@ -61,7 +61,7 @@ pub(super) fn filter(domain: &Element) -> (Element, BTreeSet<String>) {
     (copy, left_out)
 }
 
-/// Whether all children had values that fit.
+/// Copies the allowed children. Returns false if a child was dropped because of an invalid value.
 fn copy_children(element: &Element, path: &str, copy: &mut Element, left_out: &mut BTreeSet<String>) -> bool {
     let (mut seen, mut all_fit) = (BTreeSet::new(), true);
     for child in &element.children {
@@ -72,7 +72,7 @@ fn copy_children(element: &Element, path: &str, copy: &mut Element, left_out: &m
         };
         let mut copied = copy_element(child, &path, rule, left_out);
         if copied.is_none() && path == "devices/interface" {
-            // The guest keeps its adapter, though on no network.
+            // Keep the adapter, but disconnect it.
             let mut unplugged = child.clone();
             unplug(&mut unplugged);
             copied = copy_element(&unplugged, &path, rule, left_out);
@@ -83,7 +83,7 @@ fn copy_children(element: &Element, path: &str, copy: &mut Element, left_out: &m
     all_fit
 }
 
-/// `None` if a value does not fit: without it, the element could mean something else.
+/// Copies `element`. Returns `None` if a value is invalid, since omitting only that value could change the meaning.
 fn copy_element(element: &Element, path: &str, rule: &Rule, left_out: &mut BTreeSet<String>) -> Option<Element> {
     let mut copy = Element::new(&element.name);
     let text = Some((TEXT, &element.text)).filter(|(_, text)| !text.is_empty());
@@ -105,13 +105,13 @@ fn copy_element(element: &Element, path: &str, rule: &Rule, left_out: &mut BTree
         };
         if name == TEXT { value.clone_into(&mut copy.text) } else { copy.set(name, value) }
     }
-    // libvirt refuses most devices without their backend or target. The VM cannot do without these three.
+    // libvirt rejects most incomplete devices, so drop them entirely, except for these three essential kinds.
     let device = path.strip_prefix("devices/").and_then(|rest| rest.split('/').next());
     let needs_all = device.is_some_and(|device| !["disk", "interface", "controller"].contains(&device));
     (copy_children(element, path, &mut copy, left_out) || !needs_all).then_some(copy)
 }
 
-/// Each path of the list with its attributes and their kinds.
+/// Returns each allow-listed path with its attributes and their constraints.
 #[cfg(test)]
 pub(super) fn entries() -> impl Iterator<Item = (&'static str, Vec<(&'static str, &'static str)>)> {
     let values = |rule: &'static Rule| rule.values.iter().map(|(name, kind)| (*name, *kind)).filter(|one| one.0 != "*");

@@ -1,4 +1,4 @@
-//! A guest whose clock has its host's local time, as Windows likes it, keeps the time zone of its home.
+//! Preserves the original time zone for guests whose clock uses the host's local time, as Windows guests do.
 
 use landfall_proto::refusal::quoted;
 
@@ -6,10 +6,10 @@ use super::Deriving;
 use super::tree::Element;
 use crate::codes;
 
-/// The file of a `machine` disk that names that zone.
+/// The file in the `machine` disk that holds the time zone name.
 pub(in crate::libvirt) const TIME_ZONE: &str = "time-zone";
 
-/// The zone that the clock of this host's `domain` has, if it follows one. `of_host` is the host's.
+/// Returns the time zone that the clock of the local `domain` follows, if any.
 pub(in crate::libvirt) fn zone_of(domain: &Element, of_host: Option<String>) -> Option<String> {
     match domain.of_child("clock", "offset")? {
         "timezone" => domain.of_child("clock", "timezone").map(str::to_owned),
@@ -18,7 +18,7 @@ pub(in crate::libvirt) fn zone_of(domain: &Element, of_host: Option<String>) -> 
     }
 }
 
-/// Another site has written it, and it becomes a path.
+/// Validates a time zone name, which comes from another site and becomes part of a path.
 fn is_zone(name: &str) -> bool {
     let is_part = |part: &str| {
         !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_+-".contains(&byte))

@@ -1,4 +1,4 @@
-//! The devices of a derived domain on this host: its disks, TPM, displays and video adapters.
+//! Adapts a derived domain's disks, TPM, displays and video adapters to this host.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,7 @@ impl Deriving<'_> {
             );
         }
         if let Some(seed) = &self.wanted.seed {
-            // From the end, so that no disk that the guest knows gets another name.
+            // Search from `vdz` backwards, so that the guest's existing disks keep their names.
             let free = ('a'..='z').rev().map(|letter| format!("vd{letter}")).find(|name| !targets.contains(name));
             let mut disk = plain_disk(free.as_deref().unwrap_or("vdzz"));
             disk.children.extend([
@@ -61,7 +61,7 @@ impl Deriving<'_> {
         free_taken_addresses(devices);
     }
 
-    /// A point of 0.1.0 has a disk that its description lacks if that was attached to the running VM only.
+    /// Adds disks that the definition lacks. Version 0.1.0 omitted disks attached only to the running VM.
     fn add_undescribed_disks(&mut self, devices: &mut Element) {
         let described: BTreeSet<String> = devices.all("disk").into_iter().map(identity).collect();
         for target in self.wanted.disks.keys().filter(|target| !described.contains(*target)) {
@@ -121,7 +121,7 @@ impl Deriving<'_> {
             true => (codes::DISK_STAYED, "the VM uses the disk's previous image on this host"),
             false => (codes::DISK_LEFT_OUT, "the VM starts without it"),
         };
-        // The VM of a test is none that has points.
+        // A test VM's own UUID has no recovery points, so print a placeholder.
         let vm = if self.is_test() { "VM".to_owned() } else { self.wanted.id.to_string() };
         let remedy =
             format!("if you need that disk's data, run `landfall point list {vm}` and choose another recovery point");
@@ -138,7 +138,7 @@ impl Deriving<'_> {
             let remedy = "export the secret with `virsh secret-dumpxml UUID` at the primary site, then run `virsh \
                  secret-define FILE` and `virsh secret-set-value UUID --interactive` on this host";
             self.missing(codes::SECRET_MISSING, message, remedy);
-            // The secret can be defined later, but libvirt defines no TPM that it cannot emulate.
+            // The secret can be added later, but libvirt rejects a TPM that it cannot emulate.
             return self.is_lasting && self.host.tpm;
         }
         if !self.host.tpm {
@@ -173,19 +173,19 @@ impl Deriving<'_> {
         let message = format!("this host does not support video model {}, so the VM uses standard VGA", quoted(kind));
         self.note(codes::VIDEO, message, "no action is needed: guests have a driver for it");
         *model = Element::new("model").with("type", "vga");
-        // Only the first one can be of a kind that every host has.
+        // Only the primary video device can be standard VGA, so drop the others.
         is_first
     }
 }
 
-/// A disk on the bus that libvirt takes for its name.
+/// Builds a minimal disk element, on the bus that the `target` name implies.
 fn plain_disk(target: &str) -> Element {
     let bus = [("sd", "sata"), ("hd", "ide")].into_iter().find(|(prefix, _)| target.starts_with(prefix));
     let target = Element::new("target").with("dev", target).with("bus", bus.map_or("virtio", |(_, bus)| bus));
     Element::new("disk").with("type", "file").with("device", "disk").with_child(target)
 }
 
-/// Gives the disk's driver.
+/// Sets the disk's image format, and returns its `driver` element.
 fn set_format<'a>(disk: &'a mut Element, format: &str) -> &'a mut Element {
     let driver = disk.ensure("driver");
     driver.set("name", "qemu");
@@ -193,11 +193,11 @@ fn set_format<'a>(disk: &'a mut Element, format: &str) -> &'a mut Element {
     driver
 }
 
-/// The files of a disk. Those below the first are merged and renamed while the domain exists, so libvirt reads their names
-/// from the images at each start. None of them is named: AppArmor's profile would then lack the others.
+/// Builds the source elements of a disk. Backing files are merged and renamed while the domain exists, so libvirt must
+/// read their names from the images at each start. Naming only some would omit the rest from the AppArmor profile.
 ///
-/// They belong to the replica, and take the first one's label. Without it libvirt would give them to its own user for good,
-/// and the replica would find them changed.
+/// The backing files belong to the replica, and inherit the top image's `relabel='no'`. Otherwise libvirt would change
+/// their owner permanently, and the replica would see them as modified.
 fn source(layers: &[Layer]) -> Vec<Element> {
     let top = Element::new("source").with("file", &layers[0].path.to_string_lossy());
     match layers.len() {
@@ -206,8 +206,8 @@ fn source(layers: &[Layer]) -> Vec<Element> {
     }
 }
 
-/// A device that was added elsewhere can have the address or boot order of one that only this definition has. The later
-/// one loses it, and libvirt chooses another.
+/// Removes duplicate device addresses and boot orders, which can result from merging two definitions. The first device
+/// keeps its value, and libvirt assigns new addresses to the others.
 pub(super) fn free_taken_addresses(devices: &mut Element) {
     const PARTS: [&str; 9] = ["type", "order", "domain", "bus", "slot", "function", "controller", "target", "unit"];
     let mut taken = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! The files of its host that a definition names: boot files, which travel in its points, and all others.
+//! Handles the host files that a definition refers to. *Boot files* are replicated; other paths must exist locally.
 
 use landfall_proto::refusal::quoted;
 
@@ -9,30 +9,30 @@ use super::portable::terminal;
 use super::tree::Element;
 use crate::codes;
 
-/// The name of a TPM's state that is a single file.
+/// The boot file name for TPM state that is stored in a single file.
 pub(in crate::libvirt) const TPM_STATE: &str = "tpm-state";
 
-/// What a boot file is.
+/// The kind of a boot file, which determines how it is replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::libvirt) enum Kind {
-    /// A kernel or an initrd: it travels in the `boot` disk.
+    /// A kernel, initrd or shim, which is stored in the `boot` disk.
     Large,
-    /// Any other file that the VM needs to boot: it travels in the `machine` disk.
+    /// Any other file needed for booting, which is stored in the `machine` disk.
     Small,
-    /// A CD or floppy: it travels there if it fits, and the VM can start without it.
+    /// A CD or floppy image, which is stored in the `machine` disk if it fits. The VM can start without it.
     Medium,
-    /// The state of a TPM: the point has the newest.
+    /// TPM state. The recovery point's copy always takes precedence over a local file.
     State,
 }
 
-/// The place of a boot file in a definition.
+/// A reference to a boot file in a definition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::libvirt) struct BootFile {
-    /// Its name in a recovery point: the same at each site, whatever its path is there.
+    /// The file's name in a recovery point, which is independent of its path at any site.
     pub name: String,
-    /// What it is, for people.
+    /// A description for messages.
     pub label: String,
-    /// What kind it is.
+    /// How the file is replicated.
     pub kind: Kind,
 }
 
@@ -44,12 +44,12 @@ impl BootFile {
     }
 }
 
-/// Whether a disk is a drive for CDs or floppies.
+/// Returns true if `disk` is a CD-ROM or floppy drive.
 pub(in crate::libvirt) fn is_medium(disk: &Element) -> bool {
     disk.is("device", &["cdrom", "floppy"])
 }
 
-/// Calls `visit` with each boot file of `domain` and its path. If it answers false, the domain no longer names the file.
+/// Calls `visit` with each boot file of `domain` and its path. Removes the reference if `visit` returns false.
 pub(in crate::libvirt) fn each(domain: &mut Element, mut visit: impl FnMut(&BootFile, &mut String) -> bool) {
     for os in domain.all_mut("os") {
         os.children.retain_mut(|part| match part.name.as_str() {
@@ -91,7 +91,7 @@ pub(in crate::libvirt) fn each(domain: &mut Element, mut visit: impl FnMut(&Boot
 }
 
 impl Deriving<'_> {
-    /// Gives each boot file its path here: the definition's own if that is there, else the copy out of the point.
+    /// Keeps each boot file's path if it exists on this host, and otherwise uses the copy from the recovery point.
     pub(super) fn boot_files(&mut self, domain: &mut Element) {
         each(domain, |file, path| {
             if file.kind != Kind::State && !path.is_empty() && (self.size)(path).is_some() {
@@ -106,7 +106,7 @@ impl Deriving<'_> {
         });
         let os = domain.ensure("os");
         if os.child("kernel").is_none() {
-            // QEMU takes these only with a kernel.
+            // QEMU accepts these elements only together with a kernel.
             os.remove(&["initrd", "cmdline", "shim", "dtb"]);
         }
         domain.children.retain(|element| element.name != "sysinfo" || !element.children.is_empty());
@@ -129,11 +129,11 @@ impl Deriving<'_> {
         self.missing(codes::FILE_MISSING, format!("the VM's {} is not in the recovery point", file.label), remedy);
     }
 
-    /// Leaves out the devices of a trusted or own definition whose files this host does not have.
+    /// Removes or detaches the devices of a trusted or local definition whose files are missing on this host.
     pub(super) fn check_paths(&mut self, domain: &mut Element) {
         for parent in domain.children.iter_mut().filter(|parent| ["devices", "blkiotune"].contains(&&*parent.name)) {
             parent.children.retain_mut(|device| {
-                // libvirt defines no domain whose emulator is missing.
+                // libvirt rejects a domain whose emulator is missing.
                 let stays = self.keeps_own_parts() && device.name != "emulator";
                 let is_checked = !stays && !["disk", "tpm"].contains(&device.name.as_str());
                 let Some(path) = is_checked.then(|| self.absent_path(device)).flatten() else { return true };
@@ -161,7 +161,7 @@ impl Deriving<'_> {
         }
     }
 
-    /// The first path within `element` that this host lacks. Of a log or socket only the folder must be there.
+    /// Returns the first path in `element` that is missing on this host. Logs and sockets need only their directory.
     pub(super) fn absent_path(&self, element: &Element) -> Option<String> {
         const PATHS: [&str; 10] =
             ["path", "file", "dir", "dev", "socket", "evdev", "logFile", "tap", "vhost", "rendernode"];
@@ -174,7 +174,7 @@ impl Deriving<'_> {
             let needed = folder.map_or(path.as_str(), |(folder, _)| folder);
             (needed.starts_with('/') && (self.size)(needed).is_none()).then(|| needed.to_owned())
         });
-        // A target is a name within the guest.
+        // Skip `target` elements, whose paths are inside the guest.
         own.or_else(|| {
             element.children.iter().filter(|part| part.name != "target").find_map(|part| self.absent_path(part))
         })

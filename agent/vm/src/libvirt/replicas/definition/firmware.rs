@@ -1,5 +1,5 @@
-//! Which firmware of this host a VM gets. Its UEFI variables fit only firmware with a flash of the same size: with other
-//! firmware QEMU starts, and the guest never does.
+//! Chooses the local firmware for a VM. UEFI variables work only with firmware of the same flash size: on a mismatch,
+//! QEMU starts but the guest never boots.
 
 use landfall_proto::refusal::quoted;
 
@@ -7,7 +7,7 @@ use super::Deriving;
 use super::tree::Element;
 use crate::codes;
 
-/// An older libvirt ignores `<nvram>` if it chooses the firmware itself.
+/// The first libvirt version that honors `<nvram>` when it selects the firmware automatically.
 const CHOOSES_WITH_VARIABLES: (u32, u32) = (9, 0);
 
 impl Deriving<'_> {
@@ -35,15 +35,15 @@ impl Deriving<'_> {
         }
     }
 
-    /// `found` is the file that the VM names, with its size, if this host has it.
+    /// Configures UEFI. `found` is the path and size of the VM's firmware file, if this host has it.
     fn uefi(&mut self, os: &mut Element, found: Option<(String, u64)>, is_own: bool) {
         let (host, is_chosen) = (self.host, os.is("firmware", &["efi"]));
         let bytes = self.machine.variables.as_ref().map(|variables| variables.len() as u64);
-        // The size of a qcow2 file says nothing.
+        // The size of a qcow2 file does not reveal the flash size.
         let flash = bytes.filter(|_| os.of_child("nvram", "format") != Some("qcow2"));
         let described_fits = flash
             .is_none_or(|bytes| host.firmware.is_empty() || host.firmware.iter().any(|one| one.variables == bytes));
-        // Code and variables together fill the flash.
+        // Code and variables together fill the flash, whose size is a power of two.
         let fills = |code: u64| flash.is_some_and(|bytes| (code + bytes).is_power_of_two());
         let same = found.filter(|(_, code)| is_own || fills(*code) && !(is_chosen && described_fits));
         let own_file =
@@ -98,7 +98,7 @@ impl Deriving<'_> {
         self.note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
     }
 
-    /// Lets the firmware be chosen by what it can do: its files have other paths on another distribution.
+    /// Selects firmware by its features, because firmware paths differ between distributions.
     fn choose(&self, os: &mut Element, bytes: Option<u64>) {
         let wants = |feature: &&Element| feature.is("name", &["secure-boot"]) && feature.is("enabled", &["yes"]);
         let secure = os.of_child("loader", "secure") == Some("yes") || os.all("firmware/feature").iter().any(wants);
@@ -126,7 +126,7 @@ fn name_loader(os: &mut Element, path: &str) {
     os.unset(&["firmware"]);
     os.remove(&["firmware"]);
     let loader = os.ensure("loader");
-    // A file of this host that the guest could write would be every VM's firmware.
+    // All VMs on the host share this file, so the guest must not be able to write it.
     loader.set("readonly", "yes");
     loader.set("type", "pflash");
     path.clone_into(&mut loader.text);

@@ -1,7 +1,8 @@
-//! A VM at its home: the definition that it had there, with the changes that its owner has made elsewhere.
+//! Builds the definition of a VM that returns to its home site: its previous (*retired*) definition, plus the changes
+//! that the user made at the other site.
 //!
-//! Both the retired definition and that of the point are made portable and pass the allow-list. Only what differs
-//! between these two is applied, so nothing in the point becomes a path, device or program of this host.
+//! The retired definition and the recovery point's are both made portable and filtered by the allow-list. Only their
+//! differences are applied, so nothing in the recovery point can name a path, device or program on this host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +52,7 @@ impl Deriving<'_> {
         domain
     }
 
-    /// What is allowed of the portable form of `domain`, with the notes on that and what is not allowed.
+    /// Makes `domain` portable and applies the allow-list. Also returns the notes and the removed XML paths.
     fn filtered(&self, mut domain: Element) -> (Element, Derived, BTreeSet<String>) {
         let (own_adapters, result) = Default::default();
         let mut work = Deriving { own: true, own_adapters, loader: None, result, ..*self };
@@ -60,7 +61,7 @@ impl Deriving<'_> {
         (domain, work.result, left_out)
     }
 
-    /// In a description that a site has adapted, nobody can tell the owner's changes. Only its new disks are taken.
+    /// Returns `retired` plus any new disks. Used when user changes cannot be told from another site's adaptations.
     fn retired_wins(&mut self, retired: &Element, before: &Element, after: &Element) -> Element {
         let differing = differences(before, after);
         if !differing.is_empty() {
@@ -83,7 +84,7 @@ impl Deriving<'_> {
         domain
     }
 
-    /// Adapters are connected as they were here, and the point changes nothing in a disk that has a file of this host.
+    /// Restores the adapters' previous connections, and undoes changes to unreplicated disks that use local files.
     fn restore_attachments(&mut self, domain: &mut Element, retired: &Element) {
         let adapters: BTreeMap<_, _> =
             retired.all("devices/interface").into_iter().map(|own| (mac_of(own), own)).collect();
@@ -117,7 +118,7 @@ impl Deriving<'_> {
         }
     }
 
-    /// Leaves out the host's devices that another node had, or that this one no longer has.
+    /// Removes passthrough devices that belong to another host, or that this host no longer has.
     pub(super) fn own_devices(&mut self, domain: &mut Element, left_from_here: bool) {
         domain.ensure("devices").children.retain_mut(|device| {
             let is_adapter = device.name == "interface" && device.is("type", &["hostdev"]);
@@ -135,7 +136,7 @@ impl Deriving<'_> {
     }
 }
 
-/// The attributes and elements that say how an adapter is attached to its host.
+/// Returns the attributes and elements that specify how an adapter is attached to its host.
 fn attachment(adapter: &Element) -> (Vec<(String, String)>, Vec<Element>) {
     let attributes = adapter.attributes.iter().filter(|(name, _)| ATTACHMENT_ATTRIBUTES.contains(&name.as_str()));
     let parts = adapter.children.iter().filter(|part| ATTACHMENT.contains(&part.name.as_str()));

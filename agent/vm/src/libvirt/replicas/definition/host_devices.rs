@@ -1,16 +1,16 @@
-//! The devices of its host that a definition passes on. They are looked for, not tried: a trial would take them from the host.
+//! Checks that a VM's passthrough devices exist. A trial start cannot test them: it would detach them from the host.
 
 use std::fs;
 use std::path::Path;
 
 use super::tree::Element;
 
-/// One of them.
+/// A host device that is passed through to a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::libvirt) enum HostDevice {
     /// Any USB device of this `vendor:product`.
     Usb(String),
-    /// The one that the kernel shows at this path.
+    /// The device at this path in `/sys` or `/dev`.
     At(String),
 }
 
@@ -19,14 +19,14 @@ impl HostDevice {
         usb_product(device).map(Self::Usb).or_else(|| path_of(device).map(Self::At))
     }
 
-    /// Those of the domain `xml`.
+    /// Returns the passthrough devices in the domain `xml`.
     pub(in crate::libvirt) fn all_in(xml: &str) -> Vec<Self> {
         let Some(Ok(domain)) = xml.contains("hostdev").then(|| Element::domain(xml)) else { return Vec::new() };
         let adapters = domain.all("devices/interface").into_iter().filter(|adapter| adapter.is("type", &["hostdev"]));
         domain.all("devices/hostdev").into_iter().chain(adapters).filter_map(Self::of).collect()
     }
 
-    /// Its name, if this host lacks it. Blocks briefly.
+    /// Returns the device's name if this host lacks it. Performs brief blocking I/O.
     pub(in crate::libvirt) fn absent(&self) -> Option<String> {
         match self {
             Self::Usb(product) => (!usb_products(Path::new("/")).contains(product)).then(|| format!("USB {product}")),
@@ -35,21 +35,21 @@ impl HostDevice {
     }
 }
 
-/// The address of the host's PCI device that `device` passes on, as the kernel writes it.
+/// Returns the host PCI address of a passthrough `device`, in the kernel's notation.
 pub(super) fn pci_address(device: &Element) -> Option<String> {
     let address = device.child("source")?.child("address")?;
     let part = |name| u32::from_str_radix(address.get(name)?.trim_start_matches("0x"), 16).ok();
     Some(format!("{:04x}:{:02x}:{:02x}.{}", part("domain")?, part("bus")?, part("slot")?, part("function")?))
 }
 
-/// The vendor and product of the host's USB device that `device` passes on.
+/// Returns the `vendor:product` ID of a USB passthrough `device`.
 pub(super) fn usb_product(device: &Element) -> Option<String> {
     let part =
         |name| u16::from_str_radix(device.child("source")?.of_child(name, "id")?.trim_start_matches("0x"), 16).ok();
     Some(format!("{:04x}:{:04x}", part("vendor")?, part("product")?))
 }
 
-/// Where the kernel shows the device of the host that `device` names by its address.
+/// Returns the `/sys` or `/dev` path of a passthrough `device` that is specified by address.
 fn path_of(device: &Element) -> Option<String> {
     let source = device.child("source")?;
     let address = |part| source.of_child("address", part);
@@ -64,7 +64,7 @@ fn path_of(device: &Element) -> Option<String> {
     })
 }
 
-/// The USB devices of the host with this `root`, each as `lsusb` names its vendor and product. Blocks briefly.
+/// Returns the `vendor:product` IDs of the USB devices in the sysfs under `root`. Performs brief blocking I/O.
 pub(in crate::libvirt) fn usb_products(root: &Path) -> Vec<String> {
     let product = |device: fs::DirEntry| {
         let read = |name| fs::read_to_string(device.path().join(name)).ok();

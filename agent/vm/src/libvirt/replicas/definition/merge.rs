@@ -1,13 +1,13 @@
-//! Three-way merge of definitions: what has changed between two of them is changed in a third.
+//! Three-way merge of domain definitions: applies the differences between two definitions to a third.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::tree::Element;
 
-/// An element's name, what tells it from others of that name, and its number among those that are still alike.
+/// Identifies a child by its element name, its `identity`, and its position among siblings that share both.
 type Key = (String, String, usize);
 
-/// What makes an element the same one after an edit.
+/// Returns the key that identifies an element across edits, such as a disk's target or an adapter's MAC address.
 pub(super) fn identity(element: &Element) -> String {
     let own = |attribute| element.get(attribute);
     let parts = match element.name.as_str() {
@@ -39,7 +39,7 @@ fn keyed(parent: &Element) -> Vec<(Key, &Element)> {
     parent.children.iter().map(key).collect()
 }
 
-/// `target` with the changes from `before` to `after`. A change to something that `target` lacks is dropped.
+/// Applies the changes from `before` to `after` to `target`. Changes to elements that `target` lacks are dropped.
 pub(in crate::libvirt::replicas) fn merge(before: &Element, after: &Element, target: &Element) -> Element {
     if before == after {
         return target.clone();
@@ -64,7 +64,7 @@ pub(in crate::libvirt::replicas) fn merge(before: &Element, after: &Element, tar
     merged
 }
 
-/// The parts in which two definitions differ, such as `memory` or `disk vdb`.
+/// Returns the elements in which two definitions differ, such as `memory` or `disk vdb`.
 pub(super) fn differences(one: &Element, other: &Element) -> BTreeSet<String> {
     let (one, other) = (BTreeMap::from_iter(keyed(one)), BTreeMap::from_iter(keyed(other)));
     let mut found = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! The identity of a derived domain, its machine type, and its processors and memory on this host.
+//! Sets a derived domain's name and UUID, and adapts its machine type and CPU and NUMA pinning to this host.
 
 use landfall_proto::refusal::quoted;
 
@@ -29,11 +29,11 @@ impl Deriving<'_> {
         let metadata = domain.ensure("metadata");
         metadata.children.push(wanted.role.element(wanted.id));
         metadata.children.extend(addresses::element(&wanted.addresses, self.terms.retired.is_none()));
-        // A VM that has moved into its own images was not set back in time.
+        // A VM that has moved into its own images was not rolled back, so it keeps its generation ID.
         for generation in domain.all_mut("genid").into_iter().filter(|_| self.terms.own_disks.is_empty()) {
             generation.text = wanted.generation.to_string();
         }
-        // libvirt refuses a domain that tells its guest another UUID than its own.
+        // libvirt rejects a domain whose SMBIOS UUID differs from its own.
         for entry in domain.all_mut("sysinfo/system/entry").into_iter().filter(|entry| entry.is("name", &["uuid"])) {
             entry.text.clone_from(&id);
         }
@@ -73,7 +73,7 @@ impl Deriving<'_> {
         }
     }
 
-    /// Processors and memory nodes that only the other host has.
+    /// Removes pinning to CPUs and NUMA nodes that this host does not have.
     fn placement(&mut self, domain: &mut Element) {
         let (processors, nodes, before) = (self.host.last_processor, self.host.last_node, domain.clone());
         for vcpu in domain.all_mut("vcpu").into_iter().filter(|vcpu| is_beyond(vcpu, "cpuset", processors)) {
@@ -93,7 +93,7 @@ impl Deriving<'_> {
     }
 }
 
-/// Whether `attribute` is a set such as `0-3,^2,8` with a number above `last`.
+/// Returns true if `attribute`, a set such as `0-3,^2,8`, contains a number above `last`.
 fn is_beyond(element: &Element, attribute: &str, last: u32) -> bool {
     let numbers = element.get(attribute).unwrap_or_default().split([',', '-', '^']).map(str::trim);
     numbers.filter(|number| !number.is_empty()).any(|number| number.parse::<u32>().map_or(true, |number| number > last))

@@ -1,4 +1,4 @@
-//! Takes out of a definition what belongs to the host that the VM comes from, however much its site is trusted.
+//! Removes everything specific to the source host from a definition. This also applies to trusted sites.
 
 use landfall_proto::refusal::quoted;
 
@@ -10,7 +10,7 @@ use super::{Deriving, SEED};
 use crate::codes;
 use crate::libvirt::replicas::role::OURS;
 
-/// Devices that are something of the other host, and what they are.
+/// The device elements that are tied to the source host, each with a description for messages.
 const STAY_BEHIND: [(&str, &str); 5] = [
     ("hostdev", "a passthrough device"),
     ("filesystem", "a shared host directory"),
@@ -19,10 +19,10 @@ const STAY_BEHIND: [(&str, &str); 5] = [
     ("lease", "a lock manager lease"),
 ];
 
-/// What says where the data of a disk are.
+/// The elements that specify where a disk's data is stored.
 pub(super) const PLACE: [&str; 5] = ["source", "backingStore", "mirror", "auth", "encryption"];
 
-/// Removes what Landfall has put into a domain.
+/// Removes Landfall's metadata and cloud-init seed disk from a domain.
 pub(in crate::libvirt::replicas) fn remove_ours(domain: &mut Element) {
     let is_ours = |element: &Element| {
         element.attributes.iter().any(|(name, value)| name.starts_with("xmlns") && value.starts_with(OURS))
@@ -61,18 +61,18 @@ impl Deriving<'_> {
         });
     }
 
-    /// Makes a device portable; false if it stays behind.
+    /// Makes a device portable. Returns false if the device must be removed.
     fn comes_along(&mut self, device: &mut Element) -> bool {
         match device.name.as_str() {
             "emulator" => return false,
-            // A part of each q35 machine, which libvirt adds without being asked. libvirt 9.0 does not know the word.
+            // libvirt adds this watchdog to every q35 machine, but libvirt 9.0 rejects the model name.
             "watchdog" => return !(device.is("model", &["itco"]) && device.is("action", &["reset"])),
             "redirdev" if device.is("type", &["spicevmc"]) => {}
             "disk" => disk(device),
             "interface" => self.portable_adapter(device),
             "tpm" => return self.portable_tpm(device),
             "serial" | "parallel" | "console" => terminal(device),
-            // libvirt gives it a socket of its own.
+            // libvirt generates a new socket path.
             "channel" if device.is("type", &["unix"]) => device.remove(&["source", "log"]),
             "graphics" if device.is("type", &["vnc", "spice", "rdp"]) => {
                 device.unset(&["port", "tlsPort", "websocket", "listen", "socket"]);
@@ -142,7 +142,7 @@ impl Deriving<'_> {
             }
         }
         backend.unset(&["debug"]);
-        // It names a file from which only a new TPM is made.
+        // The profile file is needed only to create a new TPM.
         backend.all_mut("profile").into_iter().for_each(|profile| profile.unset(&["source"]));
         true
     }
@@ -162,7 +162,7 @@ fn disk(disk: &mut Element) {
     }
     for driver in disk.all_mut("driver") {
         driver.unset(&["type"]);
-        // Direct I/O is fitted to the storage later. Other ways may be missing from this QEMU, or lose writes.
+        // Direct I/O is checked against the storage later. Other modes may be unsupported here, or lose writes.
         if !driver.is("cache", &["none", "directsync"]) {
             driver.unset(&["cache", "io"]);
         } else if !driver.is("io", &["native", "threads"]) {
@@ -171,7 +171,7 @@ fn disk(disk: &mut Element) {
     }
 }
 
-/// A serial port, parallel port or console becomes a pseudoterminal.
+/// Converts a serial port, parallel port or console to a pseudoterminal, unless its type is `vc` or `null`.
 pub(super) fn terminal(device: &mut Element) {
     device.remove(&["log", "source", "protocol"]);
     device.unset(&["tty"]);

@@ -1,6 +1,6 @@
-//! Makes the stored definition of a running VM match the disks that are read.
+//! Updates a copy of a running VM's persistent definition to match the disks that are replicated.
 //!
-//! libvirt has two: the one that runs, and the one for the next start. A disk can be attached to either alone.
+//! libvirt keeps a live and a persistent definition, and a disk can be attached to only one of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use super::files::is_medium;
 use super::merge::identity;
 use super::tree::Element;
 
-/// Gives `stored` the disks of `running`, and the adapters and SCSI controllers that only that one has.
+/// Gives `stored` exactly the disks of `running`, and adds hot-plugged adapters and SCSI controllers.
 pub(in crate::libvirt) fn match_running(stored: &mut Element, running: &Element) {
     let is_disk = |device: &Element| device.name == "disk" && !is_medium(device);
     let live = running.all("devices/disk").into_iter().filter(|disk| is_disk(disk));
@@ -21,7 +21,7 @@ pub(in crate::libvirt) fn match_running(stored: &mut Element, running: &Element)
     let known: BTreeSet<(String, String)> =
         devices.children.iter().map(|one| (one.name.clone(), identity(one))).collect();
     let adapters = |domain: &Element| domain.all("interface").len();
-    // A changed hardware address is an edit of an adapter, not one more.
+    // Compare counts, so that an edited MAC address is not mistaken for an additional adapter.
     let has_more_adapters = running.child("devices").map_or(0, adapters) > adapters(devices);
     let is_wanted = |device: &&Element| match device.name.as_str() {
         "interface" => has_more_adapters,
@@ -39,7 +39,7 @@ fn bus(disk: &Element) -> Option<&str> {
     disk.of_child("target", "bus")
 }
 
-/// A device without what libvirt adds while it runs.
+/// Removes the details that libvirt adds to a device of a running VM.
 fn as_stored(mut device: Element, boots_by_kind: bool) -> Element {
     device.remove(&["alias", "backingStore", "mirror"]);
     if boots_by_kind {
@@ -51,7 +51,7 @@ fn as_stored(mut device: Element, boots_by_kind: bool) -> Element {
     }
     if let Some(source) = device.child_mut("source") {
         source.unset(&["index", "portid"]);
-        // libvirt shows an adapter of one of its networks by the bridge of that.
+        // The live XML shows an adapter on a libvirt network as attached to that network's bridge.
         if is_adapter && source.get("network").is_some() {
             source.unset(&["bridge", "dev", "mode"]);
             device.set("type", "network");

@@ -1,4 +1,4 @@
-//! What only makes a VM faster is left out where this host lacks it: a slower VM is better than none.
+//! Removes performance features that this host lacks, because a slower VM is better than one that does not start.
 
 use landfall_proto::refusal::quoted;
 
@@ -7,17 +7,17 @@ use super::{Deriving, listed};
 use crate::admission::Demand;
 use crate::codes;
 
-/// The enlightenments that libvirt has learnt late, with the version that first takes each (its NEWS file).
+/// Newer Hyper-V enlightenments, each with the first libvirt version that accepts it, according to libvirt's NEWS.
 const ENLIGHTENMENTS_SINCE: [(&str, (u32, u32)); 3] =
     [("avic", (8, 10)), ("emsr_bitmap", (10, 7)), ("xmm_input", (10, 7))];
-/// The first libvirt that takes `<direct>` and `<extended>` within `<tlbflush>`.
+/// The first libvirt version that accepts `<direct>` and `<extended>` within `<tlbflush>`.
 const TLB_OPTIONS_SINCE: (u32, u32) = (11, 0);
-/// The first libvirt that takes the panic device `pvpanic`.
+/// The first libvirt version that accepts the panic device `pvpanic`.
 const PVPANIC_SINCE: (u32, u32) = (9, 1);
-/// The size of a huge page that names none, in KiB.
+/// The huge page size assumed if the definition specifies none.
 const USUAL_HUGE_PAGE: u64 = 2048;
 
-/// A size in one of libvirt's units, in KiB.
+/// Converts a size in any of libvirt's units to KiB.
 fn kibibytes(number: &str, unit: Option<&str>) -> Option<u64> {
     let unit = unit.unwrap_or("KiB").to_ascii_lowercase();
     let power = "bkmgt".find(unit.chars().next()?)? as u32;
@@ -25,7 +25,7 @@ fn kibibytes(number: &str, unit: Option<&str>) -> Option<u64> {
     Some(number.trim().parse::<u64>().ok()?.checked_mul(base.pow(power))?.div_ceil(1024))
 }
 
-/// The memory that `domain` takes.
+/// Returns the memory size and huge page size that `domain` needs.
 pub(in crate::libvirt::replicas) fn demand(domain: &Element) -> Demand {
     let memory = domain.child("memory").and_then(|memory| kibibytes(&memory.text, memory.get("unit"))).unwrap_or(0);
     let page_kib = domain.all("memoryBacking/hugepages").first().map(|pages| {
@@ -82,7 +82,7 @@ impl Deriving<'_> {
             );
         }
         if !self.own && (processor.is("mode", &["custom"]) || processor.child("feature").is_some()) {
-            // Else the VM does not start where a feature is missing.
+            // Otherwise a missing CPU feature would prevent the start.
             processor.set("check", "none");
             processor.all_mut("model").into_iter().for_each(|model| model.set("fallback", "allow"));
         }
@@ -94,7 +94,7 @@ impl Deriving<'_> {
             let is_too_new =
                 ENLIGHTENMENTS_SINCE.iter().any(|(name, since)| part.name == *name && host.version < *since);
             let is_unlisted = match host.offers.enlightenments.is_empty() {
-                // It is part of Intel's virtualization.
+                // Enlightened VMCS exists only on Intel CPUs.
                 true => part.name == "evmcs" && host.offers.vendor != "Intel",
                 false => !host.offers.enlightenments.contains(&part.name),
             };

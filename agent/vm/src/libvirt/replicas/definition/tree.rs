@@ -1,4 +1,4 @@
-//! A definition as elements that can be compared, merged and changed. What is printed is always a new document.
+//! A mutable XML tree for comparing, merging and editing definitions. Output is always serialized from the tree.
 
 use std::fmt;
 
@@ -8,24 +8,24 @@ use roxmltree::Node;
 use crate::codes;
 use crate::xml::{content, escaped, read};
 
-/// The deepest nesting: libvirt's parser takes 256 levels, and each file of a disk is one.
+/// The maximum nesting depth, equal to that of libvirt's parser. Each backing file of a disk adds a level.
 const DEPTH_MAX: usize = 256;
 
-/// An element. Names have their prefix, and each element declares the namespaces that its parent does not have.
+/// An XML element. Names include their prefix, and each element declares the namespaces that its parent lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Element {
-    /// Its name.
+    /// The tag name.
     pub name: String,
-    /// Its attributes.
+    /// The attributes, as pairs of name and value.
     pub attributes: Vec<(String, String)>,
-    /// Its text; empty if that is only white space.
+    /// The text content. Empty if it is only whitespace.
     pub text: String,
-    /// The elements within it.
+    /// The child elements.
     pub children: Vec<Element>,
 }
 
 impl Element {
-    /// The domain that `xml` describes.
+    /// Parses the XML of a libvirt domain.
     pub fn domain(xml: &str) -> Result<Self, Refusal> {
         let document = read(xml)?;
         let domain = Self::of(document.root_element(), ("", ""), "", 0).filter(|root| root.name == "domain");
@@ -39,7 +39,7 @@ impl Element {
         })
     }
 
-    /// `inherited` is the prefix and namespace of the parent, `default` the namespace of names without a prefix.
+    /// Converts `node` recursively. `inherited` is the parent's prefix and namespace; `default` the default namespace.
     fn of<'a>(node: Node<'a, '_>, inherited: (&str, &str), default: &'a str, depth: usize) -> Option<Self> {
         let source = node.document().input_text();
         let name = source[node.range().start + 1..].split([' ', '\t', '\r', '\n', '/', '>']).next()?;
@@ -68,47 +68,47 @@ impl Element {
         Some(element)
     }
 
-    /// An empty element.
+    /// Creates an empty element.
     pub fn new(name: &str) -> Self {
         Self { name: name.to_owned(), ..Self::default() }
     }
 
-    /// The same with an attribute.
+    /// Sets an attribute and returns the element.
     #[must_use]
     pub fn with(mut self, attribute: &str, value: &str) -> Self {
         self.set(attribute, value);
         self
     }
 
-    /// The same with this text.
+    /// Sets the text and returns the element.
     #[must_use]
     pub fn with_text(self, text: &str) -> Self {
         Self { text: text.to_owned(), ..self }
     }
 
-    /// The same with one more child.
+    /// Appends a child and returns the element.
     #[must_use]
     pub fn with_child(mut self, child: Self) -> Self {
         self.children.push(child);
         self
     }
 
-    /// The value of an attribute.
+    /// Returns the value of an attribute.
     pub fn get(&self, attribute: &str) -> Option<&str> {
         self.attributes.iter().find(|(name, _)| name == attribute).map(|(_, value)| value.as_str())
     }
 
-    /// The value of an attribute, to be changed.
+    /// Returns a mutable reference to the value of an attribute.
     pub fn get_mut(&mut self, attribute: &str) -> Option<&mut String> {
         self.attributes.iter_mut().find(|(name, _)| name == attribute).map(|(_, value)| value)
     }
 
-    /// Whether an attribute has one of these values.
+    /// Returns true if the attribute has one of `values`.
     pub fn is(&self, attribute: &str, values: &[&str]) -> bool {
         self.get(attribute).is_some_and(|value| values.contains(&value))
     }
 
-    /// Gives an attribute a value.
+    /// Sets an attribute, replacing any previous value.
     pub fn set(&mut self, attribute: &str, value: &str) {
         match self.get_mut(attribute) {
             Some(old) => value.clone_into(old),
@@ -116,22 +116,22 @@ impl Element {
         }
     }
 
-    /// Removes attributes.
+    /// Removes the given attributes.
     pub fn unset(&mut self, attributes: &[&str]) {
         self.attributes.retain(|(name, _)| !attributes.contains(&name.as_str()));
     }
 
-    /// The first child of this name.
+    /// Returns the first child named `name`.
     pub fn child(&self, name: &str) -> Option<&Self> {
         self.children.iter().find(|child| child.name == name)
     }
 
-    /// The same, to be changed.
+    /// Returns a mutable reference to the first child named `name`.
     pub fn child_mut(&mut self, name: &str) -> Option<&mut Self> {
         self.children.iter_mut().find(|child| child.name == name)
     }
 
-    /// The same, added if there is none.
+    /// Returns the first child named `name`, appending an empty one if there is none.
     pub fn ensure(&mut self, name: &str) -> &mut Self {
         let at = self.children.iter().position(|child| child.name == name).unwrap_or_else(|| {
             self.children.push(Self::new(name));
@@ -140,19 +140,19 @@ impl Element {
         &mut self.children[at]
     }
 
-    /// An attribute of the first child of this name.
+    /// Returns an attribute of the first child named `name`.
     pub fn of_child(&self, name: &str, attribute: &str) -> Option<&str> {
         self.child(name)?.get(attribute)
     }
 
-    /// All elements at a path such as `devices/disk`.
+    /// Returns all elements at a relative path such as `devices/disk`.
     pub fn all(&self, path: &str) -> Vec<&Self> {
         path.split('/').fold(vec![self], |found, name| {
             found.into_iter().flat_map(|parent| &parent.children).filter(|child| child.name == name).collect()
         })
     }
 
-    /// The same, to be changed.
+    /// Returns mutable references to all elements at a relative path such as `devices/disk`.
     pub fn all_mut(&mut self, path: &str) -> Vec<&mut Self> {
         path.split('/').fold(vec![self], |found, name| {
             found.into_iter().flat_map(|parent| &mut parent.children).filter(|child| child.name == name).collect()

@@ -1,10 +1,10 @@
-//! The domain by which a host tries whether a VM would start. It shares nothing with the VM, and its guest never runs.
+//! Builds the domain for a preflight start. It shares nothing with the real VM, and its guest never runs.
 
 use super::adapters::unplug;
 use super::tree::Element;
 use crate::libvirt::replicas::host::Host;
 
-/// Makes a trial of `test`, the domain of a test failover. It gets the adapters of `failed_over`.
+/// Turns the test failover domain `test` into a preflight domain, attached to the networks of `failed_over`.
 pub(in crate::libvirt::replicas) fn trial(mut test: Element, failed_over: &Element, host: &Host) -> Element {
     test.remove(&["metadata", "title", "description", "genid"]);
     for backing in test.all_mut("memoryBacking") {
@@ -28,7 +28,7 @@ pub(in crate::libvirt::replicas) fn trial(mut test: Element, failed_over: &Eleme
     test
 }
 
-/// Has `adapter` join what `joined` joins, if that is a plain bridge or a network on one. Nothing passes its link.
+/// Attaches `adapter`, with its link down, to the network of `joined`, if that is or uses a Linux bridge.
 fn join_without_link(adapter: &mut Element, joined: &Element, host: &Host) {
     unplug(adapter);
     let key = joined.get("type").unwrap_or_default();
@@ -42,7 +42,7 @@ fn join_without_link(adapter: &mut Element, joined: &Element, host: &Host) {
         let mut source = Element::new("source").with(key, name);
         joined.of_child("source", "portgroup").into_iter().for_each(|group| source.set("portgroup", group));
         adapter.set("type", key);
-        // A port changes the MTU of its bridge.
+        // A port's MTU would change the MTU of the bridge.
         adapter.remove(&["mtu"]);
         adapter.children.push(source);
         adapter.children.extend(joined.child("vlan").cloned());
