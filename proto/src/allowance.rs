@@ -1,19 +1,19 @@
-//! A token bucket: how often something may happen, as a burst and one more with each step of time.
+//! A token bucket for rate limiting: allows a burst, then one more event per interval.
 
 use std::time::Duration;
 
 use crate::seam::Time;
 
-/// The size of an [`Allowance`].
+/// The capacity and refill rate of an [`Allowance`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quota {
-    /// The size of a burst.
+    /// The maximum burst size.
     pub at_once: u32,
-    /// How long it takes until one more may happen; not zero.
+    /// The time to refill one token. Must not be zero.
     pub every: Duration,
 }
 
-/// What is left of a quota.
+/// A token bucket: the unused part of a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Allowance {
     left: u32,
@@ -21,12 +21,12 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// All of `quota`, from `now` on.
+    /// Creates a bucket that is full at `now`.
     pub fn full(quota: Quota, now: Time) -> Self {
         Self { left: quota.at_once, counted: now }
     }
 
-    /// Whether it may happen once more; takes that away.
+    /// Takes one token. Returns false if the bucket is empty.
     pub fn take(&mut self, quota: Quota, now: Time) -> bool {
         self.refill(quota, now);
         let may = self.left > 0;
@@ -34,7 +34,7 @@ impl Allowance {
         may
     }
 
-    /// Whether it is full again, so that it need not be kept.
+    /// Returns true if the bucket has refilled completely, so the caller can discard it.
     pub fn is_full(&mut self, quota: Quota, now: Time) -> bool {
         self.refill(quota, now);
         self.left == quota.at_once

@@ -1,11 +1,12 @@
-//! The six protocols, each with a [`Level`] in its name: TLS agrees on the highest that both ends speak.
+//! The ALPN names of the six protocols. Each name ends in a [`Level`], so TLS negotiates the highest level that both
+//! ends support.
 
 use std::fmt;
 
 use crate::level::Level;
 use crate::limits::{CONTROL_FRAME_MAX, DATA_FRAME_MAX, RAFT_FRAME_MAX};
 
-/// A protocol.
+/// A protocol between agents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Alpn {
     /// `landfall-gossip/1`
@@ -26,13 +27,13 @@ impl Alpn {
     /// Every protocol.
     pub const ALL: [Self; 6] = [Self::Gossip, Self::Raft, Self::Control, Self::Broker, Self::Data, Self::Join];
 
-    /// What the control endpoint speaks.
+    /// The protocols that the control endpoint serves.
     pub const CONTROL_ENDPOINT: &[Self] = &[Self::Gossip, Self::Raft, Self::Control, Self::Broker, Self::Join];
 
-    /// What the data endpoint speaks.
+    /// The protocols that the data endpoint serves.
     pub const DATA_ENDPOINT: &[Self] = &[Self::Data];
 
-    /// The protocol's name on the wire, as the first release has it.
+    /// Returns the protocol's ALPN name at level 1.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Gossip => "landfall-gossip/1",
@@ -44,23 +45,23 @@ impl Alpn {
         }
     }
 
-    /// Its names at every level that this version speaks, the highest first.
+    /// Returns the protocol's ALPN names for all supported levels, highest first.
     pub fn names(self) -> impl Iterator<Item = Vec<u8>> {
         let stem = self.name().trim_end_matches('1');
         Level::all().map(move |level| format!("{stem}{level}").into_bytes())
     }
 
-    /// The protocol of this name.
+    /// Returns the protocol with the given ALPN name.
     pub fn from_name(name: &[u8]) -> Option<Self> {
         Self::ALL.into_iter().find(|alpn| alpn.names().any(|known| known == name))
     }
 
-    /// The level in the name of a protocol.
+    /// Parses the level at the end of an ALPN name.
     fn level_in(name: &[u8]) -> Option<Level> {
         std::str::from_utf8(name).ok()?.rsplit('/').next()?.parse().ok().map(Level)
     }
 
-    /// The longest frame on this protocol's streams.
+    /// Returns the maximum frame size on this protocol's streams.
     pub const fn frame_max(self) -> usize {
         match self {
             Self::Raft => RAFT_FRAME_MAX,
@@ -69,7 +70,7 @@ impl Alpn {
         }
     }
 
-    /// The protocol of a new connection and the level that both ends speak; `None` where they agreed on none of ours.
+    /// Returns the protocol and level that a connection negotiated, or `None` if it is not a Landfall protocol.
     pub(crate) fn of(connection: &quinn::Connection) -> Option<(Self, Level)> {
         let data = connection.handshake_data()?.downcast::<quinn::crypto::rustls::HandshakeData>().ok()?;
         let name = data.protocol.as_deref()?;

@@ -1,14 +1,14 @@
-//! Replaces a file so that whoever opens its name finds the old content or the new one, whole. Blocks.
+//! Replaces a file atomically: readers see either the old or the new content in full. Performs blocking I/O.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// What a power cut after the replacement may leave.
+/// The durability of a replacement: which content the file may have after a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterPowerCut {
-    /// Anything: nothing is synced.
+    /// Any content, because nothing is synced.
     Anything,
     /// The old content or the new one.
     OldOrNew,
@@ -16,28 +16,29 @@ pub enum AfterPowerCut {
     New,
 }
 
-/// The steps of a replacement, in their order.
+/// The steps of a replacement, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// The temporary file is created.
     Create,
-    /// It is written.
+    /// The temporary file is written.
     Write,
-    /// It is synced.
+    /// The temporary file is synced.
     Sync,
-    /// It gets the name.
+    /// The temporary file is renamed to the target path.
     Rename,
-    /// The folder is synced.
+    /// The parent directory is synced.
     SyncFolder,
 }
 
-/// The folder that holds `path`.
+/// Returns the directory that contains `path`.
 pub fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Writes `bytes` to `temporary`, a new file with `mode` less the umask, and renames that to `path`. `before` is called
-/// before each step, and an error of it ends the replacement there.
+/// Writes `bytes` to the new file `temporary`, created with `mode` (subject to the umask), and renames it to `path`.
+///
+/// Calls `before` ahead of each step, and aborts if the callback returns an error.
 pub fn replace(
     [path, temporary]: [&Path; 2],
     bytes: &[u8],
@@ -48,7 +49,7 @@ pub fn replace(
     before(Step::Create)?;
     let create = || OpenOptions::new().write(true).create_new(true).mode(mode).open(temporary);
     let mut file = match create() {
-        // What a killed writer has left may have wider permissions.
+        // Do not reuse a file left by a killed writer: it may have wider permissions.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             fs::remove_file(temporary).and_then(|()| create())
         }

@@ -1,4 +1,5 @@
-//! A cluster's certificate authority: made at `cluster init`, kept by the data nodes that vote, never in the log.
+//! A cluster's certificate authority (CA). `cluster init` creates it and the voting data nodes store it. Its key is
+//! never written to the consensus log.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,13 +13,13 @@ use crate::id::{Fingerprint, Fqdn, MemberId};
 use crate::refusal::{Class, Refusal, quoted};
 use crate::seam::{Clock, Random};
 
-/// How long a CA is valid: it outlives the hardware, and `cluster rotate-ca` replaces it earlier.
+/// The validity period of a CA, chosen to outlast the hardware. `cluster rotate-ca` replaces a CA earlier.
 pub const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// The most characters of a common name (RFC 5280). The whole CAP is in the alternative name.
+/// The maximum length of a common name (RFC 5280). The subject alternative name has the full CAP name.
 const COMMON_NAME_MAX: usize = 64;
 
-/// BLAKE3 of a CA certificate's DER: what an invitation names.
+/// Returns the BLAKE3 hash of a DER-encoded CA certificate. Invitations identify the CA by this hash.
 pub fn ca_fingerprint(ca: &[u8]) -> Fingerprint {
     Fingerprint(*blake3::hash(ca).as_bytes())
 }
@@ -31,7 +32,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes the CA of a new cluster.
+    /// Creates the CA of a new cluster.
     pub fn found(cap: &Fqdn, random: &dyn Random, clock: &dyn Clock) -> Result<Self, Refusal> {
         let key = NodeKey::generate(random)?;
         let mut params = certificate::params(clock, random, CA_LIFE);
@@ -43,7 +44,7 @@ impl Authority {
         Self::from_parts(key.pkcs8(), certificate.der())
     }
 
-    /// The CA that [`Authority::pkcs8`] and [`Authority::certificate`] gave.
+    /// Restores a CA from the output of [`Authority::pkcs8`] and [`Authority::certificate`].
     pub fn from_parts(pkcs8: &[u8], certificate: &[u8]) -> Result<Self, Refusal> {
         let broken = |why: &str| {
             Refusal::new(Class::Failed, codes::BAD_AUTHORITY, format!("the site's CA cannot be used: {why}"))
@@ -63,17 +64,17 @@ impl Authority {
         Ok(Self { cap, key, certificate: certificate.to_vec() })
     }
 
-    /// The CAP that this CA vouches for.
+    /// Returns the name of the client access point (CAP) that this CA issues certificates for.
     pub fn cap(&self) -> &Fqdn {
         &self.cap
     }
 
-    /// Its certificate, DER.
+    /// Returns the DER-encoded CA certificate.
     pub fn certificate(&self) -> &[u8] {
         &self.certificate
     }
 
-    /// Its key, PKCS #8: the cluster's greatest secret.
+    /// Returns the CA's private key in PKCS #8 format. This is the cluster's most sensitive secret.
     pub fn pkcs8(&self) -> &[u8] {
         self.key.pkcs8()
     }
@@ -82,12 +83,12 @@ impl Authority {
         self.key.pair()
     }
 
-    /// What an invitation names this CA by.
+    /// Returns the fingerprint that identifies this CA in invitations.
     pub fn fingerprint(&self) -> Fingerprint {
         ca_fingerprint(&self.certificate)
     }
 
-    /// Issues a node certificate for `public_key` (SubjectPublicKeyInfo, DER). The caller has committed the member.
+    /// Issues a node certificate for `public_key` (SubjectPublicKeyInfo, DER). The member must already be committed.
     pub fn issue(
         &self,
         fqdn: &Fqdn,
@@ -106,7 +107,7 @@ impl Authority {
         let issuer: Issuer<'_, &KeyPair> = Issuer::new(issuer, self.key.pair());
         let der =
             params.signed_by(&subject_key, &issuer).map_err(|error| certificate::unsigned(&error))?.der().to_vec();
-        // Some names are well formed for people and not for X.509: found here, not at the first handshake.
+        // Some valid host names are not valid in X.509. Detect that now instead of at the first handshake.
         let expected =
             Leaf { fqdn: fqdn.clone(), cap: self.cap.clone(), member, key: certificate::fingerprint(public_key) };
         match Leaf::read(&der) {
@@ -141,7 +142,8 @@ fn common_name(name: &Fqdn) -> String {
     name.as_str().chars().take(COMMON_NAME_MAX).collect()
 }
 
-/// The CA's own name: it follows from the CAP, so that an issuer can be rebuilt without parsing the certificate.
+/// Returns the CA's subject name. It depends only on the CAP, so the issuer can be rebuilt without parsing the
+/// certificate.
 pub(crate) fn subject(cap: &Fqdn) -> DistinguishedName {
     let mut subject = DistinguishedName::new();
     subject.push(DnType::OrganizationName, "Landfall");

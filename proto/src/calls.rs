@@ -1,8 +1,8 @@
-//! Requests to other agents over kept connections.
+//! Sends requests to other agents over pooled connections.
 //!
-//! One connection per (target, protocol), dialled once however many callers wait. A request may reach the other side
-//! twice, where the connection it was sent on turns out to be dead: every request is idempotent, or carries a
-//! [`crate::id::RequestId`], or names the term or epoch that it holds for.
+//! The pool has one connection per target and protocol, and concurrent callers share one dial attempt. A request is
+//! retried if its connection turns out to be dead, so it may arrive twice. Every request must therefore be idempotent,
+//! carry a [`crate::id::RequestId`], or name the term or epoch that it is valid for.
 
 mod error;
 
@@ -30,7 +30,7 @@ use crate::routes::{Route, Ways};
 use crate::trust::Caller;
 pub use error::CallError;
 
-/// A stream of its own, and the connection that it must not outlive.
+/// A dedicated bidirectional stream, together with the connection that must stay open for it.
 #[derive(Debug)]
 pub struct Session {
     /// The sending half.
@@ -41,7 +41,7 @@ pub struct Session {
     pub link: Link,
 }
 
-/// Calls to other agents. Clones share their connections.
+/// A client for requests to other agents. Clones share one connection pool.
 #[derive(Clone, Debug)]
 pub struct Calls(Arc<Pool>);
 
@@ -51,7 +51,7 @@ struct Pool {
     data: Endpoint,
     slots: Mutex<BTreeMap<Key, Slot>>,
     redirects: Redirects,
-    /// Whether nodes of other sites are dialled where they were heard.
+    /// Whether to also dial nodes of other sites at the source address of their incoming connections.
     calls_back: AtomicBool,
 }
 
@@ -65,7 +65,7 @@ enum Slot {
 }
 
 impl Calls {
-    /// Calls through an agent's two endpoints.
+    /// Creates a client that uses an agent's control and data endpoints.
     pub fn new(control: Endpoint, data: Endpoint) -> Self {
         Self(Arc::new(Pool {
             control,
@@ -76,7 +76,7 @@ impl Calls {
         }))
     }
 
-    /// The endpoint that calls of `alpn` go through.
+    /// Returns the endpoint that carries the protocol `alpn`.
     pub fn endpoint(&self, alpn: Alpn) -> &Endpoint {
         match Role::of(alpn) {
             Role::Control => &self.0.control,
@@ -84,24 +84,25 @@ impl Calls {
         }
     }
 
-    /// From now on the node with this key is dialled at the addresses that it has announced, and where it does not answer
-    /// there, at those of the caller's list.
+    /// Dials the node with `key` at its announced addresses from now on, falling back to the caller's address for it.
     pub fn redirect(&self, key: Fingerprint, to: NodeAddresses) {
         self.0.redirects.insert(key, to);
     }
 
-    /// The addresses that the node with this key has announced and that no list had at that time.
+    /// Returns the addresses that the node with `key` announced, if no member list had them at the time.
     pub fn redirected(&self, key: &Fingerprint) -> Option<NodeAddresses> {
         self.0.redirects.get(key)
     }
 
-    /// Ends the redirects for which `stays` is not true: the list has the address by now, or the node no more.
+    /// Removes the redirects for which `keep` returns false, such as when the member list has caught up or no longer
+    /// has the node.
     pub fn retain_redirects(&self, stays: impl Fn(&Fingerprint, &NodeAddresses) -> bool) {
         self.0.redirects.retain(stays);
     }
 
-    /// Sends one request and returns its answer, within `deadline` in all. A kept connection that turns out to be dead,
-    /// or on which nothing comes back any more, is replaced once.
+    /// Sends a request and returns its response, within a total of `deadline`.
+    ///
+    /// Retries once on a new connection if the pooled connection is dead or unresponsive.
     pub async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         to: &Target,
@@ -112,8 +113,8 @@ impl Calls {
         self.call_at(Level::FIRST, to, alpn, request, deadline).await
     }
 
-    /// As [`Calls::call`], to an agent that speaks `least` at least: what a request carries as bytes may need more than the
-    /// request does.
+    /// Like [`Calls::call`], but fails unless the agent supports `min_level`. An already encoded payload may need a
+    /// higher level than the request that carries it.
     pub async fn call_at<Q: Serialize, A: DeserializeOwned>(
         &self,
         least: Level,
@@ -125,7 +126,7 @@ impl Calls {
         self.call_within(least, to, (alpn, alpn.frame_max()), request, deadline).await
     }
 
-    /// As [`Calls::call`], for a control request whose answer may have a whole site run.
+    /// Like [`Calls::call`], but for a control request whose response may be as large as the record of a site run.
     pub async fn call_for_run<Q: Serialize, A: DeserializeOwned>(
         &self,
         to: &Target,
@@ -135,7 +136,7 @@ impl Calls {
         self.call_within(Level::FIRST, to, (Alpn::Control, crate::limits::RUN_FRAME_MAX), request, deadline).await
     }
 
-    /// `max` bounds the answer.
+    /// Sends a request, accepting a response of up to `max` bytes.
     async fn call_within<Q: Serialize, A: DeserializeOwned>(
         &self,
         least: Level,
@@ -168,7 +169,7 @@ impl Calls {
         crate::codec::decode(&bytes).map_err(|error| CallError::Protocol(error.to_string()))
     }
 
-    /// Opens a stream of its own to `to`, for a protocol with more than one request on a stream.
+    /// Opens a dedicated stream to `to`, for protocols that send several requests on one stream.
     pub async fn open(&self, to: &Target, alpn: Alpn, deadline: Duration) -> Result<Session, CallError> {
         let end = Instant::now() + deadline;
         let attempts = async {
@@ -192,12 +193,12 @@ impl Calls {
         timeout_at(end, attempts).await.unwrap_or(Err(CallError::Late(deadline)))
     }
 
-    /// The kept connection to `to`, dialled where there is none. Bounded by the handshake's time only.
+    /// Returns the pooled connection to `to`, dialling if there is none. Only the handshake timeout applies.
     pub async fn link(&self, to: &Target, alpn: Alpn) -> Result<Link, CallError> {
         Ok(self.link_or_dial(to, alpn).await?.0)
     }
 
-    /// The kept connection to `to`, if one is open: never waits, never dials.
+    /// Returns the pooled connection to `to` if it is open. Never waits or dials.
     pub fn open_link(&self, to: &Target, alpn: Alpn) -> Option<Link> {
         match self.0.slots.lock().get(&(to.clone(), alpn)) {
             Some(Slot::Open(link, _)) if !link.is_closed() => Some(link.clone()),
@@ -205,7 +206,7 @@ impl Calls {
         }
     }
 
-    /// How the kept connection to `to` was made.
+    /// Returns the route of the pooled connection to `to`.
     pub fn route(&self, to: &Target, alpn: Alpn) -> Option<Route> {
         match self.0.slots.lock().get(&(to.clone(), alpn)) {
             Some(Slot::Open(_, route)) => Some(*route),
@@ -213,17 +214,18 @@ impl Calls {
         }
     }
 
-    /// A connection to `to` that is not kept, over the first way that works.
+    /// Opens an unpooled connection to `to` over the first route that works.
     pub async fn dial(&self, to: &Target, alpn: Alpn) -> Result<(Link, Route), DialError> {
         dial(self.endpoint(alpn), self.ways(to, alpn), to, alpn).await
     }
 
-    /// Dials no node where it was heard, like versions before level 4. For tests of a line that passes one way.
+    /// Stops dialling nodes at their observed source addresses, like versions before level 4. For tests of one-way
+    /// links.
     pub fn never_call_back(&self) {
         self.0.calls_back.store(false, Ordering::Relaxed);
     }
 
-    /// Replaces each kept connection over TCP for which UDP works by now.
+    /// Replaces each pooled connection over TCP with a UDP connection, if UDP now works.
     pub async fn return_to_udp(&self) {
         let over_tcp = |(key, slot): (&Key, &Slot)| matches!(slot, Slot::Open(_, Route::Tcp)).then(|| key.clone());
         let keys: Vec<Key> = self.0.slots.lock().iter().filter_map(over_tcp).collect();
@@ -245,7 +247,7 @@ impl Calls {
         })
     }
 
-    /// Closes the kept connections whose other end `of` picks.
+    /// Closes the pooled connections whose remote end matches `predicate`.
     pub fn drop_where(&self, of: impl Fn(&Caller) -> bool) {
         let mut dropped = Vec::new();
         self.0.slots.lock().retain(|_, slot| match slot {
@@ -260,7 +262,7 @@ impl Calls {
         }
     }
 
-    /// The link, and whether it was kept from before.
+    /// Returns a connection to `to`, and true if it was already in the pool.
     async fn link_or_dial(&self, to: &Target, alpn: Alpn) -> Result<(Link, bool), CallError> {
         match self.slot(to, alpn)? {
             Slot::Open(link, _) => Ok((link, true)),
@@ -275,7 +277,7 @@ impl Calls {
         }
     }
 
-    /// What there is for `to`; starts to dial where there is nothing alive. Never waits.
+    /// Returns the pool slot for `to`. Starts dialling if there is no open connection or pending dial. Never waits.
     fn slot(&self, to: &Target, alpn: Alpn) -> Result<Slot, CallError> {
         let key = (to.clone(), alpn);
         let mut slots = self.0.slots.lock();
@@ -300,7 +302,7 @@ impl Calls {
         Ok(Slot::Dialling(result))
     }
 
-    /// Dials in a task of its own, so that a caller that gives up does not take the others' connection along.
+    /// Dials in a separate task, so that a cancelled caller does not abort the dial for the other callers.
     fn start_dialling(&self, to: Target, alpn: Alpn, result: watch::Sender<Dialled>) {
         let endpoint = self.endpoint(alpn).clone();
         let pool = Arc::downgrade(&self.0);
@@ -348,7 +350,7 @@ fn check_level(link: &Link, needs: Level) -> Result<(), CallError> {
     }
 }
 
-/// One request and its answer on a fresh stream.
+/// Sends one request on a new stream and reads its response.
 async fn exchange(link: &Link, frame: &[u8], max: usize) -> Result<Vec<u8>, CallError> {
     let (mut send, mut receive) = link.connection().open_bi().await.map_err(|error| lost(link, &error.to_string()))?;
     send.write_all(frame).await.map_err(|error| lost(link, &error.to_string()))?;
@@ -362,7 +364,7 @@ async fn exchange(link: &Link, frame: &[u8], max: usize) -> Result<Vec<u8>, Call
         Err(FrameError::Ended | FrameError::Cut | FrameError::Io(_)) if link.is_closed() => {
             Err(lost(link, "it was closed before the answer"))
         }
-        // Only an older version ends a stream because it cannot read the request.
+        // The peer has the same level and can decode the request, so this is not a protocol error.
         Err(FrameError::Ended | FrameError::Cut | FrameError::Io(_)) if link.level() == Level::OWN => {
             Err(CallError::Lost(format!("{} aborted the request", link.remote())))
         }
@@ -372,7 +374,7 @@ async fn exchange(link: &Link, frame: &[u8], max: usize) -> Result<Vec<u8>, Call
 
 fn lost(link: &Link, what: &str) -> CallError {
     let ended = link.connection().close_reason();
-    // In TLS 1.3 a client learns only after its own handshake that it was refused: nothing was served then.
+    // In TLS 1.3 a client learns of a rejection only after finishing its handshake. No request was served.
     if let Some(alert) = ended.as_ref().and_then(Alert::of) {
         return DialError::Unwanted { address: link.remote(), alert }.into();
     }
@@ -382,12 +384,12 @@ fn lost(link: &Link, what: &str) -> CallError {
     }
 }
 
-/// Returns once no packet at all has arrived on a connection for [`SILENT_AFTER`] and two round trips after the request: a node that runs
-/// at least acknowledges it. An address that has moved to another node looks like this, since that node does not know
-/// the connection.
+/// Returns once the connection is unresponsive: no packet has arrived within [`SILENT_AFTER`] plus two round trips of
+/// the request. A live node would at least acknowledge the request. This detects an address that has moved to another
+/// node, which does not know the connection.
 ///
-/// An answer may take hours. Meanwhile nothing arrives but what answers a [`KEEP_ALIVE`], and to take that pause for
-/// silence would have the other side do everything twice.
+/// A response may take hours, during which only keep-alives are acknowledged. Later checks therefore add [`KEEP_ALIVE`]
+/// to the timeout: a false alarm would make the peer execute the request twice.
 async fn fell_silent(link: &Link) {
     let received = || link.connection().stats().udp_rx.datagrams;
     let (mut before, mut patience) = (received(), SILENT_AFTER);
@@ -401,7 +403,7 @@ async fn fell_silent(link: &Link) {
     }
 }
 
-/// Whether a new connection may do better: the old one is dead, and not because this node is unwanted.
+/// Returns true if a new connection may succeed: the old connection is dead, but this node was not rejected.
 fn is_worth_another(link: &Link, error: &CallError) -> bool {
     match error {
         CallError::Silent => true,

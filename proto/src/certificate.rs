@@ -1,4 +1,4 @@
-//! Node keys (Ed25519) and what a node's certificate contains. Whether to trust it is decided in [`crate::trust`].
+//! Node keys (Ed25519) and the contents of node certificates. [`crate::trust`] decides whether to trust a certificate.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,28 +14,28 @@ use crate::id::{Fingerprint, Fqdn, MemberId};
 use crate::refusal::{Class, Refusal};
 use crate::seam::{Clock, Random};
 
-/// How long a node certificate is valid; it is renewed at half of that. Long enough for a holiday of a whole site, short
-/// enough that what a stolen disk knows is soon worth nothing.
+/// The validity period of a node certificate, which is renewed halfway through. Long enough for a whole site to be off
+/// over a holiday, and short enough that the certificate on a stolen disk soon expires.
 pub const LEAF_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// How far before its making a certificate starts: nodes' wall clocks differ.
+/// How far a certificate's validity is backdated, to tolerate clock skew between nodes.
 pub const BACKDATED: Duration = Duration::from_secs(3600);
 
-/// What precedes the number in the URI name that carries the member id.
+/// The prefix of the URI name that carries the member ID.
 const MEMBER_URI: &str = "landfall:member:";
 
-/// PKCS #8 version 1 of an Ed25519 key (RFC 8410), up to its seed.
+/// The bytes before the seed in a PKCS #8 version 1 Ed25519 key (RFC 8410).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
-/// SubjectPublicKeyInfo of an Ed25519 key (RFC 8410), up to the key.
+/// The bytes before the key in an Ed25519 SubjectPublicKeyInfo (RFC 8410).
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 0x21, 0];
 
-/// The fingerprint of the key with this SubjectPublicKeyInfo.
+/// Returns the fingerprint of a public key, given as SubjectPublicKeyInfo.
 pub fn fingerprint(public_key: &[u8]) -> Fingerprint {
     Fingerprint(*blake3::hash(public_key).as_bytes())
 }
 
-/// A private key: a node's, or a cluster's CA's.
+/// The private key of a node or of a cluster's CA.
 pub struct NodeKey {
     pkcs8: Vec<u8>,
     public_key: Vec<u8>,
@@ -43,14 +43,14 @@ pub struct NodeKey {
 }
 
 impl NodeKey {
-    /// Makes a new key out of `random`.
+    /// Generates a new key from `random`.
     pub fn generate(random: &dyn Random) -> Result<Self, Refusal> {
         let mut seed = [0; 32];
         random.fill(&mut seed);
         Self::from_pkcs8(&[PKCS8_PREFIX.as_slice(), &seed].concat())
     }
 
-    /// The key that [`NodeKey::pkcs8`] gave.
+    /// Restores a key from the output of [`NodeKey::pkcs8`].
     pub fn from_pkcs8(pkcs8: &[u8]) -> Result<Self, Refusal> {
         let ours = pkcs8.len() == PKCS8_PREFIX.len() + 32 && pkcs8.starts_with(&PKCS8_PREFIX);
         let pair = ours
@@ -66,27 +66,27 @@ impl NodeKey {
         Ok(Self { pkcs8: pkcs8.to_vec(), public_key: pair.subject_public_key_info(), pair })
     }
 
-    /// The private key, PKCS #8: a secret.
+    /// Returns the private key in PKCS #8 format. Keep it secret.
     pub fn pkcs8(&self) -> &[u8] {
         &self.pkcs8
     }
 
-    /// The public key, SubjectPublicKeyInfo, DER.
+    /// Returns the public key as DER-encoded SubjectPublicKeyInfo.
     pub fn public_key(&self) -> &[u8] {
         &self.public_key
     }
 
-    /// The public key's fingerprint.
+    /// Returns the public key's fingerprint.
     pub fn fingerprint(&self) -> Fingerprint {
         fingerprint(&self.public_key)
     }
 
-    /// A secret for `purpose` that only the owner of this key can know and that survives a restart.
+    /// Derives a secret for `purpose` from the private key. The result is stable across restarts.
     pub(crate) fn derive(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.pkcs8)
     }
 
-    /// A certificate in which this key vouches for itself: what a node shows that no cluster knows yet.
+    /// Creates a self-signed certificate, which a node presents before it has joined a cluster.
     pub fn self_signed(&self, clock: &dyn Clock, random: &dyn Random) -> Result<Vec<u8>, Refusal> {
         let mut params = node_params(clock, random, LEAF_LIFE);
         params.distinguished_name.push(DnType::CommonName, "Landfall node");
@@ -104,19 +104,20 @@ impl fmt::Debug for NodeKey {
     }
 }
 
-/// Why a certificate could not be made.
+/// Returns the error for a certificate that could not be created.
 pub(crate) fn unsigned(error: &rcgen::Error) -> Refusal {
     Refusal::new(Class::Failed, codes::CERTIFICATE_FAILED, format!("cannot create the certificate: {error}"))
 }
 
-/// The last second that a certificate's dates can express, less the longest validity: a wrong clock causes no panic.
+/// The latest issue time whose expiry date X.509 can still express. Clamping to it keeps a wrong clock from causing a
+/// panic.
 const LATEST_SECOND: u64 = 200_000_000_000;
 
-/// What all our certificates have in common.
+/// Returns the parameters that CA and node certificates share.
 pub(crate) fn params(clock: &dyn Clock, random: &dyn Random, life: Duration) -> CertificateParams {
     let mut serial = [0; 16];
     random.fill(&mut serial);
-    // Positive, and always of the same length.
+    // Make the serial number positive and of fixed length.
     serial[0] = (serial[0] & 0x7f) | 0x40;
     let now = Duration::from_secs((clock.wall().0 / 1000).min(LATEST_SECOND));
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
@@ -129,7 +130,7 @@ pub(crate) fn params(clock: &dyn Clock, random: &dyn Random, life: Duration) -> 
     params
 }
 
-/// What all node certificates have in common.
+/// Returns the parameters that all node certificates share.
 pub(crate) fn node_params(clock: &dyn Clock, random: &dyn Random, life: Duration) -> CertificateParams {
     let mut params = params(clock, random, life);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -142,7 +143,7 @@ pub(crate) fn node_params(clock: &dyn Clock, random: &dyn Random, life: Duration
 pub(crate) struct PublicKey([u8; 32]);
 
 impl PublicKey {
-    /// Reads SubjectPublicKeyInfo, DER: Ed25519 only.
+    /// Parses a DER-encoded SubjectPublicKeyInfo. Only Ed25519 is accepted.
     pub(crate) fn from_der(der: &[u8]) -> Result<Self, Refusal> {
         der.strip_prefix(&SPKI_PREFIX).and_then(|key| <[u8; 32]>::try_from(key).ok()).map(Self).ok_or_else(|| {
             Refusal::new(Class::Usage, codes::INVALID_VALUE, "public_key: this is not an Ed25519 public key")
@@ -162,12 +163,12 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// The URI name for a member id.
+/// Returns the URI name that carries a member ID in a certificate.
 pub(crate) fn member_uri(member: MemberId) -> String {
     format!("{MEMBER_URI}{}", member.number())
 }
 
-/// What a node certificate says of its owner. Nothing here is proven by reading it.
+/// The identity that a node certificate claims. Parsing does not verify it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leaf {
     /// The node's name: the first DNS name.
@@ -176,12 +177,12 @@ pub struct Leaf {
     pub cap: Fqdn,
     /// The member id: the URI name.
     pub member: MemberId,
-    /// The key.
+    /// The fingerprint of the node's public key.
     pub key: Fingerprint,
 }
 
 impl Leaf {
-    /// Reads a certificate; the error says what is missing.
+    /// Parses a DER-encoded certificate. The error says what is missing or malformed.
     pub fn read(der: &[u8]) -> Result<Self, String> {
         let der = CertificateDer::from(der);
         let certificate = webpki::EndEntityCert::try_from(&der).map_err(|error| error.to_string())?;
@@ -204,7 +205,7 @@ impl Leaf {
     }
 }
 
-/// The fingerprint of a parsed certificate's key.
+/// Returns the fingerprint of a parsed certificate's key.
 pub(crate) fn key_of(certificate: &webpki::EndEntityCert<'_>) -> Fingerprint {
     fingerprint(&certificate.subject_public_key_info())
 }

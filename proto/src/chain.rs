@@ -1,5 +1,5 @@
-//! Whether a certificate is signed by a CA, directly or by one that it leads to. Who its owner is, by the member lists,
-//! [`crate::trust`] decides.
+//! Verifies that a certificate is signed by a CA or by a successor of that CA. [`crate::trust`] then checks the
+//! certificate's subject against the member lists.
 
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
@@ -10,9 +10,10 @@ use crate::id::{Fingerprint, Fqdn, UnixMillis};
 use crate::succession;
 use crate::trust::{Distrust, Proven, Side};
 
-/// Verifies what a server shows to a node that knows only an invitation: behind the leaf in `chain` are the oldest CA that
-/// its cluster keeps and those that followed it. The invitation names one of them by its fingerprint, which is `ca`; that
-/// one has signed the leaf, or leads to the one that has.
+/// Verifies a server's certificate on a node that only has an invitation.
+///
+/// `chain` holds the oldest CA that the server's cluster retains, followed by its successors. `ca` is the fingerprint
+/// from the invitation and must match one of these CAs. That CA or a successor of it must have signed `leaf`.
 pub fn prove_invited(
     leaf: &[u8],
     chain: &[CertificateDer<'_>],
@@ -43,8 +44,10 @@ pub(crate) fn pinned_leaf(der: &[u8], pinned: &Fqdn) -> Result<Leaf, Distrust> {
     }
 }
 
-/// Until when the certificate `der` is good, where the CA `ca` (DER) has signed it: what verifying it after the end of time
-/// complains about. That comes before the signature is looked at, which is done then.
+/// Returns the expiry time of the certificate `der`, or `None` if `ca` (DER) did not sign it.
+///
+/// The time is taken from the error of a verification in the far future. That error precedes the signature check, so a
+/// second verification checks the signature.
 pub fn expires_at(der: &[u8], ca: &[u8]) -> Option<UnixMillis> {
     let (der, ca) = (CertificateDer::from(der), CertificateDer::from(ca));
     let leaf = EndEntityCert::try_from(&der).ok()?;
@@ -58,7 +61,7 @@ pub fn expires_at(der: &[u8], ca: &[u8]) -> Option<UnixMillis> {
     at(not_after).is_ok().then(|| UnixMillis(not_after.as_secs().saturating_mul(1000)))
 }
 
-/// Whether `ca` has signed `leaf` directly, for this use, and its time has come.
+/// Verifies that `ca` signed `leaf` directly, and that `leaf` is valid for `side` at `now`.
 pub(crate) fn verify(leaf: &EndEntityCert<'_>, ca: &[u8], side: Side, now: UnixMillis) -> Result<(), Distrust> {
     let ca = CertificateDer::from(ca);
     let anchor: TrustAnchor<'_> = webpki::anchor_from_trusted_cert(&ca).map_err(|_| Distrust::UnknownIssuer)?;

@@ -1,8 +1,9 @@
-//! The broker client: what a primary asks of a cluster by its CAP name, whichever of its agents answers.
+//! The broker client, with which a primary places and locates replicas in another cluster. The cluster is addressed by
+//! the name of its client access point (CAP).
 //!
-//! Any agent may be asked; a referral to the owner is followed; an agent that fails is passed over for the next. Within
-//! its deadline a call is retried with the same [`RequestId`], so that it is applied once. The client accepts no
-//! position or epoch lower than one it has seen, and decides nothing about a VM.
+//! The client may ask any agent. It follows referrals to the owner (leader) and skips agents that fail. Until its
+//! deadline, a call is retried with the same [`RequestId`], so it is applied only once. The client never accepts a
+//! position or epoch lower than one it has seen, and makes no decisions about VMs.
 
 mod placing;
 
@@ -49,14 +50,15 @@ pub struct BrokerClient {
     random: Arc<dyn Random>,
     cap: Fqdn,
     state: Mutex<ClientState>,
-    /// Requests that change something go one after the other: the cluster executes no sequence below one it has seen.
+    /// The last request ID. The lock serializes mutating requests, because the cluster rejects a sequence number below
+    /// one it has seen.
     turn: tokio::sync::Mutex<RequestId>,
 }
 
-/// What the client has learned from answers.
+/// The state that the client has learned from responses.
 #[derive(Debug, Default)]
 struct ClientState {
-    /// Where the client began: kept, so that a wrong list of agents does not cut it off.
+    /// The initial agent addresses, retained so that a wrong agent list cannot cut the client off.
     first: Vec<SocketAddr>,
     agents: Vec<SocketAddr>,
     /// The agent that answered last, or that was named as owner.
@@ -65,17 +67,17 @@ struct ClientState {
     epochs: BTreeMap<VmId, Epoch>,
 }
 
-/// What one agent's answer means for the call.
+/// The outcome of sending a request to one agent.
 enum Step<T> {
     Done(T),
-    /// Ask the owner, there.
+    /// The agent referred the client to the owner at this address.
     Refer(SocketAddr),
-    /// It failed for now, there.
+    /// This attempt failed, but a retry or another agent may succeed.
     Failed(Refusal),
 }
 
 impl BrokerClient {
-    /// A client of the cluster `cap`, whose agents answer at `agents` (control addresses).
+    /// Creates a client for the cluster `cap`, given the control addresses of its agents.
     pub fn new(calls: Calls, cap: Fqdn, agents: Vec<SocketAddr>) -> Self {
         let random = Arc::clone(&calls.endpoint(Alpn::Broker).outside().random);
         let state = Mutex::new(ClientState { first: agents, ..ClientState::default() });
@@ -83,27 +85,27 @@ impl BrokerClient {
         Self { calls, random, cap, state, turn }
     }
 
-    /// The cluster's CAP.
+    /// Returns the cluster's CAP name.
     pub fn cap(&self) -> &Fqdn {
         &self.cap
     }
 
-    /// Agents that are known, the first ones included.
+    /// Returns the addresses of all known agents, including the initial addresses.
     pub fn agents(&self) -> Vec<SocketAddr> {
         self.state.lock().candidates()
     }
 
-    /// Replaces the list of agents, for example by a member list's addresses. An empty one is ignored.
+    /// Replaces the list of agents, for example with a member list's addresses. An empty list is ignored.
     pub fn set_agents(&self, agents: &[SocketAddr]) {
         self.state.lock().set_agents(agents);
     }
 
-    /// The highest position that any answer carried.
+    /// Returns the highest log position seen in any response.
     pub fn position(&self) -> Position {
         self.state.lock().position
     }
 
-    /// The highest epoch seen of this VM's replica, from whatever source.
+    /// Returns the highest epoch seen for the VM's replica, from any source.
     pub fn epoch(&self, vm: VmId) -> Option<Epoch> {
         self.state.lock().epochs.get(&vm).copied()
     }
@@ -119,7 +121,7 @@ impl BrokerClient {
         self.state.lock().record_location(vm, at);
     }
 
-    /// May this cluster replicate there?
+    /// Checks whether the remote cluster accepts replication from this cluster.
     pub async fn probe(&self, deadline: Duration) -> Result<Probed, Refusal> {
         self.ask(&|_| BrokerRequest::Probe, deadline, |answer| match answer {
             BrokerAnswer::Ready { cap, agents, authorized } if cap == self.cap => {
@@ -131,7 +133,7 @@ impl BrokerClient {
         .await
     }
 
-    /// Where is this VM's replica? An answer behind `at_least`, or behind what the client has seen, is not taken.
+    /// Returns the location of the VM's replica. Rejects responses older than `at_least` or than the client has seen.
     pub async fn locate(&self, vm: VmId, at_least: Position, deadline: Duration) -> Result<Location, Refusal> {
         let make = |position: Position| BrokerRequest::Locate { vm, at_least: at_least.max(position) };
         self.ask(&make, deadline, |answer| match answer {
@@ -153,9 +155,9 @@ impl BrokerClient {
         .await
     }
 
-    /// Where is this VM's replica, by the newest of the answers of all agents, asked at the same time: for a caller
-    /// that has reason to think that the agent asked first is cut off from the others. No agent waits before it
-    /// answers.
+    /// Asks all agents concurrently for the location of the VM's replica, and returns the newest.
+    ///
+    /// Use this if the preferred agent may be partitioned from the others. Agents respond without waiting to catch up.
     pub async fn locate_newest(&self, vm: VmId, deadline: Duration) -> Result<Location, Refusal> {
         let request = BrokerRequest::Locate { vm, at_least: Position::default() };
         let take = |answer| match answer {
@@ -177,12 +179,12 @@ impl BrokerClient {
         Ok(newest)
     }
 
-    /// Gives the relationship up. The answer is where that was committed.
+    /// Ends the VM's replication relationship. Returns the log position of the commit.
     pub async fn remove(&self, vm: VmId, deadline: Duration) -> Result<Position, Refusal> {
         self.change(|request| BrokerRequest::Remove { request, vm }, deadline, |answer| self.committed(answer)).await
     }
 
-    /// The VM's disks or adapters changed. The answer is where that was committed.
+    /// Reports that the VM's disks or adapters changed. Returns the log position of the commit.
     pub async fn respecify(&self, vm: &VmSpec, deadline: Duration) -> Result<Position, Refusal> {
         let make = |request| BrokerRequest::Respecify { request, vm: Box::new(vm.clone()) };
         self.change(make, deadline, |answer| self.committed(answer)).await
@@ -198,7 +200,7 @@ impl BrokerClient {
         }
     }
 
-    /// One request that changes something: in turn, and under one id however often it is sent.
+    /// Sends a mutating request. Such requests are serialized, and retries reuse the request ID.
     async fn change<T>(
         &self,
         make: impl Fn(RequestId) -> BrokerRequest,
@@ -223,8 +225,10 @@ impl BrokerClient {
         }
     }
 
-    /// Sends what `make` gives for the highest position seen, to one agent after the other, until one gives an answer
-    /// that `take` takes, one refuses for good, or `deadline` has passed. An agent that is silent is not waited for alone.
+    /// Sends a request to one agent after another, until `parse` accepts a response, an agent returns a permanent
+    /// error, or `deadline` passes.
+    ///
+    /// `make` builds the request from the highest position seen. If an agent is slow, the next is asked in parallel.
     async fn ask<T>(
         &self,
         make: &impl Fn(Position) -> BrokerRequest,
@@ -235,7 +239,7 @@ impl BrokerClient {
         let mut last = None;
         let (mut wait, mut referrals) = (RETRY_WAIT, 0);
         let (mut asked, mut under_way) = (FuturesUnordered::new(), BTreeSet::new());
-        // When the next agent is asked; `None` is immediately, for which no timer is fine enough.
+        // When to ask the next agent. `None` means immediately, which avoids waiting for a timer tick.
         let (mut round, mut next_at) = (self.round(), None);
         loop {
             let (agent, step, was_cut_short) = tokio::select! {
@@ -249,7 +253,7 @@ impl BrokerClient {
                     }
                     match round.pop() {
                         Some(agent) if under_way.insert(agent) => {
-                            // A silent agent takes at most half of what is left: it may be asked again in any case.
+                            // Give an unresponsive agent at most half of the remaining time, so it can be retried.
                             let share = (left / 2).clamp(ATTEMPT_TIME_MIN, ATTEMPT_TIME).min(left);
                             let (request, take) = (make(self.position()), &take);
                             asked.push(async move {
@@ -258,7 +262,7 @@ impl BrokerClient {
                             });
                             next_at = Some(now + HEDGE_AFTER);
                         }
-                        // It has not answered yet: it is not asked twice at a time.
+                        // Skip an agent that already has a request in flight.
                         Some(_) => next_at = None,
                         None => {
                             (round, referrals) = (self.round(), 0);
@@ -284,14 +288,14 @@ impl BrokerClient {
                 Step::Refer(_) => {}
                 Step::Failed(refusal) => {
                     self.state.lock().record_failure(agent);
-                    // The last attempts have little time: that they run out of it must not hide a reason.
+                    // The last attempts have short timeouts, which must not hide an earlier error.
                     last = last.filter(|_| was_cut_short).or(Some(refusal));
                 }
             }
         }
     }
 
-    /// One agent's answer. The error is a refusal that no other agent would take back.
+    /// Sends the request to one agent. Returns `Err` only for a permanent error that every agent would repeat.
     async fn attempt<T>(
         &self,
         agent: SocketAddr,
@@ -304,7 +308,7 @@ impl BrokerClient {
         let other = match answer.map(take) {
             Ok(Ok(value)) => return Ok(Step::Done(value)),
             Ok(Err(other)) => *other,
-            // Even "you are not on my list" may be one agent's old list: the others are asked as well.
+            // Even "not on the member list" may come from one agent's stale list, so try the other agents too.
             Err(error) => return Ok(Step::Failed(error.into())),
         };
         match other {
@@ -318,7 +322,7 @@ impl BrokerClient {
         }
     }
 
-    /// The agents in the order of asking, the first one last: the preferred one, then the others in random order.
+    /// Returns the agents to try as a stack: the preferred agent on top, the others in random order.
     fn round(&self) -> Vec<SocketAddr> {
         let state = self.state.lock();
         let preferred = state.preferred;
@@ -333,7 +337,7 @@ impl BrokerClient {
         agents
     }
 
-    /// Half of `wait` to all of it, so that clients which failed together do not come back together.
+    /// Returns a random delay from half of `wait` to `wait`, so that clients do not retry in lockstep.
     fn jittered(&self, wait: Duration) -> Duration {
         let half = wait / 2;
         let span = u64::try_from(half.as_micros()).unwrap_or(u64::MAX).max(1);
@@ -350,7 +354,7 @@ impl BrokerClient {
             None => format!("no agent of {} answered within {within}", self.cap),
         };
         match last {
-            // Where every agent refused for the same lasting reason, that is what the user must act on.
+            // If the last attempt was rejected outright, keep its code and remedy: the user must act on them.
             Some(refusal) if refusal.class == Class::Refused => Refusal { message: text, ..refusal },
             other => {
                 let general = || {
@@ -368,7 +372,7 @@ impl BrokerClient {
     }
 }
 
-/// Waits until `at`; not at all, not even for a timer's tick, where there is none.
+/// Sleeps until `at`. Returns immediately for `None`, without waiting for a timer tick.
 async fn until(at: Option<Instant>) {
     if let Some(at) = at {
         sleep_until(at).await;

@@ -1,4 +1,4 @@
-//! Why an agent closes a connection: a code for the other agent, a sentence for its log.
+//! Reasons for closing a connection. The peer receives a code to act on and a message to log.
 
 use std::fmt;
 
@@ -8,20 +8,20 @@ use crate::codes;
 use crate::limits::REASON_MAX;
 use crate::refusal::Refusal;
 
-/// The code of an application close.
+/// A QUIC application close code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Close {
     /// The agent no longer needs the connection.
     Done,
     /// This caller may not use this protocol.
     NotAllowed,
-    /// The certificate is good, but its member is not, or no longer, on the member list.
+    /// The certificate is valid, but its node is not on the member list.
     Removed,
-    /// A newer connection of the same identity takes its place.
+    /// A newer connection with the same identity replaced this connection.
     Replaced,
     /// A limit is reached; try again later.
     Busy,
-    /// The other side broke the protocol.
+    /// The peer violated the protocol.
     Protocol,
     /// The agent is stopping and answers no more requests.
     Stops,
@@ -31,7 +31,7 @@ impl Close {
     const ALL: [Self; 7] =
         [Self::Done, Self::NotAllowed, Self::Removed, Self::Replaced, Self::Busy, Self::Protocol, Self::Stops];
 
-    /// The code on the wire.
+    /// Returns the numeric code that is sent on the wire.
     pub const fn code(self) -> VarInt {
         VarInt::from_u32(match self {
             Self::Done => 0,
@@ -44,14 +44,14 @@ impl Close {
         })
     }
 
-    /// What the other side's close says, if it closed with one of these codes.
+    /// Returns the close code and reason if the peer closed the connection with a known code.
     pub fn of(error: &quinn::ConnectionError) -> Option<(Self, String)> {
         let quinn::ConnectionError::ApplicationClosed(close) = error else { return None };
         let code = Self::ALL.into_iter().find(|code| code.code() == close.error_code)?;
         Some((code, String::from_utf8_lossy(&close.reason[..close.reason.len().min(REASON_MAX)]).into_owned()))
     }
 
-    /// What was refused, where something was.
+    /// Returns the name of the rejected item, for an error's `field`, or `None` if nothing was rejected.
     pub const fn field(self) -> Option<&'static str> {
         match self {
             Self::NotAllowed => Some(codes::PROTOCOL),
@@ -61,7 +61,7 @@ impl Close {
         }
     }
 
-    /// What to do about it, for the operator of the node that was refused.
+    /// Returns advice for the operator of the rejected node.
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::Done | Self::Replaced | Self::Busy | Self::Stops => "try again in a moment",
@@ -78,12 +78,12 @@ impl Close {
         }
     }
 
-    /// Whether dialling again immediately can help.
+    /// Returns true if the cause is transient, so an immediate reconnect may succeed.
     pub const fn is_passing(self) -> bool {
         matches!(self, Self::Done | Self::Replaced | Self::Busy | Self::Stops)
     }
 
-    /// Closes `connection` for `reason`, which is cut to a packet's length.
+    /// Closes `connection` with this code. `reason` is truncated to fit into one packet.
     pub fn apply(self, connection: &quinn::Connection, reason: &str) {
         let reason = reason.as_bytes();
         connection.close(self.code(), &reason[..reason.len().min(REASON_MAX)]);

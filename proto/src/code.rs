@@ -1,28 +1,28 @@
-//! The codes of refusals by which an agent decides what it does next.
+//! An enum of the error codes that agents match on to decide what to do next.
 //!
-//! A refusal travels as text, and agents of other versions decide by the same words: none of these may change. The module
-//! `codes` declares these and all others.
+//! Codes are sent as strings, and agents of other versions match on them too, so they must never change. The `codes`
+//! module declares the strings for these and all other codes.
 
 use crate::codes;
 use crate::refusal::Refusal;
 
 macro_rules! typed_codes {
     ($($(#[$doc:meta])* $code:ident = $word:path,)*) => {
-        /// A code that somebody decides by.
+        /// An error code that affects control flow.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Code {
             $($(#[$doc])* $code,)*
         }
 
         impl Code {
-            /// The code as it stands in a refusal.
+            /// Returns the code's string, as used in a `Refusal`.
             pub const fn word(self) -> &'static str {
                 match self {
                     $(Self::$code => $word,)*
                 }
             }
 
-            /// The code of `refusal`; `None` where nobody decides by it.
+            /// Returns the code of `refusal`, or `None` if this enum has no variant for it.
             pub fn of(refusal: &Refusal) -> Option<Self> {
                 match refusal.code.as_str() {
                     $($word => Some(Self::$code),)*
@@ -34,18 +34,18 @@ macro_rules! typed_codes {
 }
 
 typed_codes! {
-    /// The request may have been applied and forgotten (R6).
+    /// The request is too old to tell whether it was applied (R6).
     TooOld = codes::TOO_OLD,
-    /// It was proposed, or ordered, under a term that is over.
+    /// The proposal or order belongs to an earlier term.
     StaleTerm = codes::STALE_TERM,
-    /// Nobody owns the CAP, or the owner cannot be reached.
+    /// The cluster has no owner (leader), or the owner is unreachable.
     NoQuorum = codes::NO_QUORUM,
-    /// The owner does not hold the node for lost that sends the VM.
+    /// The owner does not consider the VM's sending node to be down.
     SenderNotDown = codes::SENDER_NOT_DOWN,
 
-    /// The cluster keeps no replica of the VM for who asks.
+    /// The cluster has no replica of the VM for the caller.
     NoReplica = codes::NO_REPLICA,
-    /// The replica is failed over: it is the VM now.
+    /// The VM has failed over to this replica.
     FailedOver = codes::FAILED_OVER,
     /// Another cluster is the replica's primary.
     OtherPrimary = codes::OTHER_PRIMARY,
@@ -59,65 +59,65 @@ typed_codes! {
     UnknownPeer = codes::UNKNOWN_PEER,
     /// The addresses of an invitation belong to another cluster now.
     OtherCluster = codes::OTHER_CLUSTER,
-    /// The VM has not been given up at its own cluster.
+    /// The VM's primary cluster has not handed the VM over.
     NotYielded = codes::NOT_YIELDED,
 
-    /// The replica is paused where it is kept.
+    /// Replication is paused at the replica site.
     PausedAtReplica = codes::PAUSED_AT_REPLICA,
-    /// Both sides must be compared, which waits for its window.
+    /// The VM needs a resync, which is waiting for its time window.
     ResyncRequired = codes::RESYNC_REQUIRED,
     /// A disk has grown, and its replica is being made larger.
     DiskGrowing = codes::DISK_GROWING,
 
-    /// The change set does not give the root it should.
+    /// Applying the change set does not produce the expected root hash.
     RootMismatch = codes::ROOT_MISMATCH,
-    /// The change set is based on something else than what is there.
+    /// The change set is based on a different recovery point than the replica has.
     BaseMismatch = codes::BASE_MISMATCH,
-    /// The change set's point is not behind the newest one.
+    /// The change set is not newer than the newest recovery point.
     StaleSequence = codes::STALE_SEQUENCE,
-    /// The change set's point does not have the root of its disks.
+    /// The root hash of the change set's point does not match the hashes of its disks.
     BadRoot = codes::BAD_ROOT,
-    /// An extent is out of place, or does not have its hash.
+    /// An extent has an invalid position or does not match its hash.
     BadExtent = codes::BAD_EXTENT,
-    /// The change set goes on where staging has not got to.
+    /// The change set resumes at an offset that staging has not reached.
     BadResume = codes::BAD_RESUME,
-    /// The change set ended before all its extents had come.
+    /// The change set ended before all its extents arrived.
     ExtentsMissing = codes::EXTENTS_MISSING,
-    /// A disk has another size than was announced.
+    /// A disk's size differs from the announced size.
     Resized = codes::RESIZED,
 
     /// The replica is open elsewhere on its node.
     ReplicaInUse = codes::REPLICA_IN_USE,
-    /// The replica is assigned anew since.
+    /// The replica has since been reassigned.
     StaleEpoch = codes::STALE_EPOCH,
-    /// The copy is not what its holder listed last.
+    /// The copy differs from the replica host's latest listing.
     NotListed = codes::NOT_LISTED,
     /// A change set is staged and neither applied nor dropped yet.
     StagedPending = codes::STAGED_PENDING,
 
     /// A file of a replica is damaged.
     Damaged = codes::DAMAGED,
-    /// An image is damaged, or none that can be read.
+    /// An image is damaged or has an unsupported format.
     BadImage = codes::BAD_IMAGE,
     /// A file is missing.
     MissingFile = codes::MISSING_FILE,
-    /// The agent's user may not use a file.
+    /// The agent's user has no permission to access a file.
     PermissionDenied = codes::PERMISSION_DENIED,
-    /// A file system has no room left.
+    /// A file system is out of disk space.
     DiskFull = codes::DISK_FULL,
-    /// A file system is mounted for reading only.
+    /// A file system is mounted read-only.
     ReadOnly = codes::READ_ONLY,
-    /// A disk fails.
+    /// A disk reported an I/O error.
     IoError = codes::IO_ERROR,
 
-    /// Somebody else works on the VM just now.
+    /// Another job is running on the VM.
     VmBusy = codes::VM_BUSY,
-    /// Large disks of the VM would be read whole for each point.
+    /// Writes to large disks of the VM are not tracked, so each recovery point would read them in full.
     UntrackedDisk = codes::UNTRACKED_DISK,
-    /// The VM service cannot do that.
+    /// The VM service does not support the operation.
     NotSupported = codes::NOT_SUPPORTED,
-    /// The VM's images have not been looked at yet: a matter of a moment.
+    /// The VM's images have not been measured yet. Retry shortly.
     NotMeasured = codes::NOT_MEASURED,
-    /// Somebody else holds the lock on an image.
+    /// Another process holds the lock on an image.
     ImageLocked = codes::IMAGE_LOCKED,
 }

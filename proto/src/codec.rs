@@ -1,8 +1,9 @@
-//! Bytes of messages and of stored values: the [`Level`] that they need, then bincode. The only file that names bincode.
+//! The binary encoding of messages and stored values: one byte for the required [`Level`], followed by bincode. No
+//! other module uses bincode directly.
 //!
-//! bincode alone trusts its input: it allocates what a length claims and ignores what follows. So
-//! [`decode`] takes a slice of bounded size, bounds what lengths may claim by a multiple of it, and refuses bytes that
-//! are left over. No type that is decoded may be recursive or have zero-sized elements.
+//! bincode trusts its input: it allocates whatever a length prefix claims and ignores trailing bytes. [`decode`]
+//! therefore limits the input size, limits allocations to a multiple of that size, and rejects trailing bytes. Decoded
+//! types must not be recursive or have zero-sized elements.
 
 use bincode::de::read::Reader;
 use bincode::de::{Decode, Decoder, DecoderImpl};
@@ -15,36 +16,35 @@ use thiserror::Error;
 use crate::level::{self, Level};
 use crate::planted::{self, Bug};
 
-/// The format of the first level, which is in front of every value that an agent of the first release can read.
+/// The format byte of level 1, which prefixes every value that the first release can read.
 pub const FORMAT: u8 = Level::FIRST.0;
 
-/// The largest value that is encoded or decoded. Frames are far smaller; snapshots of the committed state come near.
+/// The maximum size of an encoded value. Only snapshots of the committed state come close; frames are far smaller.
 pub const VALUE_MAX: usize = 64 * 1024 * 1024;
 
-/// What lengths and numbers may claim of memory for each byte that is there: an integer claims up to 16 for the one that
-/// it takes on the wire.
+/// The decoder's memory budget per input byte. An integer encoded in one byte can take up to 16 in memory.
 const CLAIM_PER_BYTE: usize = 16;
 
-/// What the largest value may claim.
+/// The decoder's memory budget for a value of the maximum size.
 const CLAIM_MAX: usize = CLAIM_PER_BYTE * VALUE_MAX;
 
-/// Why a value could not be encoded or decoded.
+/// An error from encoding or decoding a value.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CodecError {
-    /// There are no bytes at all.
+    /// The input is empty.
     #[error("the message is empty")]
     Empty,
-    /// Written at a level that this version does not speak.
+    /// The value was written at a level that this version does not support.
     #[error("the message has format level {0}, but this agent only reads up to level {own}; upgrade Landfall on this \
          host", own = Level::OWN)]
     UnknownFormat(u8),
-    /// Larger than [`VALUE_MAX`].
+    /// The value is larger than [`VALUE_MAX`].
     #[error("a value of {0} bytes is larger than {VALUE_MAX}")]
     TooLarge(usize),
-    /// Bytes follow the value.
+    /// The input has trailing bytes after the value.
     #[error("{0} bytes are left over after the message")]
     LeftOver(usize),
-    /// Not what the type needs.
+    /// The input is not a valid encoding of the type.
     #[error("the message is malformed: {0}")]
     Malformed(String),
     /// The type cannot be encoded.
@@ -52,14 +52,14 @@ pub enum CodecError {
     Unencodable(String),
 }
 
-/// Encodes `value` behind the lowest level that can hold it.
+/// Encodes `value` at the lowest level that can represent it.
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, CodecError> {
     let mut bytes = Vec::with_capacity(128);
     encode_into(value, &mut bytes)?;
     Ok(bytes)
 }
 
-/// Encodes an answer for an agent that speaks `most`: fields that it cannot know are left out.
+/// Encodes a response for an agent that supports up to `max_level`, omitting the fields of higher levels.
 pub fn encode_answer<T: Serialize + ?Sized>(value: &T, most: Level) -> Result<Vec<u8>, CodecError> {
     let bytes = encode(value)?;
     if level_of(&bytes) <= most {
@@ -74,15 +74,15 @@ pub fn encode_answer<T: Serialize + ?Sized>(value: &T, most: Level) -> Result<Ve
     }
 }
 
-/// The level that encoded bytes need.
+/// Returns the level required to decode `bytes`.
 pub fn level_of(bytes: &[u8]) -> Level {
     bytes.first().map_or(Level::FIRST, |level| Level(*level))
 }
 
-/// Appends what [`encode`] gives to `bytes`, so that a stream of frames needs one buffer.
+/// Like [`encode`], but appends to `bytes`, so that a stream of frames can reuse one buffer.
 pub fn encode_into<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
     let start = bytes.len();
-    // Which level it needs shows when it is written; nearly everything needs the first one.
+    // The required level is only known after encoding. Try level 1 first, which suffices for most values.
     let needed = write(value, Level::FIRST, false, bytes)?;
     if needed > Level::FIRST {
         bytes.truncate(start);
@@ -91,7 +91,7 @@ pub fn encode_into<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) -> Res
     Ok(())
 }
 
-/// Appends `value` at `level`; the answer is the level that it needs.
+/// Appends `value`, encoded at `level`. Returns the level that the value requires.
 fn write<T: Serialize + ?Sized>(
     value: &T,
     level: Level,
@@ -116,7 +116,7 @@ fn write<T: Serialize + ?Sized>(
     }
 }
 
-/// Decodes what [`encode`] gave; every byte must be used.
+/// Decodes the output of [`encode`]. Fails if there are trailing bytes.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     let Some((&format, body)) = bytes.split_first() else { return Err(CodecError::Empty) };
     let level = Level(format);
@@ -126,8 +126,8 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     if bytes.len() > VALUE_MAX {
         return Err(CodecError::TooLarge(bytes.len()));
     }
-    // bincode's limit is a constant of the decoder's type, and each type has code of its own for every message. So there is
-    // one, and what a shorter value may not claim is claimed beforehand.
+    // bincode's limit is a const generic, so each distinct limit would duplicate the decoding code of every message.
+    // Use a single limit instead, and spend the excess budget of a shorter input up front.
     let config = bincode::config::standard().with_limit::<CLAIM_MAX>();
     let mut decoder = DecoderImpl::new(Rest(body), config, ());
     let claimed = decoder.claim_bytes_read(CLAIM_MAX - CLAIM_PER_BYTE * body.len());
@@ -140,7 +140,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     }
 }
 
-/// What is left of a value's bytes.
+/// A bincode reader over the bytes that are not yet decoded.
 struct Rest<'a>(&'a [u8]);
 
 impl Reader for Rest<'_> {
@@ -162,8 +162,8 @@ impl Reader for Rest<'_> {
     }
 }
 
-/// For `#[serde(with = "crate::codec::bytes")]`: a byte vector in one piece. The encoding is that of any sequence; byte
-/// by byte, a data frame would take ten times as long.
+/// Serializes a byte vector in bulk, for `#[serde(with = "crate::codec::bytes")]`. The encoding is the same as for any
+/// sequence, but handling a data frame byte by byte would take ten times as long.
 pub mod bytes {
     use std::fmt;
 
@@ -175,7 +175,7 @@ pub mod bytes {
         serializer.serialize_bytes(bytes)
     }
 
-    /// Decodes what [`serialize`] gave.
+    /// Decodes the output of [`serialize`].
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
         deserializer.deserialize_byte_buf(Bytes)
     }

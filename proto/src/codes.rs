@@ -1,28 +1,30 @@
-//! The codes of refusals and findings. Each is declared once, in the lowest crate that names it, and never changes.
+//! The codes of errors (refusals) and diagnostic findings. Each code is declared once, in the lowest crate that uses
+//! it, and never changes.
 //!
-//! Each crate has a module like this, which also offers the codes of the crates below it. docs/codes.md is written from them.
+//! Each crate has such a module, which also re-exports the codes of its dependencies. The manual's list of codes is
+//! generated from these modules.
 
-/// What becomes of a refusal or finding if nobody acts.
+/// Whether an error or finding clears without operator action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Course {
-    /// It normally ends automatically.
+    /// The condition is normally transient.
     Passes,
-    /// It stays, or that depends on the case.
+    /// The condition persists, at least in some cases.
     Stays,
 }
 
 /// The declaration of a code.
 #[derive(Clone, Copy, Debug)]
 pub struct Declared {
-    /// The code as it travels.
+    /// The code's string on the wire.
     pub word: &'static str,
-    /// Whether it passes.
+    /// Whether the condition is transient.
     pub course: Course,
-    /// What it means, for the manual.
+    /// The description for the manual.
     pub meaning: &'static str,
 }
 
-/// Declares a constant for each code, and `DECLARED` with all of them.
+/// Declares a constant for each code, and a `DECLARED` list of all codes.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! declare_codes {

@@ -1,4 +1,4 @@
-//! Why a certificate is not trusted, and what an operator can do about it.
+//! Certificate verification errors, and their remedies for the operator.
 
 use thiserror::Error;
 
@@ -6,22 +6,22 @@ use crate::codes;
 use crate::id::{Fqdn, MemberId};
 use crate::refusal::{Class, Refusal};
 
-/// Why a certificate is not trusted here.
+/// The reason that this node rejects a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Distrust {
-    /// Not a certificate as ours are.
+    /// The certificate does not have the form that Landfall issues.
     #[error("the certificate is malformed: {0}")]
     Malformed(String),
-    /// No CA that this node knows has signed it.
+    /// The certificate is not signed by any known CA.
     #[error("no site that this host knows has signed the certificate")]
     UnknownIssuer,
-    /// Its time is over.
+    /// The certificate has expired.
     #[error("the certificate has expired, or this host's clock is wrong")]
     Expired,
-    /// Its time has not come.
+    /// The certificate is not valid yet.
     #[error("the certificate is not valid yet, or this host's clock is wrong")]
     NotValidYet,
-    /// A CA has signed for a CAP that is not its own.
+    /// A CA has signed a certificate for another cluster's CAP name.
     #[error("the CA of {pinned} has signed a certificate for {claimed}, which is another site's name")]
     WrongCap {
         /// The CAP that the CA is pinned to.
@@ -38,7 +38,7 @@ pub enum Distrust {
         fqdn: Fqdn,
         /// The id in the certificate.
         member: MemberId,
-        /// What differs.
+        /// The property that differs.
         what: &'static str,
     },
     /// The member was removed.
@@ -51,13 +51,13 @@ pub enum Distrust {
         /// The id in the certificate.
         member: MemberId,
     },
-    /// The cluster is no peer, or no longer.
+    /// The certificate's cluster is not paired with this cluster.
     #[error("{cap} is not, or no longer, paired with this site")]
     Unpaired {
         /// The cluster.
         cap: Fqdn,
     },
-    /// The CA was retired: another one has replaced it.
+    /// The signing CA was replaced and retired.
     #[error("the certificate is signed by a CA of {cap} that has been retired")]
     Retired {
         /// The cluster.
@@ -66,13 +66,13 @@ pub enum Distrust {
     /// The node that sent the certificate does not have its key.
     #[error("the other host does not have the key of the certificate that it sent")]
     OtherKey,
-    /// The caller wanted another node.
+    /// The certificate belongs to a different node than was dialled.
     #[error("the certificate belongs to a different host than the one that was called")]
     OtherNode,
 }
 
 impl Distrust {
-    /// What to do about it, for the operator of the node that has refused the certificate.
+    /// Returns advice for the operator of the node that rejected the certificate.
     pub fn remedy(&self) -> String {
         match self {
             Self::Malformed(_) => {

@@ -1,109 +1,112 @@
-//! The first [`Level`] of each feature. Code compares a level with one of these, and never with a number.
+//! The [`Level`] that introduced each feature. Compare levels with these constants, never with literal numbers.
 
 use crate::level::Level;
 
-/// A primary says which format its images have.
+/// A primary reports the format of its images.
 pub const IMAGE_FORMATS: Level = Level(2);
-/// The room that each replica takes is committed.
+/// The disk space used by each replica is committed.
 pub const REPLICA_SIZES: Level = Level(2);
 /// Hosts recognise the content of a renamed disk.
 pub const RENAMED_DISKS: Level = Level(2);
-/// A replica stays with its primary. Below it, any cluster of the trust group took over by placing the replica.
+/// A replica is bound to its primary. At level 1, any cluster of the trust group could take it over by placing it.
 pub const FIXED_PRIMARY: Level = Level(2);
-/// Sites as a whole: their plans and runs.
+/// Site-wide recovery plans and their runs.
 pub const RUNS: Level = Level(4);
-/// Member lists have `outside` and `tcp_listen`, and sites behind NAT hold their lines open.
+/// Member lists have `outside` and `tcp_listen`, and sites behind NAT keep their connections open.
 pub const OUTSIDE_ADDRESSES: Level = Level(4);
-/// Authorizations have trust and limits, and can come with a pairing.
+/// Authorization entries have a trust setting and quotas, and can be created as part of pairing.
 pub const ALLOWANCES: Level = Level(4);
-/// Members say when they have last heard of a peer.
+/// Members report their last contact with a paired site.
 pub const LAST_HEARD: Level = Level(4);
-/// The point of a replaced primary is retained.
+/// The recovery point of a replaced primary is retained.
 pub const RETAINED_POINTS: Level = Level(4);
-/// A failed-over VM starts while its point is still read back.
+/// A failed-over VM starts while its recovery point is still being verified.
 pub const EARLY_START: Level = Level(4);
-/// A failover records what is lost if its primary has died.
+/// A failover records how much data is lost if its primary has died.
 pub const LOSS_IF_DIED: Level = Level(4);
-/// The files from which a VM boots are used at the other site.
+/// A VM's boot files are used at the other site.
 pub const BOOT_FILES: Level = Level(4);
-/// A VM's own definition is committed for its return.
+/// A VM's original definition is committed for use in a failback.
 pub const HOME_DEFINITIONS: Level = Level(4);
-/// Holes are not hashed or copied, and a base may be overwritten.
+/// Holes are not hashed or copied, and a base image may be overwritten.
 pub const THIN_REPLICAS: Level = Level(4);
-/// A holder says that it is still working.
+/// A replica host sends keep-alive notices during long operations.
 pub const WORKING_NOTICES: Level = Level(4);
-/// Every point has a date, and points are reachable in every phase.
+/// Every recovery point has a date, and points are accessible in every phase.
 pub const HISTORY: Level = Level(5);
-/// A run may have more VMs than one entry holds.
+/// A site run may have more VMs than fit into one log entry.
 pub const LARGE_RUNS: Level = Level(5);
 /// A site records where each VM has come from, so the VM can change its destination.
 pub const ORIGINS: Level = Level(5);
-/// A failback moves a VM that is failed over to its home into its own images.
+/// A failback can move a VM that was failed over to its home site back into its original images.
 pub const MOVING_IN: Level = Level(5);
 /// An operator's choice overrules the branch of a suspect site.
 pub const SUSPECT_SITES: Level = Level(5);
-/// A VM's options outlast its replication.
+/// A VM's options are retained after its replication ends.
 pub const FORMER_OPTIONS: Level = Level(5);
-/// A VM comes home to its excluded disks.
+/// A VM gets its excluded disks back when it returns to its home site.
 pub const REGAINED_DISKS: Level = Level(5);
-/// Every host bars a volume that a failback writes.
+/// Every host blocks the use of a volume while a failback writes to it.
 pub const VOLUME_BARS: Level = Level(5);
-/// A failed-over VM gets points, and can restart on another host.
+/// A failed-over VM gets recovery points, and can restart on another host.
 pub const OWN_POINTS: Level = Level(6);
-/// A VM's lineage outlasts its replication.
+/// A VM's lineage is retained after its replication ends.
 pub const BELONGINGS: Level = Level(6);
 /// Every site that knows of an old copy notifies that copy's site.
 pub const THIRD_SITES: Level = Level(6);
-/// A site records when each VM has run there, and says why a point stays.
+/// A site records the periods in which it ran each VM, and reports why a recovery point is retained.
 pub const STAYS: Level = Level(6);
-/// The site of the points commits which disk is which.
+/// The site that stores the recovery points commits the identity of each disk.
 pub const DISK_IDENTITIES: Level = Level(6);
-/// The VMs whose images a restore has begun to write are committed.
+/// The committed state lists the VMs whose images are partially restored.
 pub const HALF_RESTORED: Level = Level(6);
-/// A VM is restored wherever it runs, and also immediately after another restore.
+/// A VM can be restored wherever it runs, even immediately after another restore.
 pub const RESTORE_ANYWHERE: Level = Level(6);
-/// A VM that Landfall shuts down is owed a start.
+/// Landfall records a pending start for each VM that it shuts down.
 pub const PENDING_STARTS: Level = Level(6);
-/// A point's file may skip those of older points.
+/// A recovery point's backing chain may skip the files of older points.
 pub const SKIPPED_POINTS: Level = Level(6);
-/// A site learns whether its peer has rules of subnets.
+/// A site learns whether its peer has subnet mapping rules.
 pub const SHARED_RULES: Level = Level(6);
-/// Large changes travel in parts.
+/// Large changes are transferred in batches (parts).
 pub const PARTS: Level = Level(7);
-/// Hosts say which room a move or a failback needs.
+/// Hosts report the disk space that a move or a failback needs.
 pub const ROOM_CHECKS: Level = Level(7);
-/// A host tries a VM on request, before that is stopped elsewhere.
+/// A host runs a preflight check for a VM on request, before the VM is stopped elsewhere.
 pub const ADMISSION: Level = Level(7);
-/// A disk may have more than 4 TiB.
+/// A disk may be larger than 4 TiB.
 pub const HUGE_DISKS: Level = Level(7);
-/// Senders keep indexes of leaves, and lend them to each other.
+/// Senders keep indexes of leaf hashes, and share the indexes with each other.
 pub const LEAF_INDEXES: Level = Level(7);
-/// The hash of an extent may be made of the hashes of its blocks.
+/// The hash of an extent may be computed from the hashes of its blocks.
 pub const PROOFS_BY_BLOCKS: Level = Level(7);
 /// A failed-over VM has a record with its disks and options.
 pub const FAILED_OVER_RECORDS: Level = Level(7);
-/// The end of a failed-over VM's run on a host is committed, and a host gives back a VM that it cannot start.
+/// The end of a failed-over VM's run on a host is committed, and a host hands back a VM that it cannot start.
 pub const ENDED_RUNS: Level = Level(7);
-/// Home fetches the differences of a failback in rounds, and a holder serves a restore beside its sender.
+/// The home site fetches a failback's changes in rounds, and a replica host serves a restore during replication.
 pub const ROUNDS: Level = Level(7);
-/// A failed-over VM keeps its points until its next destination has one, and moves in by them.
+/// A failed-over VM keeps its recovery points until its next destination has one, and uses them to move back into its
+/// original images.
 pub const SENDING_AHEAD: Level = Level(7);
-/// A pause can end by itself, and be waited for.
+/// A pause can expire, and a caller can wait for it to take effect.
 pub const TIMED_PAUSES: Level = Level(7);
-/// Hosts say what their VMs hold and write, and sites how much room they have.
+/// Hosts report the sizes and write rates of their VMs, and sites report their disk space.
 pub const ESTIMATES: Level = Level(7);
 
 /// A host removes the dirty bitmaps of a VM on request after its replication has ended.
 pub const BITMAP_REMOVAL: Level = Level(8);
-/// Both sites record that home has started a VM during its failback.
+/// Both sites record that the home site has started a VM during its failback.
 pub const TAKEOVERS: Level = Level(8);
-/// Home records what an operator allows a failback to do to a VM's images, and asks every host who uses them.
+/// The home site records the operator's consent to change a VM's images in a failback, and checks on every host whether
+/// the images are in use.
 pub const CONSENTS: Level = Level(8);
-/// A host passes the points of a former replica on to the holder of the new one.
+/// A host transfers the recovery points of a former replica to the host of the new replica.
 pub const FORMER_POINTS: Level = Level(8);
-/// Runs have typed options, a restore pins and relists its target, and a failback can leave a full site.
+/// Runs have typed options, a restore pins and relists its target, and a failback works from a site that is out of disk
+/// space.
 pub const RECOVERY: Level = Level(8);
-/// A site tells its peer why it could not take over from it.
+/// A site tells its peer why it is not ready to take over the peer's VMs.
 pub const SHARED_READINESS: Level = Level(8);
 /// The excluded disks of a replicated VM can be changed.
 pub const DISK_EXCLUSION: Level = Level(8);

@@ -1,6 +1,6 @@
-//! Frames: a length of four bytes, most significant first, then an encoded value. Over any byte stream.
+//! Length-prefixed framing over any byte stream: a four-byte big-endian length, followed by an encoded value.
 //!
-//! The length is checked before anything is allocated. Nothing here waits by a clock of its own except [`exchange`].
+//! The length is checked before allocating. Only [`exchange`] applies a timeout.
 
 use std::io;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::refusal::{Class, Refusal};
 
-/// Bytes of the length.
+/// The size of the length prefix in bytes.
 const PREFIX: usize = 4;
 
-/// Why a frame could not be read or written.
+/// An error from reading or writing a frame.
 #[derive(Debug, Error)]
 pub enum FrameError {
     /// The stream ended before the frame began.
@@ -32,24 +32,24 @@ pub enum FrameError {
     /// The frame is longer than this stream allows; its content was not read.
     #[error("a frame of {length} bytes is longer than the {max} allowed here")]
     TooLong {
-        /// The length it claims, or has.
+        /// The frame's declared or actual length.
         length: usize,
-        /// The bound.
+        /// The maximum length.
         max: usize,
     },
-    /// The content is not a message.
+    /// The payload could not be encoded or decoded.
     #[error(transparent)]
     Codec(#[from] CodecError),
     /// The stream failed.
     #[error("the stream failed: {0}")]
     Io(#[from] io::Error),
-    /// It took longer than the caller allows.
+    /// The exchange timed out.
     #[error("no answer within {:.1} s", .0.as_secs_f32())]
     Late(Duration),
 }
 
 impl FrameError {
-    /// Whether the other end has sent what no agent of this version sends: the connection is of no more use.
+    /// Returns true if the peer violated the protocol, which makes the connection unusable.
     pub const fn breaks_protocol(&self) -> bool {
         matches!(self, Self::TooLong { .. } | Self::Codec(_))
     }
@@ -70,7 +70,7 @@ impl From<&FrameError> for Refusal {
     }
 }
 
-/// Reads one frame's content into `buffer`, replacing what was there.
+/// Reads one frame's payload into `buffer`, replacing the buffer's contents.
 pub async fn read<R: AsyncRead + Unpin>(stream: &mut R, buffer: &mut Vec<u8>, max: usize) -> Result<(), FrameError> {
     let mut prefix = [0; PREFIX];
     let mut have = 0;
@@ -106,13 +106,13 @@ pub async fn receive<T: DeserializeOwned, R: AsyncRead + Unpin>(stream: &mut R, 
     Ok(codec::decode(&buffer)?)
 }
 
-/// Reads the end of a stream whose only message has been read, where it has arrived with the message, as it mostly
-/// does: for a stream that is dropped before its end, QUIC sends a STOP_SENDING that is of no use.
+/// Consumes the end of a stream after its only message, if the end has already arrived, as is usual. This avoids the
+/// needless STOP_SENDING that QUIC sends when an unfinished stream is dropped.
 pub fn take_end(stream: &mut quinn::RecvStream) {
     drop(stream.read_chunk(1, true).now_or_never());
 }
 
-/// Reads one message, or `None` where the stream ended before it.
+/// Reads one message, or returns `None` at the end of the stream.
 pub async fn receive_or_end<T: DeserializeOwned, R: AsyncRead + Unpin>(
     stream: &mut R,
     max: usize,
@@ -120,7 +120,7 @@ pub async fn receive_or_end<T: DeserializeOwned, R: AsyncRead + Unpin>(
     Ok(receive_sized(stream, max).await?.map(|(message, _)| message))
 }
 
-/// As [`receive_or_end`], with the bytes that the message took on the wire.
+/// Like [`receive_or_end`], but also returns the frame's size on the wire.
 pub async fn receive_sized<T: DeserializeOwned, R: AsyncRead + Unpin>(
     stream: &mut R,
     max: usize,
@@ -133,12 +133,12 @@ pub async fn receive_sized<T: DeserializeOwned, R: AsyncRead + Unpin>(
     }
 }
 
-/// Encodes `message` as a whole frame. One that is longer than `max` is the sender's own fault and is not sent.
+/// Encodes `message` as a frame, including the length prefix. Fails if the payload exceeds `max` bytes.
 pub fn encode<T: Serialize>(message: &T, max: usize) -> Result<Vec<u8>, FrameError> {
     encode_about(0, message, max)
 }
 
-/// The same for a message of about `expected` bytes, which is then not copied while its frame grows.
+/// Like `encode`, but preallocates `expected` bytes to avoid copying as the frame grows.
 pub fn encode_about<T: Serialize>(expected: usize, message: &T, max: usize) -> Result<Vec<u8>, FrameError> {
     let mut bytes = Vec::with_capacity(PREFIX + expected);
     bytes.resize(PREFIX, 0);
@@ -153,12 +153,12 @@ pub fn encode_about<T: Serialize>(expected: usize, message: &T, max: usize) -> R
     }
 }
 
-/// The level that a whole frame needs.
+/// Returns the level required to decode `frame`, which includes its length prefix.
 pub fn level(frame: &[u8]) -> Level {
     codec::level_of(frame.get(PREFIX..).unwrap_or_default())
 }
 
-/// Writes the answer to an agent that speaks `most`, without what that level does not have.
+/// Writes a response to an agent that supports up to `max_level`, omitting the fields of higher levels.
 pub async fn answer<T: Serialize, W: AsyncWrite + Unpin>(
     stream: &mut W,
     message: &T,
@@ -175,7 +175,7 @@ pub async fn answer<T: Serialize, W: AsyncWrite + Unpin>(
     }
 }
 
-/// Writes one message. It may wait in the stream's buffers: the caller flushes or finishes the stream.
+/// Writes one message. The caller must flush or finish the stream.
 pub async fn send<T: Serialize, W: AsyncWrite + Unpin>(
     stream: &mut W,
     message: &T,
@@ -185,7 +185,7 @@ pub async fn send<T: Serialize, W: AsyncWrite + Unpin>(
     Ok(stream.write_all(&frame).await?)
 }
 
-/// One request and its answer on a fresh stream, within `deadline`; the sending half is finished after the request.
+/// Sends a request on a new stream, finishes the sending half, and reads the response, all within `deadline`.
 pub async fn exchange<Q, A, W, R>(
     sending: &mut W,
     receiving: &mut R,

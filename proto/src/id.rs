@@ -1,7 +1,7 @@
-//! Names and numbers that identify things, each a type of its own so that none can be taken for another.
+//! Newtypes for names and numeric identifiers, so that they cannot be mixed up.
 //!
-//! Every number that orders events of a cluster is a [`Position`]: the log index of the entry that made it, within an
-//! incarnation of the cluster. Names are checked once, where they enter; a value of these types is always well formed.
+//! Every number that orders a cluster's events is a [`Position`]: the index of the log entry that caused the event,
+//! within an incarnation of the cluster. Names are validated when parsed, so a value of these types is always valid.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,9 +11,9 @@ use uuid::Uuid;
 
 use crate::refusal::Refusal;
 
-/// A place in a cluster's history: (incarnation, log index), incarnation first, packed in one ordered integer.
+/// A position in a cluster's consensus log: the incarnation and the log index, packed into one ordered integer.
 ///
-/// In the first incarnation the number is the log index itself; a later incarnation is above every earlier one.
+/// In the first incarnation the integer equals the log index. Later incarnations sort after earlier incarnations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
@@ -23,27 +23,27 @@ pub struct Position(u64);
 const INDEX_BITS: u32 = 48;
 
 impl Position {
-    /// The position of log entry `index` in `incarnation`, which counts from 0.
+    /// Returns the position of log entry `index` in `incarnation`, which counts from 0.
     pub const fn new(incarnation: u16, index: u64) -> Self {
         Self(((incarnation as u64) << INDEX_BITS) | (index & ((1 << INDEX_BITS) - 1)))
     }
 
-    /// The position whose packed form is `number`.
+    /// Creates a position from its packed integer.
     pub const fn from_number(number: u64) -> Self {
         Self(number)
     }
 
-    /// The packed form: what JSON shows.
+    /// Returns the packed integer, as shown in JSON.
     pub const fn number(self) -> u64 {
         self.0
     }
 
-    /// The incarnation of the cluster that this belongs to; `cluster recover` starts the next.
+    /// Returns the incarnation (generation) of the cluster. `cluster recover` starts a new incarnation.
     pub const fn incarnation(self) -> u16 {
         (self.0 >> INDEX_BITS) as u16
     }
 
-    /// The log index within the incarnation.
+    /// Returns the log index within the incarnation.
     pub const fn index(self) -> u64 {
         self.0 & ((1 << INDEX_BITS) - 1)
     }
@@ -67,9 +67,9 @@ macro_rules! positions {
         pub struct $name(pub Position);
 
         impl $name {
-            /// The packed integer, as JSON shows it.
+            /// Returns the packed integer, as shown in JSON.
             pub const fn number(self) -> u64 { self.0.number() }
-            /// The value whose packed integer is `number`.
+            /// Creates the value from its packed integer.
             pub const fn from_number(number: u64) -> Self { Self(Position::from_number(number)) }
         }
 
@@ -80,19 +80,19 @@ macro_rules! positions {
 }
 
 positions! {
-    /// A member of a cluster: the log index of the entry that added it. Never used again.
+    /// Identifies a cluster member by the position of the log entry that added it. Never reused.
     MemberId;
-    /// The position of the committed claim of the CAP: the fencing token of every effect of an owner.
+    /// The log position at which an owner (leader) claimed the CAP. Serves as the fencing token for its actions.
     Term;
     /// The position of the entry that last changed the settings.
     Revision;
-    /// The position, in the replica's cluster, at which the present holder of a replica was assigned.
+    /// The log position, in the replica's cluster, at which the replica's current host (holder) was assigned.
     Epoch;
     /// The position, in the primary's cluster, at which the sending node claimed the VM.
     SenderEpoch;
 }
 
-/// A virtual machine; its name is only data.
+/// The UUID of a virtual machine. A VM's name does not identify it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
@@ -113,7 +113,7 @@ impl FromStr for VmId {
     }
 }
 
-/// BLAKE3 of a certificate's SubjectPublicKeyInfo: which key a node has, whatever its certificate says.
+/// The BLAKE3 hash of a node's public key (SubjectPublicKeyInfo), or of a CA's certificate.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Fingerprint(pub [u8; 32]);
@@ -130,7 +130,7 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// BLAKE3 of content: a disk, or the ordered disks of a recovery point.
+/// The BLAKE3 root hash of a disk, or of the ordered disks of a recovery point.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Root(pub [u8; 32]);
@@ -147,16 +147,16 @@ impl fmt::Debug for Root {
     }
 }
 
-/// One request of one client: the session is random and belongs to the client's process, the sequence only rises.
+/// Identifies a client's request, so that a retry is applied only once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestId {
-    /// The client, for as long as its process runs.
+    /// A random ID of the client's session, which ends with its process.
     pub session: u128,
-    /// Its request, counted from 1.
+    /// The request's number within the session, increasing from 1.
     pub sequence: u64,
 }
 
-/// Milliseconds since 1970 UTC: what a command carries as its time, and what people are shown. Orders nothing.
+/// Milliseconds since the Unix epoch. Used as the timestamp of commands and for display, never to order events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct UnixMillis(pub u64);
@@ -170,7 +170,7 @@ macro_rules! names {
         pub struct $name(String);
 
         impl $name {
-            /// The text, as it was given (names of hosts in lower case).
+            /// Returns the name as it was given, except that host names are in lower case.
             pub fn as_str(&self) -> &str { &self.0 }
         }
 
@@ -207,11 +207,11 @@ names! {
     /// An allowed primary: a name, or `*` as the whole first label (`*.contoso.com`), or `*` alone for any server.
     PrimaryPattern, "primary", pattern,
     "use a fully qualified name, or * as the whole first label (*.contoso.com)";
-    /// A storage location: the name of a `[[storage]]` of the nodes' files, never a path.
+    /// The name of a storage location: a `[[storage]]` section of the configuration file, never a path.
     StorageName, "storage", word,
     "use the name of a [[storage]] section in the configuration file (1 to 64 letters, digits, dots, hyphens and \
      underscores, no leading dot)";
-    /// A trust group: a replica accepts data only from primaries whose entry has the same one.
+    /// A trust group. A replica only accepts data from primaries that are authorized with the same group.
     TrustGroup, "trust_group", word,
     "use 1 to 64 letters, digits, dots, hyphens and underscores, no leading dot";
     /// A cluster's display name.
@@ -222,15 +222,15 @@ names! {
     "use 1 to 64 letters, digits, dots, hyphens and underscores, no leading dot";
     /// The format of a disk's image, as `vm.toml` and qemu-img name it: `raw`, `qcow2`.
     DiskFormat, "disk.format", word, "use raw or qcow2";
-    /// A network interface of a machine, as the kernel takes it.
+    /// The name of a Linux network interface.
     InterfaceName, "cap_interface", interface,
     "use the name of a network interface as `ip link` shows it: 1 to 15 characters without spaces, slashes and colons";
-    /// A VM's name as people know it: data only, never part of a path.
+    /// A VM's display name. It is never used in a path.
     VmName, "name", vm_name,
     "use 1 to 100 characters without control characters or slashes, other than '.' and '..'";
 }
 
-/// The longest VM name in characters: Hyper-V's own bound.
+/// The maximum length of a VM name in characters, the same as in Hyper-V.
 pub const VM_NAME_MAX: usize = 100;
 
 fn label(text: &str) -> Option<String> {
@@ -268,7 +268,7 @@ fn word(text: &str) -> Option<String> {
     ok.then(|| text.to_owned())
 }
 
-/// The kernel's own rule (`dev_valid_name`): it fits 16 bytes with its end, and stands for one folder of sysfs.
+/// Validates an interface name like the kernel's `dev_valid_name`: at most 15 bytes, and a valid sysfs directory name.
 fn interface(text: &str) -> Option<String> {
     let ok = (1..=15).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b':')
@@ -287,7 +287,8 @@ fn vm_name(text: &str) -> Option<String> {
 }
 
 impl Fqdn {
-    /// The name of `node` in this name's domain: `r1` beside `r-broker-cap.contoso.com` is `r1.contoso.com`.
+    /// Returns the name of `node` in the same domain. For `r1` and `r-broker-cap.contoso.com`, this is
+    /// `r1.contoso.com`.
     pub fn sibling(&self, node: &NodeName) -> Self {
         let domain = self.0.split_once('.').map_or("", |(_, domain)| domain);
         Self(format!("{node}.{domain}"))
@@ -295,17 +296,17 @@ impl Fqdn {
 }
 
 impl PrimaryPattern {
-    /// The pattern that any server matches.
+    /// Returns the pattern that matches any server.
     pub fn any() -> Self {
         Self("*".to_owned())
     }
 
-    /// Whether this names exactly one server.
+    /// Returns true if the pattern has no wildcard.
     pub fn is_exact(&self) -> bool {
         !self.0.starts_with('*')
     }
 
-    /// Whether `name` is allowed by this pattern; the star stands for exactly one label.
+    /// Returns true if `name` matches. A leading `*.` matches exactly one label, and `*` alone matches any name.
     pub fn matches(&self, name: &Fqdn) -> bool {
         match self.0.strip_prefix("*.") {
             Some(rest) => name.0.split_once('.').is_some_and(|(_, domain)| domain == rest),

@@ -7,41 +7,41 @@ use crate::level::Form;
 use crate::message::rounds::OldCopyBranch;
 use crate::model::{Command, DiskSpec, PointName, PromotionId, SiteChange};
 
-/// Something that a failback does to a VM only if an operator at its home has allowed it.
+/// A failback action that requires the consent of an operator at the VM's home site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Consent {
     /// Store an encrypted disk without encryption.
     Unencrypted,
-    /// Overwrite its images, although an unreachable host may use them.
+    /// Overwrite the VM's images, although an unreachable host may be using them.
     Overwrite,
 }
 
 /// Identifies a file on a shared file system, which each host may mount at another path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedFile {
-    /// Its inode number.
+    /// The inode number.
     pub inode: u64,
-    /// Its name, without the folder.
+    /// The file name, without its directory.
     pub name: String,
-    /// Its modification time, in seconds and nanoseconds.
+    /// The modification time, in seconds and nanoseconds.
     pub modified: (i64, i64),
 }
 
 impl SharedFile {
-    /// Whether both are the same file. A hard link has another name, and NFS may have cached an older time.
+    /// Returns true if both are the same file. Either the name (a hard link) or the time (NFS caching) may differ.
     pub fn matches(&self, other: &Self) -> bool {
         self.inode == other.inode && (self.name == other.name || self.modified == other.modified)
     }
 }
 
-/// What an operator has allowed a run to do. It is committed together with the run.
+/// The operator's options for a site run, committed together with the run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunChoices {
     /// A failover may start VMs that still run at their own site.
     pub may_run_twice: bool,
     /// A move may begin although memory or disk space is short.
     pub overcommit: bool,
-    /// Differences that fit into no log are written in parts.
+    /// Changes too large to log first are written directly to the images, in batches.
     pub in_place: bool,
     /// A restore does not save the VM's present state.
     pub no_undo: bool,
@@ -55,54 +55,55 @@ pub struct RunChoices {
     pub reads_live_disks: bool,
 }
 
-/// Stands in for the branch of images that need none: an operator has discarded their content, or a point has it.
+/// A placeholder for images that need not be saved as a branch, because an operator discarded their content or a
+/// recovery point has it.
 pub const NO_BRANCH: OldCopyBranch = OldCopyBranch { id: PromotionId(0), was_sent: true, is_whole: true };
 
-/// What the site of a VM that is being restored asks.
+/// A request from the site of a VM that is being restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreRequest {
-    /// To the VM's own host: what would a restore of these disks do?
+    /// Asks the VM's host what a restore of these disks would do.
     Plan(Vec<(DiskSpec, Root)>, RunChoices),
-    /// Keep this point until it is released.
+    /// Retains this recovery point until it is released.
     Pin(PointName),
-    /// The disks hold this pinned point, so list it again as the newest.
+    /// Lists this pinned point again as the newest, because the VM's disks now contain it.
     Relist(PointName),
-    /// The restore to this point is complete.
+    /// Releases the point, because the restore is complete.
     Release(PointName),
-    /// It has ended early, and may be repeated: keep the point for another week.
+    /// Retains the point for another week, because the restore ended early and may be retried.
     Postpone(PointName),
 }
 
-/// What the site of a replica commits for a restore or a failback.
+/// A state change that the replica site commits for a restore or a failback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecoveryStep {
-    /// A restore needs this point until that time. A time that has passed releases it.
+    /// Pins a recovery point for a restore until the given time. A time in the past releases the point.
     Pin(PointName, UnixMillis),
     /// A pinned point is listed again as the newest.
     Relist {
-        /// The holder's assignment.
+        /// The epoch of the replica host's assignment.
         epoch: Epoch,
-        /// The point.
+        /// The pinned point.
         from: PointName,
-        /// Its new number.
+        /// The point's new sequence number.
         number: u64,
         /// The point that was the newest.
         previous: PointName,
-        /// Until when that one stays.
+        /// The time until which `previous` is retained.
         until: UnixMillis,
     },
-    /// The failback with this token reads the VM's own disks. The holder's newest point has this number.
+    /// Makes a failback read the VM's live disks. Holds the failback's ID and the number of the newest point.
     ServeDisks(PromotionId, u64),
     /// This branch is no longer the newest state of the VM at this site.
     ForgetImages(PromotionId),
 }
 
 impl RecoveryStep {
-    /// The command that commits it for `vm`.
+    /// Returns the command that commits this step for `vm`.
     pub fn command(self, vm: VmId) -> Command {
         Command::Site(Form, Box::new(SiteChange::Recovery(Form, vm, self)))
     }
 }
 
-/// The number of a state that was read from a VM's own disks, and is in no recovery point.
+/// The sequence number for content that was read directly from a VM's disks and is in no recovery point.
 pub const UNSTORED: u64 = 0;

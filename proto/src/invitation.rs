@@ -1,4 +1,4 @@
-//! Join tokens and pairing codes as text, and the proof of possessing the secret without sending it.
+//! The text format of join tokens and pairing codes, and proofs of knowing their secret without sending it.
 
 use data_encoding::BASE64URL_NOPAD;
 use ring::hmac;
@@ -9,7 +9,7 @@ use crate::limits::CONTROL_FRAME_MAX;
 use crate::message::join::{INVITATION_AGENTS, Invitation};
 use crate::refusal::{Class, Refusal};
 
-/// What an invitation is for: the first word of its text, so that one is not used for the other.
+/// The purpose of an invitation. Each purpose has its own text prefix, so tokens and codes cannot be mixed up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// A node joins a cluster.
@@ -26,7 +26,7 @@ impl Purpose {
         }
     }
 
-    /// The command that prints such an invitation.
+    /// Returns the command that creates this kind of invitation.
     const fn command(self) -> &'static str {
         match self {
             Self::Join => "`landfall token create`",
@@ -42,10 +42,10 @@ impl Purpose {
     }
 }
 
-/// Bytes of the checksum at the end: a typing error passes once in four thousand million times.
+/// The length of the trailing checksum in bytes. It misses one typo in four billion.
 const CHECKSUM: usize = 4;
 
-/// The text for `invitation`.
+/// Encodes `invitation` as a join token or pairing code.
 pub fn to_text(purpose: Purpose, invitation: &Invitation) -> Result<String, Refusal> {
     let mut bytes = codec::encode(invitation)
         .map_err(|error| Refusal::new(Class::Failed, codes::ENCODING_FAILED, error.to_string()))?;
@@ -54,8 +54,8 @@ pub fn to_text(purpose: Purpose, invitation: &Invitation) -> Result<String, Refu
     Ok(format!("{}{}", purpose.prefix(), BASE64URL_NOPAD.encode(&bytes)))
 }
 
-/// The invitation in `text`. White space within it is ignored: terminals break long lines. Refusals do not repeat the
-/// text, because it is a secret.
+/// Parses a join token or pairing code. Ignores whitespace, because terminals wrap long lines. Errors never quote the
+/// text, which is secret.
 pub fn from_text(purpose: Purpose, text: &str) -> Result<Invitation, Refusal> {
     let (field, command) = (purpose.field(), purpose.command());
     let (whole, another) =
@@ -107,7 +107,7 @@ fn checksum(purpose: Purpose, bytes: &[u8]) -> [u8; CHECKSUM] {
 /// RFC 5705's label for the keying material that a proof covers.
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-landfall-join-1";
 
-/// The proof, for this connection and no other, that its maker has the ticket's secret.
+/// Computes a proof of knowing the ticket's secret. The proof is only valid on this connection.
 pub fn proof(connection: &quinn::Connection, ticket: u64, secret: &[u8; 32]) -> Result<[u8; 32], Refusal> {
     let material = exported(connection, ticket)?;
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), &material);
@@ -116,8 +116,7 @@ pub fn proof(connection: &quinn::Connection, ticket: u64, secret: &[u8; 32]) -> 
     Ok(proof)
 }
 
-/// Whether `proof` was made on the other end of this connection with the same secret. Takes the same time for any
-/// wrong proof.
+/// Returns true if the peer computed `proof` for this connection with the same secret. Compares in constant time.
 pub fn is_proven(
     connection: &quinn::Connection,
     ticket: u64,

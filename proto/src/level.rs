@@ -1,33 +1,32 @@
-//! Which forms of messages and stored values an agent knows: its *level*, a number that grows with each new form.
+//! Format versioning. An agent's *level* is the newest format of messages and stored values that it supports.
 //!
-//! A value is written in the lowest level that can hold it, and its first byte says which ([`crate::codec`]). So an agent
-//! of an older version reads all that it can understand, and what it cannot understand is neither sent to it nor committed
-//! in its cluster:
+//! A value is written at the lowest level that can represent it, and its first byte gives that level
+//! ([`crate::codec`]). An older agent can thus read every value that uses no newer feature. Other values are neither
+//! sent to that agent nor committed in its cluster.
 //!
-//! - A new field of an old type is a [`Since`]: absent below its level, where only the default can be written.
-//! - A new variant of an old enum begins with a [`Form`]: it cannot be written below its level at all.
-//! - Both ends of a connection know the lower level of the two ([`crate::endpoint::Link::level`]): each protocol's name
-//!   ends in it, and TLS agrees on the highest that both offer.
+//! - A new field of an existing type is a [`Since`]. Below its level it is omitted, and must have its default value.
+//! - A new variant of an existing enum starts with a [`Form`], and cannot be written below its level.
+//! - A connection uses the lower level of its two ends ([`crate::endpoint::Link::level`]), negotiated through ALPN.
 
 use std::cell::Cell;
 use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// What an agent, a connection, a cluster or a value speaks.
+/// The format version of an agent, a connection, a cluster or an encoded value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(transparent)]
 pub struct Level(pub u8);
 
 impl Level {
-    /// The first release. Agents that do not say which level they speak, speak this one.
+    /// The level of the first release. Assumed for agents that do not report a level.
     pub const FIRST: Self = Self(1);
 
-    /// What this version speaks. Raise it with the first new form after a release.
+    /// The highest level that this version supports. Raise it with the first format change after a release.
     pub const OWN: Self = Self(8);
 
-    /// Every level that this version speaks, the highest first.
+    /// Returns all supported levels, highest first.
     pub fn all() -> impl Iterator<Item = Self> {
         (Self::FIRST.0..=Self::OWN.0).rev().map(Self)
     }
@@ -45,12 +44,12 @@ impl fmt::Display for Level {
     }
 }
 
-/// What is being encoded or decoded on this thread, which serde has no way to hand on.
+/// The state of the current encoding or decoding. It is thread-local because serde cannot pass a context.
 #[derive(Clone, Copy)]
 struct Passage {
     level: Level,
     needed: Level,
-    /// Whether fields that the level does not have are left out, instead of asking for a higher one.
+    /// Whether to omit fields newer than `level`, instead of requiring a higher level.
     leaves_out: bool,
 }
 
@@ -59,7 +58,7 @@ thread_local! {
         const { Cell::new(Passage { level: Level::FIRST, needed: Level::FIRST, leaves_out: false }) };
 }
 
-/// Does `work`, which encodes or decodes one value at `level`, and returns the level that the value needs.
+/// Runs `work`, which encodes or decodes one value at `level`. Also returns the level that the value requires.
 pub(crate) fn at<R>(level: Level, leaves_out: bool, work: impl FnOnce() -> R) -> (R, Level) {
     struct Before(Passage);
     impl Drop for Before {
@@ -72,13 +71,13 @@ pub(crate) fn at<R>(level: Level, leaves_out: bool, work: impl FnOnce() -> R) ->
     (result, PASSAGE.get().needed)
 }
 
-/// Records that the value that is being encoded needs `level`.
+/// Records that the value being encoded requires `level`.
 pub(crate) fn need(level: Level) {
     let passage = PASSAGE.get();
     PASSAGE.set(Passage { needed: passage.needed.max(level), ..passage });
 }
 
-/// Refuses a form of `needed` in a value that is being decoded at a lower level.
+/// Fails if the value being decoded has a lower level than `needed`.
 pub(crate) fn check<E: serde::de::Error>(needed: Level) -> Result<(), E> {
     match PASSAGE.get().level {
         level if level >= needed => Ok(()),
@@ -86,7 +85,8 @@ pub(crate) fn check<E: serde::de::Error>(needed: Level) -> Result<(), E> {
     }
 }
 
-/// Whether a value of `level` is written as it is. If not, the reader is older and gets what comes nearest to it.
+/// Records that the value being encoded requires `level`, and returns true. Returns false if the reader is too old for
+/// `level`, in which case the caller must encode a fallback.
 pub(crate) fn admits(level: Level) -> bool {
     let passage = PASSAGE.get();
     let admitted = passage.level >= level || !passage.leaves_out;
@@ -96,7 +96,7 @@ pub(crate) fn admits(level: Level) -> bool {
     admitted
 }
 
-/// A field that a type has since level `N`. Where it is absent it has its default.
+/// A field that was added in level `N`. At lower levels it decodes as its default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Since<const N: u8, T>(pub T);
 
@@ -122,7 +122,7 @@ impl<'de, const N: u8, T: Deserialize<'de> + Default> Deserialize<'de> for Since
     }
 }
 
-/// The mark of a variant that an enum has since level `N`. It takes no room.
+/// A zero-sized marker for an enum variant that was added in level `N`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Form<const N: u8>;
 

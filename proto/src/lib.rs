@@ -1,6 +1,6 @@
 //! The wire protocol between Landfall's agents and primaries: identities, messages, framing, TLS and QUIC.
 //!
-//! Nothing here decides anything: the store decides what is committed, the agent what is done.
+//! This crate contains no policy: the store decides what is committed, and the agent decides what to do.
 
 pub mod allowance;
 pub mod alpn;

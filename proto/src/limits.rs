@@ -1,38 +1,38 @@
-//! Every bound of the network, with the reason for its size (rule R10): past one the peer gets an error, not the
-//! process.
+//! Network limits and timeouts, with the rationale for each value (R10). A peer that exceeds a limit gets an error, and
+//! cannot exhaust this process.
 
 use std::time::Duration;
 
-/// A control frame, without its length prefix. Every control message must fit: the largest is a member list of
-/// [`MEMBERS_MAX`] members with the longest names (about 70 KiB, held by a test); lists of points and settings are
-/// smaller by their own bounds.
+/// The maximum size of a control frame, excluding its length prefix. The largest message is a list of [`MEMBERS_MAX`]
+/// members with the longest names (about 70 KiB, checked by a test). Lists of points and settings have lower limits.
 pub const CONTROL_FRAME_MAX: usize = 80 * 1024;
 
-/// The longest answer that has a whole site run: 2,000 rows of less than a kilobyte. Only who asked for one reads it.
+/// The maximum size of a response that contains a site run: 2,000 rows of under a kilobyte. Only a caller that
+/// requested a run accepts this size.
 pub const RUN_FRAME_MAX: usize = 2 * 1024 * 1024;
 
-/// A data frame: one extent of content, or the hashes of one comparison, each with its header.
+/// The maximum size of a data frame, which holds one extent or one batch of resync hashes, plus a header.
 pub const DATA_FRAME_MAX: usize = 1024 * 1024;
 
-/// A consensus frame: append entries and pieces of a snapshot, which their senders cut to this.
+/// The maximum size of a Raft frame. Senders split log entries and snapshots to fit.
 pub const RAFT_FRAME_MAX: usize = DATA_FRAME_MAX;
 
-/// Members of one cluster: what a control frame can carry, and five times the nodes that gossip was measured with.
+/// The maximum number of cluster members: as many as fit a control frame, and five times as many as gossip was measured
+/// with.
 pub const MEMBERS_MAX: usize = 128;
 
-/// Peers of one cluster: each costs a list and a verification attempt where its CA's name matches.
+/// The maximum number of paired clusters. Each costs a member list, and a signature check if its CA's name matches.
 pub const PEERS_MAX: usize = 64;
 
-/// From the first packet to a verified peer. A handshake takes 0.5 ms on a quiet LAN; one lost packet costs 0.3 s.
+/// The handshake timeout. A handshake takes 0.5 ms on an idle LAN, and one lost packet adds 0.3 s.
 pub const HANDSHAKE_TIME: Duration = Duration::from_secs(3);
 
-/// A handshake that has not ended after so long gets another beside it: its packets went to a node that was just leaving the
-/// address, or wait longer and longer to be sent again. By then three were sent.
+/// The delay before a second handshake starts in parallel. By then the first has sent three packets, and either reached
+/// a node that was giving up the address or is in exponential backoff.
 pub const DIAL_ANEW_AFTER: Duration = Duration::from_secs(1);
 
-/// A connection without a packet for so long is dead. A sender notices the death of a holder by it where no notice comes,
-/// so it lies just above the five seconds after which a cluster takes a node for lost; a line that is out for longer
-/// costs a handshake.
+/// The idle timeout of a connection. Without a notification, this is how a sender detects a dead replica host, so it is
+/// just above the five seconds after which a cluster considers a node lost. A longer outage costs a new handshake.
 pub const IDLE_TIME: Duration = Duration::from_secs(6);
 
 /// How long a stopping agent waits for its closes to be acknowledged.
@@ -42,134 +42,136 @@ pub const SHUT_DOWN_TIME: Duration = Duration::from_secs(1);
 /// three may be lost.
 pub const KEEP_ALIVE: Duration = Duration::from_millis(1500);
 
-/// The round trip assumed before one was measured: retransmission starts after three of them.
+/// The round-trip time assumed before the first measurement. Retransmission starts after three round trips.
 pub const INITIAL_RTT: Duration = Duration::from_millis(100);
 
-/// Bidirectional streams that a peer may have open on one control connection: requests beyond them wait at the peer.
+/// The maximum number of bidirectional streams per control connection. Further requests wait at the peer.
 pub const CONTROL_STREAMS: u32 = 32;
 
-/// Unidirectional streams on one control connection: gossip messages that no datagram can carry.
+/// The maximum number of unidirectional streams per control connection. They carry gossip too large for a datagram.
 pub const CONTROL_UNI_STREAMS: u32 = 16;
 
-/// Bytes in flight on one control stream: four control frames.
+/// The flow control window of a control stream, in bytes: about three full control frames.
 pub const CONTROL_STREAM_WINDOW: u32 = 256 * 1024;
 
-/// Bytes in flight on one control connection.
+/// The flow control window of a control connection, in bytes.
 pub const CONTROL_WINDOW: u32 = 2 * 1024 * 1024;
 
-/// Datagram bytes that wait for a slow reader or writer of a control connection: gossip repeats itself.
+/// The size of a control connection's datagram buffers. Overflow is harmless, because gossip is repeated.
 pub const DATAGRAM_BUFFER: usize = 256 * 1024;
 
-/// Sessions that a peer may have open on one data connection, one a VM: senders use 28 of them (agents of the first release
-/// allow 32), and a holder passes on to a second copy what several senders send.
+/// The maximum number of sessions (one per VM) on a data connection. A sender uses 28, since the first release allows
+/// 32, but a replica host forwards the sessions of several senders to the second copy.
 pub const DATA_STREAMS: u32 = 128;
 
-/// Bytes in flight on one data stream: 1 Gbit/s over 64 ms.
+/// The flow control window of a data stream, in bytes: 1 Gbit/s for 64 ms.
 pub const DATA_STREAM_WINDOW: u32 = 8 * 1024 * 1024;
 
-/// Bytes in flight on one data connection.
+/// The flow control window of a data connection, in bytes.
 pub const DATA_WINDOW: u32 = 16 * 1024 * 1024;
 
-/// Open connections of one endpoint, both directions: 128 members and peers with a few protocols each.
+/// The maximum number of connections per endpoint, in both directions: 128 nodes with a few protocols each.
 pub const CONNECTIONS_MAX: usize = 1024;
 
-/// Inbound connections of one identity and protocol: a restarted peer may come back before its old ones are known to
-/// be dead. The oldest is closed for a newer one, so that no node locks itself out.
+/// The maximum number of inbound connections per identity and protocol. A restarted peer may reconnect before its old
+/// connections time out, so a new connection evicts the oldest instead of being rejected.
 pub const CONNECTIONS_PER_IDENTITY: usize = 4;
 
-/// Inbound connections with self-signed certificates, in all: joins are rare, and such keys cost nothing to make.
+/// The maximum number of inbound connections with self-signed certificates. Joins are rare, and anyone can create such
+/// a certificate.
 pub const STRANGERS_MAX: usize = 16;
 
-/// Inbound handshakes under way.
+/// The maximum number of concurrent inbound handshakes.
 pub const HANDSHAKES_MAX: usize = 128;
 
-/// Inbound handshakes under way from one address: a whole test cluster behind one address fits.
+/// The maximum number of concurrent inbound handshakes per address: enough for a test cluster behind one address.
 pub const HANDSHAKES_PER_ADDRESS: usize = 48;
 
-/// Past this many handshakes a new caller must first prove its address (QUIC Retry), which a spoofed one cannot.
+/// From this many concurrent handshakes on, new clients must validate their address (QUIC Retry) to rule out spoofing.
 pub const RETRY_ABOVE: usize = 32;
 
-/// Connection attempts that wait for the listening task.
+/// The maximum number of connection attempts queued for the accept loop.
 pub const INCOMING_MAX: usize = 128;
 
-/// Early bytes kept for one waiting attempt: a client's first flight.
+/// The bytes buffered for one queued connection attempt: enough for a client's first flight.
 pub const INCOMING_BUFFER: u64 = 64 * 1024;
 
-/// Early bytes kept for all waiting attempts.
+/// The bytes buffered for all queued connection attempts.
 pub const INCOMING_BUFFER_TOTAL: u64 = 4 * 1024 * 1024;
 
-/// TCP streams of a listener, and those that one endpoint has opened: control and data for 128 nodes.
+/// The maximum number of TCP streams that a listener accepts or an endpoint opens: control and data for 128 nodes.
 pub const STREAMS_MAX: usize = 256;
 
-/// Inbound TCP streams from one address: a site of 16 nodes behind one router, while it replaces all its streams.
+/// The maximum number of inbound TCP streams per address: 16 nodes behind one NAT that replace all their streams.
 pub const STREAMS_PER_ADDRESS: usize = 64;
 
-/// Inbound TCP streams that have not finished TLS and their greeting, for which they have [`HANDSHAKE_TIME`].
+/// The maximum number of inbound TCP streams still in their TLS handshake or greeting, which time out after
+/// [`HANDSHAKE_TIME`].
 pub const GREETINGS_MAX: usize = 128;
 
-/// Those from one address: a site of 16 nodes that starts.
+/// The maximum number of unfinished TCP greetings per address: enough for 16 nodes that start at once.
 pub const GREETINGS_PER_ADDRESS: usize = 32;
 
-/// A datagram in a TCP stream: the most that QUIC sends or accepts here.
+/// The maximum size of a datagram in a TCP stream, equal to the largest QUIC packet in use.
 pub const STREAM_DATAGRAM_MAX: usize = 1472;
 
-/// Bytes that wait to be written to one TCP stream: 4 ms at 1 Gbit/s. Further datagrams are dropped.
+/// The size of a TCP stream's send queue: 4 ms at 1 Gbit/s. Further datagrams are dropped.
 pub const STREAM_QUEUE: usize = 512 * 1024;
 
-/// Bytes of a TCP stream that the kernel holds before it sends them: enough until the writer is woken.
+/// The unsent bytes that the kernel buffers per TCP stream: enough to last until the writer wakes up.
 pub const STREAM_UNSENT: u32 = 128 * 1024;
 
-/// Bytes that are read from a TCP stream at a time: four TLS records.
+/// The read size for a TCP stream: four TLS records.
 pub const STREAM_CHUNK: usize = 64 * 1024;
 
-/// Chunks of all TCP streams that wait for one endpoint. Past them the streams are not read.
+/// The maximum number of chunks from TCP streams queued for one endpoint. Reading pauses while the queue is full.
 pub const STREAM_ARRIVALS: usize = 64;
 
-/// A TCP stream is reused only if it was heard so recently: a little more than [`KEEP_ALIVE`].
+/// A TCP stream is reused only if it received data within this time, which is slightly more than [`KEEP_ALIVE`].
 pub const STREAM_FRESH: Duration = Duration::from_secs(2);
 
-/// Verified connections that wait for the agent to take them.
+/// The maximum number of authenticated connections waiting for the agent to accept them.
 pub const ACCEPT_QUEUE: usize = 64;
 
-/// Refused connections that wait to be reported: of a flood only the first ones are.
+/// The maximum number of queued reports of rejected connections. Further reports are dropped.
 pub const TURNED_AWAY_QUEUE: usize = 64;
 
-/// Gossip packets that may be unacknowledged, for the 25 ms that quinn allows at most: two rounds of three messages.
+/// The number of gossip packets whose ACK may be delayed, by up to quinn's 25 ms: two rounds of three messages.
 pub const GOSSIP_UNACKNOWLEDGED: u32 = 6;
 
-/// A connection on which nothing comes back for so long after a request is taken for dead, and another is made: a node
-/// that runs acknowledges a packet within 25 ms and a round trip. Below what a dead owner's replacement takes.
+/// A connection is replaced if no packet arrives for this long after a request. A live node acknowledges within 25 ms
+/// plus a round trip. Shorter than the time needed to replace a dead owner (leader).
 pub const SILENT_AFTER: Duration = Duration::from_secs(1);
 
-/// Connections kept for calls: [`CONNECTIONS_MAX`] halved, the rest is for inbound ones.
+/// The maximum number of pooled connections. The other half of [`CONNECTIONS_MAX`] is for inbound connections.
 pub const POOL_MAX: usize = CONNECTIONS_MAX / 2;
 
-/// The kernel's buffers of a UDP socket: 8 MiB holds a burst of 80 ms at 1 Gbit/s (measured, facts "peers").
+/// The size of a UDP socket's kernel buffers: 8 MiB holds a burst of about 67 ms at 1 Gbit/s.
 pub const SOCKET_BUFFER: usize = 8 * 1024 * 1024;
 
-/// Bytes of a reason in a connection's close: it fits one packet.
+/// The maximum length of a close reason in bytes, chosen to fit one packet.
 pub const REASON_MAX: usize = 256;
 
-/// One attempt of a broker client at one agent: longer than an owner needs to place a replica, short enough that a
-/// hung agent leaves time for another. (A changed owner answers after 3-4 s.)
+/// The timeout of a broker request to one agent. Long enough to place a replica, and short enough to leave time for
+/// another agent. After an owner change, a response takes 3-4 s.
 pub const ATTEMPT_TIME: Duration = Duration::from_secs(5);
 
-/// The shortest attempt, where a call's deadline leaves less than twice [`ATTEMPT_TIME`] and so is halved.
+/// The minimum timeout of a broker request. With less than twice [`ATTEMPT_TIME`] left, an attempt gets half of the
+/// remaining time.
 pub const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
 
-/// After so long without an answer a broker client asks the next agent as well, under the same request: many times what
-/// an answer takes, and a third of what a dead owner's replacement takes.
+/// The delay before a broker client also sends its request to the next agent. Many times a normal response time, and a
+/// third of the time needed to replace a dead owner.
 pub const HEDGE_AFTER: Duration = Duration::from_secs(1);
 
-/// The first wait of a broker client after a round of agents that all failed; it doubles up to [`RETRY_WAIT_MAX`].
+/// A broker client's initial backoff after all agents have failed. Doubles up to [`RETRY_WAIT_MAX`].
 pub const RETRY_WAIT: Duration = Duration::from_millis(50);
 
-/// The longest wait of a broker client between rounds: a new owner is found within it, a seventh of what its election
-/// takes.
+/// A broker client's maximum backoff, and thus its delay in finding a new owner: a seventh of an election.
 pub const RETRY_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// Referrals to another owner that a broker client follows without a wait: ownership that is in motion settles first.
+/// The number of referrals that a broker client follows before backing off to let an owner change settle.
 pub const REFERRALS_MAX: u32 = 3;
 
-/// Virtual machines whose epochs a broker client remembers.
+/// The maximum number of VMs whose epochs a broker client remembers.
 pub const EPOCHS_REMEMBERED: usize = 16_384;

@@ -1,5 +1,4 @@
-//! The machine's clocks, randomness and sockets, as the daemon uses them; and seeded randomness, for runs that must
-//! be reproducible.
+//! The real clock, random source and network that the daemon uses, and a seeded random source for reproducible tests.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use crate::limits::{GREETINGS_MAX, SOCKET_BUFFER, STREAM_UNSENT};
 use crate::seam::{Accepting, ByteStream, Clock, Connecting, Net, Outside, Random, Time};
 
 impl Outside {
-    /// The machine's own. The network needs a tokio runtime.
+    /// Returns the real clock, random source and network. The network needs a tokio runtime.
     pub fn machine() -> Self {
         Self {
             clock: Arc::new(MachineClock),
@@ -31,7 +30,7 @@ impl Outside {
     }
 }
 
-/// The kernel's clocks. The monotonic one runs through suspend (`CLOCK_BOOTTIME`): a lease must not outlive a sleep.
+/// The system clocks. Monotonic time advances during suspend (`CLOCK_BOOTTIME`), so that leases still expire.
 #[derive(Clone, Copy, Debug)]
 pub struct MachineClock;
 
@@ -60,12 +59,12 @@ impl Random for MachineRandom {
     }
 }
 
-/// Randomness that follows from its seed: for tests and simulations, never for keys that protect anything.
+/// A deterministic random source for tests and simulations. Never use it for real keys.
 #[derive(Debug)]
 pub struct SeededRandom(Mutex<ChaCha20Rng>);
 
 impl SeededRandom {
-    /// The stream of this seed.
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Self {
         Self(Mutex::new(ChaCha20Rng::seed_from_u64(seed)))
     }
@@ -77,11 +76,12 @@ impl Random for SeededRandom {
     }
 }
 
-/// Sockets of the kernel, driven by tokio.
+/// The real network, driven by tokio.
 #[derive(Clone, Copy, Debug)]
 pub struct MachineNet;
 
-/// Distributions cap them at 208 KiB (`net.core.rmem_max`), which only `CAP_NET_ADMIN` passes. Smaller ones are slower, not wrong.
+/// Enlarges a socket's buffers if possible. Distributions cap them at 208 KiB (`net.core.rmem_max`) without
+/// `CAP_NET_ADMIN`. Smaller buffers only cost throughput.
 fn enlarge_buffers(socket: &Socket) {
     if sockopt::set_socket_recv_buffer_size_force(socket, SOCKET_BUFFER).is_err() {
         _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
@@ -95,7 +95,7 @@ impl Net for MachineNet {
     fn bind(&self, address: SocketAddr) -> std::io::Result<Arc<dyn AsyncUdpSocket>> {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
         if address.is_ipv6() {
-            // One socket for both families; where the system forbids it, IPv6 alone still works.
+            // Use a dual-stack socket. If the system forbids that, IPv6 alone still works.
             let _ = socket.set_only_v6(false);
         }
         enlarge_buffers(&socket);
@@ -109,7 +109,7 @@ impl Net for MachineNet {
         if address.is_ipv6() {
             let _ = socket.set_only_v6(false);
         }
-        // The streams of the agent before a restart still hold the port for a minute.
+        // After a restart, the previous process's connections hold the port for a minute (TIME_WAIT).
         socket.set_reuse_address(true)?;
         socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;
@@ -140,15 +140,15 @@ impl Net for MachineNet {
     }
 }
 
-/// Keeps the kernel from holding datagrams back, which QUIC would take for a slow line. A stream works without it too.
+/// Minimizes the kernel's send buffering, which QUIC would mistake for a slow link. Failures are harmless.
 fn for_datagrams(stream: TcpStream) -> Box<dyn ByteStream> {
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(&stream).set_tcp_notsent_lowat(STREAM_UNSENT);
     Box::new(stream)
 }
 
-/// The local addresses in the kernel's table of IPv4 routes, each of them once: a line with the address, then one that
-/// calls it `host LOCAL` (fib_trie_seq_show in net/ipv4/fib_trie.c).
+/// Parses the distinct local addresses from `/proc/net/fib_trie`. Each is an address line followed by a `host LOCAL`
+/// line (see fib_trie_seq_show in net/ipv4/fib_trie.c).
 fn addresses_v4(table: &str) -> Vec<IpAddr> {
     let mut found: Vec<IpAddr> = Vec::new();
     for (line, next) in table.lines().zip(table.lines().skip(1)) {
@@ -158,8 +158,8 @@ fn addresses_v4(table: &str) -> Vec<IpAddr> {
     found
 }
 
-/// The addresses in the kernel's table of IPv6 interfaces: 32 hex digits at the beginning of each line (if6_seq_show in
-/// net/ipv6/addrconf.c). Link-local ones are left out: they mean nothing without their interface.
+/// Parses the addresses from `/proc/net/if_inet6`, where each line starts with 32 hex digits (see if6_seq_show in
+/// net/ipv6/addrconf.c). Skips link-local addresses, which are meaningless without their interface.
 fn addresses_v6(table: &str) -> Vec<IpAddr> {
     let digits = table.lines().filter_map(|line| line.split(' ').next().filter(|digits| digits.len() == 32));
     let addresses = digits.filter_map(|digits| u128::from_str_radix(digits, 16).ok()).map(Ipv6Addr::from);

@@ -1,14 +1,14 @@
 //! Resolves host names with the system's resolver.
 //!
-//! A static program cannot load the modules that nsswitch.conf names, so `getent` does it. Only without that program
-//! does this process ask its own C library.
+//! A statically linked program cannot load the modules in nsswitch.conf, so this runs `getent`. If `getent` is missing,
+//! it falls back to the linked C library.
 
 use std::net::IpAddr;
 use std::process::Stdio;
 
 use tokio::process::Command;
 
-/// The addresses of `name`, in the system's order of preference; none if it does not resolve.
+/// Returns the addresses of `name` in the system's order of preference, or an empty list if it does not resolve.
 pub(crate) async fn resolve(name: String) -> Vec<IpAddr> {
     let mut getent = Command::new("getent");
     getent.args(["ahosts", &name]).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
@@ -19,7 +19,7 @@ pub(crate) async fn resolve(name: String) -> Vec<IpAddr> {
         }
         Err(_) => tokio::net::lookup_host((name, 0)).await.into_iter().flatten().map(|found| found.ip()).collect(),
     };
-    // One line for each type of socket.
+    // `getent` repeats each address for every socket type.
     found.dedup();
     found
 }

@@ -1,16 +1,16 @@
-//! Known mistakes that can be planted, to show that the tests would notice them.
+//! Deliberate bugs that can be switched on to check that the tests detect them.
 //!
-//! Each [`Bug`] stands at one place of the product, as `planted::is(Bug::...)` beside what it spoils; what each breaks and
-//! which test finds it is the table of `tests/planted`. A process has the one that the environment variable
-//! `LANDFALL_PLANTED` names, for as long as it runs.
+//! Each [`Bug`] is injected at one place in the code, guarded by `planted::is(Bug::...)`. The table in `tests/planted`
+//! lists what each bug breaks and which test detects it. The environment variable `LANDFALL_PLANTED` selects one bug
+//! for the lifetime of a process.
 //!
-//! The feature `planted` turns the switch on, and only the workspace's tests ask for it (a development dependency of the
-//! root package): in every other build [`is`] is the constant `false`, which leaves nothing of a bug in the binary.
-//! `tests/planted` checks cargo's graph of features for that.
+//! Injection requires the `planted` feature, which only a dev-dependency of the root package enables. In all other
+//! builds, [`is`] is the constant `false` and the bugs are compiled out. `tests/planted` checks cargo's feature graph
+//! for this.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident,)*) => {
-        /// A mistake. Its name is the value of `LANDFALL_PLANTED`.
+        /// An injectable bug. Set `LANDFALL_PLANTED` to a variant's name to enable it.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[non_exhaustive]
         pub enum Bug {
@@ -18,10 +18,10 @@ macro_rules! bugs {
         }
 
         impl Bug {
-            /// All of them.
+            /// All bugs.
             pub const ALL: &[Self] = &[$(Self::$bug),*];
 
-            /// Its name.
+            /// Returns the variant's name.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$bug => stringify!($bug),)*
@@ -32,33 +32,33 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// The writes of a running VM are recorded only after its disks were read.
+    /// The dirty bitmap of a running VM is created only after its disks were read.
     BitmapArmedLate,
     /// A VM whose host is lost starts again from the point of its failover, not from its newest.
     RestartedFromOldPoint,
     /// After a cancel, the newest point is still one that the failed-over VM has made.
     CancelledPointTaken,
-    /// The points from before a failover give way to those of the failed-over VM.
+    /// Points from before a failover are pruned in favor of the failed-over VM's points.
     EarlierPointsDisplaced,
-    /// An owner does not refuse its vote while it counts on its lease.
+    /// An owner grants its vote while it still relies on its lease.
     NoVoteHold,
-    /// What acts for the owner does not check its lease by the clock.
+    /// The owner acts without checking that its lease has not expired.
     LeaseNotChecked,
     /// A leader confirms that it leads without asking a majority.
     LeadNotConfirmed,
-    /// A follower that cannot be reached counts as one that has taken the entries.
+    /// An unreachable follower is counted as having stored the entries.
     CommitWithoutQuorum,
-    /// A vote is given that is not on disk.
+    /// A vote is granted without being written to disk.
     VoteNotStored,
     /// A follower answers before the entries are on its disk.
     EntryNotSynced,
     /// A leader's own copy counts before it is on its disk.
     OwnCopyNotSynced,
-    /// A leader that may have lost entries goes on in its term.
+    /// A leader that may have lost entries continues in the same term.
     LeadsOnAfterLoss,
     /// The store's log is flushed, but not synced.
     StoreSyncSkipped,
-    /// What a deposed owner proposed is carried out.
+    /// A deposed owner's proposal is applied.
     StaleTermAccepted,
     /// A witness may own the CAP.
     WitnessClaims,
@@ -68,7 +68,7 @@ bugs! {
     EpochNotCompared,
     /// Any node can become the holder of a replica.
     InSyncSetNotConsulted,
-    /// A node that was given up joins the in-sync set all the same.
+    /// A node whose copy was cancelled still joins the in-sync set.
     GivenUpNodeJoins,
     /// A node that is alive loses the role of the sender.
     SenderTakenFromLiveNode,
@@ -76,25 +76,25 @@ bugs! {
     TokenTakesSecondKey,
     /// A node that joins gets the lowest id that is free.
     IdReused,
-    /// A request that comes again is carried out again.
+    /// A retried request is applied twice.
     RequestRunsTwice,
-    /// A request whose answer is forgotten is carried out again.
+    /// A request whose cached result was evicted is applied again.
     ForgottenRequestRuns,
     /// A watcher of settings receives the newest change only.
     FeedSkipsChanges,
     /// A watcher that is too slow is not notified that it has missed changes.
     FeedHidesGap,
-    /// Settings are changed though they are not as they were seen.
+    /// Settings are changed although the expected revision does not match.
     ExpectedRevisionIgnored,
     /// Leadership is transferred to a node that lacks entries.
     LaggardIsGivenLead,
-    /// A leader that won another term than the one it was asked to stand in does not wait for the lease of the one before.
+    /// After a leadership transfer, a leader that won an unexpected term does not wait for the previous lease.
     HeirWaitsForNobody,
-    /// An owner that dies is said to have given everything back.
+    /// A dead owner is reported as having released its resources.
     AlwaysVacant,
-    /// An owner that stops acting keeps what it holds.
+    /// An owner that steps down does not release its resources.
     NothingGivenBack,
-    /// An owner whose disk hangs goes on.
+    /// An owner whose disk hangs keeps its role.
     HungDiskOwns,
     /// An owner whose last write did not get a majority does not stand again before that write is committed.
     StandsOnceCommitted,
@@ -102,25 +102,25 @@ bugs! {
     RefusalTriedAtOnce,
     /// A node stands for election without asking whether others follow a leader.
     StandsUnasked,
-    /// Every candidate waits equally long, each time.
+    /// The election timeout is not randomized.
     WaitNotDrawn,
     /// A node that knows of no other member acts as soon as it is started.
     LoneNodeActsAtOnce,
-    /// A node that comes and goes is given new replicas as any other.
+    /// A flapping node is given new replicas like any other node.
     FlapperTrusted,
-    /// A node that others remember more of goes on voting.
+    /// A node whose log was rolled back keeps voting.
     RollbackIgnored,
-    /// A node takes part before the others have said what they remember of it.
+    /// A restarted node joins consensus before checking with the others for a rollback.
     GateOpenUnasked,
     /// A new owner takes the CAP's address immediately.
     AddressTakenAtOnce,
-    /// An address that was sent too late is not taken back.
+    /// A CAP address that was added too late is not removed again.
     LateAddressKept,
-    /// A certificate is renewed only once it has ended.
+    /// A certificate is renewed only after it has expired.
     CertificateRenewedLate,
-    /// Whether the previous CA has signed for its successor is not checked.
+    /// The previous CA's signature on its successor is not checked.
     SuccessorUnsigned,
-    /// A CA that was retired still counts.
+    /// A retired CA is still trusted.
     RetiredCaCounts,
     /// One clock that is years ahead makes every certificate expire.
     WildClockBelieved,
@@ -130,33 +130,33 @@ bugs! {
     PlacedOnDeadNode,
     /// A node that has not received the newest entries may be the next owner.
     SuccessorBehind,
-    /// A replica goes to any node that is up.
+    /// A replica is reassigned to any live node.
     RehomedToAnyNode,
-    /// Where there is no other copy, a new one is begun immediately.
+    /// A replica without another copy is rebuilt immediately, without a grace period.
     RehomedWithoutPatience,
-    /// A node that gossip does not mention is taken for down without a probe.
+    /// A node missing from gossip is declared down without a probe.
     SilenceConvicts,
-    /// An owner that stood still goes by what it saw before.
+    /// An owner that was stalled acts on its outdated observations.
     StandstillAccuses,
-    /// A point that is read is removed.
+    /// A point is deleted while it is being read.
     PinIgnored,
-    /// A point that a reader has announced to read is removed.
+    /// A point that a reader has reserved is deleted.
     WantedPointGoes,
-    /// Whether a change set gives the root that it names is not checked.
+    /// The root hash of a change set is not verified.
     RootNotVerified,
-    /// A change set is applied whatever it is based on.
+    /// A change set is applied without checking its base.
     BaseNotCompared,
     /// A change set is acknowledged before its log is synced.
     StagedNotSynced,
     /// A base is overwritten without a marker that says so.
     RewriteNotMarked,
-    /// A copy drops what it has staged although its holder has it, too.
+    /// A copy discards a staged change set that the replica host has also staged.
     AgreedSetDropped,
-    /// The holder does not wait for a node that is about to join the set.
+    /// The replica host does not wait for a node that is about to join the in-sync set.
     JoinerNotWaitedFor,
-    /// A holder takes data of an assignment that is over.
+    /// A replica host accepts data for a stale epoch.
     OldAssignmentTaken,
-    /// A holder takes data of a node that is no longer the sender.
+    /// A replica host accepts data from a former sender.
     OldSenderTaken,
     /// A hand-over that was declined can still be taken.
     DeclinedIsTaken,
@@ -164,7 +164,7 @@ bugs! {
     NoticeDropped,
     /// Open connections are not checked when a member list changes.
     RemovedStaysConnected,
-    /// A member that was removed counts as one that the list does not have yet.
+    /// A removed member is treated as a new member that is not listed yet.
     RemovedComesBack,
     /// A node that starts again trusts the members of its last snapshot.
     SnapshotBelieved,
@@ -172,73 +172,73 @@ bugs! {
     PeerListGoesBack,
     /// A table of the committed state has no bound.
     TableUnbounded,
-    /// A frame is as long as it says.
+    /// A frame's length is not checked against the limit.
     FrameLengthBelieved,
-    /// Bytes that follow a message are passed over.
+    /// Trailing bytes after a message are ignored.
     LeftOverBytesTaken,
-    /// A request is answered by what is applied here, even if the caller has seen a later position.
+    /// A request is answered from local state, even if the caller has seen a later position.
     AtLeastIgnored,
-    /// The caller is not looked up in the table of verbs.
+    /// Requests are not checked against the access control table.
     VerbsForEverybody,
     /// The owner commits a command of any caller.
     ProposalsTakenFromAnybody,
     /// The node that carries out a request does not check whether its sender is still the owner.
     OldTermCarriedOut,
-    /// A key that gossips from two addresses is taken for one node.
+    /// Two nodes that gossip with the same key are not detected.
     TwinsUnheard,
     /// The request to end a replica remains after its VM is enabled again.
     OldFarewellKept,
-    /// A definition of a site that is not trusted passes no allow-list.
+    /// A VM definition from an untrusted site bypasses the allow-list.
     ForeignDefinitionTaken,
-    /// An old image is overwritten although no point has what it holds.
+    /// An old image is overwritten although no recovery point has its content.
     OverwrittenWithoutPoint,
-    /// An image that another one is based on is overwritten.
+    /// Another image's backing file is overwritten.
     BaseImageOverwritten,
-    /// A command with other options watches the run that is under way.
+    /// A command attaches to the current run although its options differ.
     OtherOptionsWatched,
     /// A suspect site can stop a VM that was recovered from it.
     SuspectSiteObeyed,
-    /// A point that was made of a tick is listed although it does not have its root.
+    /// A point rebuilt from the rewind journal is listed without verifying its root hash.
     ReplayNotVerified,
-    /// Such a point is merged into the base that later points need.
+    /// A point rebuilt from the rewind journal is merged into the base that later points need.
     ForkMerged,
     /// A restore overwrites blocks that no point has.
     RestoredWithoutPoint,
     /// Disks are sent while a restore writes them.
     HalfRestoredSent,
-    /// No host bars a VM that is leaving its site, or of which another site runs a branch.
+    /// A VM is not blocked from starting while it leaves its site or another site runs a branch.
     LeavingVmNotBarred,
     /// A VM is released at a point that lacks its last writes.
     ReleasedBeforeLastWrites,
     /// A VM starts at home before the last differences are in its images.
     LastDifferencesNotWritten,
-    /// A site gives way to a branch without stopping its old copy.
+    /// A site yields to a branch without stopping its old copy.
     OldCopyNotStopped,
     /// A site that runs a branch does not notify the VM's own site.
     BranchNotAnnounced,
-    /// What a VM has written goes with its cancelled failover.
+    /// Cancelling a failover deletes the VM's writes.
     CancelDropsWrites,
     /// A restore leaves out a disk.
     RestoreSkipsDisk,
-    /// A host that only has a definition of a VM goes on sending it.
+    /// A host that only has a VM's definition remains its sender.
     SenderStaysWithDefinition,
     /// A host makes a point of a VM that is off there, while another host runs it.
     OffReadWhileItRuns,
     /// A site run takes the newest point although a time was given.
     BeforeIgnored,
-    /// A move takes a running VM for one that was off.
+    /// A move treats a running VM as if it had been off.
     MovedVmStaysOff,
     /// A site answers that a VM is off without asking its hosts.
     OffAssumed,
     /// A failover announces that it loses nothing.
     LossNotAnnounced,
-    /// A part is listed as a point.
+    /// A batch of a large transfer is listed as a recovery point.
     PartListed,
-    /// A part is written into the base of the last whole point.
+    /// A batch is written into the base image of the last complete point.
     PartOverwritesPoint,
-    /// What a VM writes during a round of parts is not sent.
+    /// Writes during a batched transfer are not sent.
     RoundForgetsWrites,
-    /// A failed-over VM whose images are gone gets new ones, over the point of its start.
+    /// The missing images of a failed-over VM are recreated from its starting point.
     LostImagesMadeAnew,
     /// The end of a failed-over VM's run on a lost host is not committed.
     LostRunForgotten,
@@ -250,20 +250,20 @@ bugs! {
     TargetNotPinned,
     /// After a failback from a full site, a failover starts from the newest point instead of the newer images.
     LastImagesIgnored,
-    /// A failback overwrites the old copy without uploading what that had never sent.
+    /// A failback overwrites the old copy without first uploading its unreplicated writes.
     UnsentNotKept,
     /// The hand-back returns the replica to its point from before the failover, as a cancel does.
     HandBackForksBack,
 }
 
-/// Whether this process has `bug`.
+/// Always returns false: this build cannot inject bugs.
 #[cfg(not(feature = "planted"))]
 #[inline(always)]
 pub const fn is(_bug: Bug) -> bool {
     false
 }
 
-/// Whether this process has `bug`. A name that no bug has ends the process: a test that plants nothing proves nothing.
+/// Returns true if `bug` is enabled. Aborts on an unknown bug name, so that a test cannot silently inject nothing.
 #[cfg(feature = "planted")]
 pub fn is(bug: Bug) -> bool {
     static PLANTED: std::sync::OnceLock<Option<Bug>> = std::sync::OnceLock::new();
@@ -281,7 +281,7 @@ fn chosen() -> Option<Bug> {
     Some(bug)
 }
 
-/// Panics at the first start of `worker`, if `LANDFALL_PLANTED_PANIC` is its name, or is `!` and another name.
+/// Panics at the first start of `worker` if `LANDFALL_PLANTED_PANIC` names it. `!name` selects all other workers.
 #[doc(hidden)]
 pub fn panic_in(worker: &'static str) {
     static STARTED: parking_lot::Mutex<Vec<&str>> = parking_lot::Mutex::new(Vec::new());
@@ -294,5 +294,5 @@ pub fn panic_in(worker: &'static str) {
     }
 }
 
-/// The variable that names the bug.
+/// The environment variable that selects the bug.
 pub const VARIABLE: &str = "LANDFALL_PLANTED";

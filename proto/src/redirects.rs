@@ -1,7 +1,7 @@
-//! Addresses that nodes have announced themselves, and that the member list does not have yet.
+//! Addresses that nodes have announced, but that are not in the member list yet.
 //!
-//! A node whose address has changed calls the others, and its key proves who it is. Until its new address is committed it
-//! is dialled there. A cluster of which a majority has moved has no owner that could commit anything before that.
+//! A node whose address has changed contacts the others, authenticated by its key. They dial the new address until it
+//! is committed. Otherwise a cluster in which a majority has moved could never elect an owner to commit the change.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use crate::endpoint::Role;
 use crate::id::Fingerprint;
 use crate::limits::MEMBERS_MAX;
 
-/// Where both endpoints of a node answer.
+/// The addresses of a node's two endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeAddresses {
     /// The control endpoint.
@@ -21,7 +21,7 @@ pub struct NodeAddresses {
     pub data: SocketAddr,
 }
 
-/// The announced addresses, by the node's key. Only members announce any, so there are [`MEMBERS_MAX`] at most.
+/// The announced addresses by node key. Only members announce addresses, so there are at most [`MEMBERS_MAX`].
 #[derive(Debug, Default)]
 pub(crate) struct Redirects(Mutex<BTreeMap<Fingerprint, NodeAddresses>>);
 
@@ -37,12 +37,12 @@ impl Redirects {
         self.0.lock().get(key).copied()
     }
 
-    /// Forgets those for which `stays` is not true.
+    /// Removes the entries for which `keep` returns false.
     pub(crate) fn retain(&self, stays: impl Fn(&Fingerprint, &NodeAddresses) -> bool) {
         self.0.lock().retain(|key, addresses| stays(key, addresses));
     }
 
-    /// Where else than at `listed` the endpoint `role` of the node with this key may answer.
+    /// Returns the announced address of the node's `role` endpoint, if it differs from `listed`.
     pub(crate) fn other(&self, key: Option<&Fingerprint>, role: Role, listed: SocketAddr) -> Option<SocketAddr> {
         let addresses = self.get(key?)?;
         let announced = match role {

@@ -1,7 +1,7 @@
-//! What was refused or failed, in the form that every surface shows: what, which field, what would be right.
+//! Landfall's common error type, with a code, a message, the offending field and a remedy.
 //!
-//! A [`Refusal`] travels over every protocol and ends on a person's screen. It never carries a secret. The node that
-//! returns one has changed nothing, or says that it does not know.
+//! A [`Refusal`] can be sent over every protocol and is shown to users, so it never contains a secret. A node that
+//! returns this error has changed nothing, unless the message says that the outcome is unknown.
 
 use std::fmt;
 
@@ -10,25 +10,25 @@ use serde::{Deserialize, Serialize};
 use crate::code::Code;
 use crate::codes;
 
-/// How a script should take a refusal: the exit code of the command line.
+/// The category of an error, which determines the command line's exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Class {
-    /// Tried and failed; the same call may work later (exit 1).
+    /// The operation failed, but a retry may succeed (exit 1).
     Failed,
-    /// The request itself is wrong (exit 2).
+    /// The request is invalid (exit 2).
     Usage,
-    /// Refused because doing it could lose data or trust (exit 3).
+    /// The request was rejected because it could lose data or compromise security (exit 3).
     Refused,
-    /// What it names does not exist (exit 4).
+    /// The requested object does not exist (exit 4).
     NotFound,
     /// No quorum, or no node answers (exit 5).
     Unreachable,
 }
 
 impl Class {
-    /// The exit code of the command line.
+    /// Returns the command line's exit code for this class.
     pub const fn exit_code(self) -> u8 {
         match self {
             Self::Failed => 1,
@@ -40,27 +40,27 @@ impl Class {
     }
 }
 
-/// A refusal or failure: nothing was changed. Where that cannot be known, since the owner was lost on the way, the message
-/// says so.
+/// An error: a request was rejected or failed, and nothing was changed. If the outcome is unknown because the leader
+/// was lost meanwhile, the message says so.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Refusal {
-    /// The exit code's class.
+    /// The category, which determines the exit code.
     pub class: Class,
-    /// A stable word for scripts, such as `stale_epoch`.
+    /// A stable, machine-readable code, such as `stale_epoch`.
     pub code: String,
-    /// One sentence for people, with the value that was wrong.
+    /// A human-readable description that includes the offending value.
     pub message: String,
-    /// The field at fault, as the user wrote it.
+    /// The offending field, as the user wrote it.
     pub field: Option<String>,
-    /// What to do instead.
+    /// The suggested fix.
     pub remedy: Option<String>,
 }
 
-/// The most characters of a peer's or user's own text that a message repeats: a log line stays a line.
+/// The maximum number of characters of peer or user input quoted in a message, to keep log lines short.
 const QUOTE_MAX: usize = 128;
 
-/// `text` in quotes, control characters escaped, cut to a line's length.
+/// Quotes `text` for a message, escaping control characters and truncating long input.
 pub fn quoted(text: &str) -> String {
     let mut short: String = text.chars().take(QUOTE_MAX).flat_map(char::escape_debug).collect();
     if text.chars().count() > QUOTE_MAX {
@@ -70,55 +70,55 @@ pub fn quoted(text: &str) -> String {
 }
 
 impl Refusal {
-    /// A refusal of `class` with a stable `code` and a message.
+    /// Creates an error with a class, a stable `code` and a message.
     pub fn new(class: Class, code: &str, message: impl Into<String>) -> Self {
         Self { class, code: code.to_owned(), message: message.into(), field: None, remedy: None }
     }
 
-    /// `value` is not allowed for `field`; `remedy` says what is.
+    /// Creates the error for an invalid `value` of `field`. `remedy` describes the valid values.
     pub fn invalid(field: &str, value: &str, remedy: &str) -> Self {
         Self::new(Class::Usage, codes::INVALID_VALUE, format!("{field}: {} is not allowed", quoted(value)))
             .field(field)
             .remedy(remedy)
     }
 
-    /// Nothing of kind `what` is called `name`.
+    /// Creates the error for a missing object of kind `what` called `name`.
     pub fn not_found(what: &str, name: &str) -> Self {
         Self::new(Class::NotFound, codes::NOT_FOUND, format!("there is no {what} {}", quoted(name))).field(what)
     }
 
-    /// The same refusal, naming the field at fault.
+    /// Sets the offending field.
     #[must_use]
     pub fn field(mut self, field: &str) -> Self {
         self.field = Some(field.to_owned());
         self
     }
 
-    /// The same refusal, saying what to do instead.
+    /// Sets the suggested fix.
     #[must_use]
     pub fn remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = Some(remedy.into());
         self
     }
 
-    /// The code of a refusal whose request may have been applied and forgotten (R6).
+    /// The code for a request that is too old to tell whether it was applied (R6).
     #[deprecated(note = "renamed to Code::TooOld")]
     pub const TOO_OLD: &str = Code::TooOld.word();
 
-    /// The remedy where two agents do not understand each other.
+    /// The remedy for a protocol mismatch between agents.
     pub const UPGRADE: &str = "the agents' versions may differ too much: upgrade the older one";
 
-    /// Whether the refused request is known not to have been applied, and may go out again in a new session. `attempts`
-    /// is how often it was sent.
+    /// Returns true if the request was certainly not applied, so it may be retried in a new session. `attempts` is the
+    /// number of times that it was sent.
     ///
-    /// A session that was idle while many others came is forgotten, and refused as too old from then on. That is the
-    /// answer to the very first attempt then; after any other one the request may have been applied and forgotten, and
-    /// sending it again would risk applying it twice (R6).
+    /// An idle session is eventually evicted, after which its requests are rejected as too old. That is only conclusive
+    /// on the first attempt. Otherwise an earlier attempt may have been applied, and a retry could apply the request
+    /// twice (R6).
     pub fn never_applied(&self, attempts: u32) -> bool {
         Code::of(self) == Some(Code::TooOld) && attempts == 1
     }
 
-    /// Whether the same request may succeed later without change.
+    /// Returns true if retrying the same request may succeed.
     pub fn is_retryable(&self) -> bool {
         matches!(self.class, Class::Failed | Class::Unreachable)
     }

@@ -1,8 +1,8 @@
-//! The ways to a node, and the race between them: the first connection with the right key wins.
+//! Races the candidate routes to a node. The first connection with the expected key wins.
 //!
-//! An agent dials from the socket on which it listens. So while a node behind NAT has a connection to this one, its
-//! router passes a new connection to the address from which that one comes. Keys prove identity, so neither such an
-//! address nor DNS needs any trust.
+//! An agent dials from its listening socket. So while a node behind NAT has a connection to this node, it can be
+//! dialled back at that connection's source address. Keys authenticate the node, so neither that address nor DNS has to
+//! be trusted.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,11 +18,11 @@ use crate::model::{External, HostPort, Member};
 use crate::refusal::{Class, Refusal};
 use crate::trust::{Caller, Distrust};
 
-/// How long one way is tried alone (RFC 8305).
+/// The delay before the next route is tried in parallel (RFC 8305).
 const STAGGER: Duration = Duration::from_millis(250);
-/// How long UDP is tried alone.
+/// The delay before the TCP fallback is tried.
 const TCP_AFTER: Duration = Duration::from_secs(1);
-/// The most addresses that are tried of one name, and of those at which a node was heard.
+/// The maximum number of addresses tried per DNS name, and of observed source addresses per node.
 const ADDRESSES_MAX: usize = 3;
 
 /// How a node was reached.
@@ -30,19 +30,19 @@ const ADDRESSES_MAX: usize = 3;
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Route {
-    /// Over UDP, at an address that it announces to its cluster.
+    /// Over UDP, at the node's address in the member list.
     #[default]
     Listed,
-    /// Over UDP, at its outside address.
+    /// Over UDP, at the node's external address.
     Outside,
-    /// Over UDP, at the address from which it has a connection to the dialling node.
+    /// Over UDP, at the source address of the node's connection to the dialling node.
     Heard,
-    /// Within a TCP stream.
+    /// Tunnelled through a TCP stream.
     Tcp,
 }
 
 impl Route {
-    /// For people.
+    /// Returns a human-readable description.
     pub const fn phrase(self) -> &'static str {
         match self {
             Self::Listed => "over UDP",
@@ -53,7 +53,7 @@ impl Route {
     }
 }
 
-/// The ways to one endpoint, in the order in which they are tried.
+/// The candidate routes to one endpoint, in the order in which they are tried.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ways(Vec<(Route, Place)>);
 
@@ -70,8 +70,10 @@ impl From<HostPort> for Place {
 }
 
 impl Ways {
-    /// To the endpoint `role` of another site's node, which announces `listed` and `outside` and was `heard` at some
-    /// addresses. `listed` is `None` if it would lead elsewhere; TCP then needs an outside address.
+    /// Builds the routes to the `role` endpoint of a node at another site.
+    ///
+    /// `observed` are the source addresses of the node's connections. Pass `None` for `listed` if that address would
+    /// reach a different machine; TCP then requires an external address.
     pub fn new(role: Role, listed: Option<SocketAddr>, outside: &External, heard: &[SocketAddr]) -> Self {
         let mut ways = Self::default();
         if let Some(address) = &outside.address {
@@ -85,12 +87,12 @@ impl Ways {
         ways
     }
 
-    /// To a node at the first of `addresses` that answers.
+    /// Builds UDP routes to `addresses`, in order.
     pub fn listed(addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         Self(addresses.into_iter().map(|address| (Route::Listed, Place::Address(address))).collect())
     }
 
-    /// To `target`, by what `endpoint` knows of its cluster; `None` unless it is a listed node of another site.
+    /// Builds the routes to `target`, or returns `None` unless it is a listed node of a paired site.
     pub(crate) fn to_peer(endpoint: &Endpoint, role: Role, target: &Target, calls_back: bool) -> Option<Self> {
         let address_of = |member: &Member| if role == Role::Data { member.data } else { member.control };
         let view = endpoint.trust().view();
@@ -104,13 +106,13 @@ impl Ways {
         };
         let mut heard: Vec<SocketAddr> = endpoint.links().iter().rev().filter(is_its).map(Link::remote).collect();
         heard.dedup();
-        // Both sites may use one subnet.
+        // If both sites use the same subnet, the listed address may belong to a local node.
         let is_own = view.own.iter().flat_map(|own| &own.list.members).any(|own| address_of(own) == target.address);
         Some(Self::new(role, (!is_own).then_some(target.address), &member.outside.0, &heard))
     }
 
     fn add(&mut self, route: Route, place: Place) {
-        // A socket for both families reports IPv4 addresses in the form of IPv6.
+        // A dual-stack socket reports IPv4 addresses as IPv4-mapped IPv6.
         let plain = |place: &Place| match place {
             Place::Address(address) => Place::Address((address.ip().to_canonical(), address.port()).into()),
             host @ Place::Host(_) => host.clone(),
@@ -120,14 +122,14 @@ impl Ways {
         }
     }
 
-    /// The same without opening a TCP stream.
+    /// Removes the routes that would open a TCP stream.
     #[must_use]
     pub(crate) fn without_tcp(mut self) -> Self {
         self.0.retain(|(route, _)| *route != Route::Tcp);
         self
     }
 
-    /// Connects by `dial` over the first way that works. Failures name `listed` if there is no way at all.
+    /// Races `dial` over all routes and returns the first connection. If there is no route, the error names `listed`.
     pub async fn race<F: Future<Output = Result<Link, DialError>>>(
         self,
         endpoint: &Endpoint,
@@ -154,7 +156,7 @@ impl Ways {
         });
         first(attempts).await.map_err(|errors| {
             let errors = errors.into_iter().map(|error| match error {
-                // Another machine has that address in this network.
+                // An unrelated machine has that address on this network, so report the node as unreachable.
                 DialError::Untrusted { address, distrust } if !is_alone && is_foreign(&distrust) => {
                     DialError::Silent(address)
                 }
@@ -169,7 +171,7 @@ fn is_foreign(distrust: &Distrust) -> bool {
     !matches!(distrust, Distrust::Expired | Distrust::NotValidYet)
 }
 
-/// A name is resolved at each dial, because its address may change.
+/// Resolves a destination to socket addresses. Names are not cached, because their addresses may change.
 async fn addresses(endpoint: &Endpoint, place: Place) -> Result<Vec<SocketAddr>, DialError> {
     let host = match place {
         Place::Address(address) => return Ok(vec![address]),
@@ -189,7 +191,7 @@ async fn addresses(endpoint: &Endpoint, place: Place) -> Result<Vec<SocketAddr>,
     Ok(found.into_iter().take(ADDRESSES_MAX).map(|ip| SocketAddr::new(ip, host.port())).collect())
 }
 
-/// The failure that says most: an answer, then silence, then a way that could not be tried.
+/// Returns the most informative error: a rejection, then a timeout, then a route that could not be tried.
 fn telling(errors: Vec<DialError>) -> Option<DialError> {
     errors.into_iter().min_by_key(|error| match error {
         DialError::Failed { .. } => 2,
@@ -198,8 +200,8 @@ fn telling(errors: Vec<DialError>) -> Option<DialError> {
     })
 }
 
-/// The first success of `attempts`. Each begins at its time, or when all before it have failed. Else all failures, in
-/// the order of the attempts.
+/// Runs staggered attempts and returns the first success, or all errors in order. Each attempt starts after its delay,
+/// or as soon as all earlier attempts have failed.
 async fn first<T, E, F: Future<Output = Result<T, E>>>(
     attempts: impl Iterator<Item = (Duration, F)>,
 ) -> Result<T, Vec<E>> {

@@ -1,4 +1,4 @@
-//! Where time, randomness and the network come from. The daemon passes the machine's; a simulator passes its own.
+//! Abstractions over time, randomness and the network, so that a simulator can replace the real implementations.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -11,46 +11,46 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::id::UnixMillis;
 
-/// A reading of the monotonic clock: time since an arbitrary start, running through suspend.
+/// A monotonic timestamp: the time since an arbitrary start, including suspend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub Duration);
 
 impl Time {
-    /// This time and `duration`, never overflowing.
+    /// Adds `duration`, saturating on overflow.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(duration))
     }
 
-    /// How long `earlier` is ago; zero where it is not.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// Time. Durations come from the monotonic clock only; the wall clock is for people and for certificates.
+/// A source of time. Measure durations with the monotonic clock; the wall clock is for display and certificates.
 pub trait Clock: Send + Sync + fmt::Debug {
-    /// The monotonic clock.
+    /// Returns the monotonic time.
     fn now(&self) -> Time;
-    /// The wall clock.
+    /// Returns the wall clock time.
     fn wall(&self) -> UnixMillis;
 }
 
-/// Randomness.
+/// A source of random bytes.
 pub trait Random: Send + Sync + fmt::Debug {
-    /// Fills `bytes`.
+    /// Fills `bytes` with random data.
     fn fill(&self, bytes: &mut [u8]);
 }
 
 impl dyn Random {
-    /// A random integer.
+    /// Returns a random `u64`.
     pub fn u64(&self) -> u64 {
         let mut bytes = [0; 8];
         self.fill(&mut bytes);
         u64::from_le_bytes(bytes)
     }
 
-    /// A random integer that is never drawn twice: what sessions and promotions are named by.
+    /// Returns a random `u128`, which is large enough to serve as a unique ID.
     pub fn u128(&self) -> u128 {
         let mut bytes = [0; 16];
         self.fill(&mut bytes);
@@ -66,12 +66,12 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 /// A TCP stream that is being opened.
 pub type Connecting = BoxFuture<'static, std::io::Result<Box<dyn ByteStream>>>;
 
-/// The TCP streams that arrive at one port, each with its source.
+/// The connections accepted on a TCP port, each with its remote address.
 pub type Accepting = futures_util::stream::BoxStream<'static, std::io::Result<(Box<dyn ByteStream>, SocketAddr)>>;
 
 /// Sockets, and the runtime that drives QUIC over them.
 pub trait Net: Send + Sync + fmt::Debug {
-    /// A socket on `address`; port 0 takes any.
+    /// Binds a UDP socket to `address`. Port 0 picks a free port.
     fn bind(&self, address: SocketAddr) -> std::io::Result<Arc<dyn quinn::AsyncUdpSocket>>;
     /// Listens for TCP streams on `address`.
     fn listen_tcp(&self, _address: SocketAddr) -> std::io::Result<Accepting> {
@@ -81,24 +81,24 @@ pub trait Net: Send + Sync + fmt::Debug {
     fn connect_tcp(&self, _address: SocketAddr) -> Connecting {
         Box::pin(async { Err(std::io::ErrorKind::Unsupported.into()) })
     }
-    /// What quinn takes its timers and tasks from.
+    /// Returns the runtime for quinn's timers and tasks.
     fn runtime(&self) -> Arc<dyn quinn::Runtime>;
-    /// The addresses that sockets can have here; none where that is not known.
+    /// Returns the local IP addresses, or an empty list if they are unknown.
     fn addresses(&self) -> Vec<IpAddr> {
         Vec::new()
     }
-    /// The addresses of a host name; none if it does not resolve.
+    /// Resolves a host name. Returns an empty list on failure.
     fn resolve(&self, _name: &str) -> BoxFuture<'static, Vec<IpAddr>> {
         Box::pin(async { Vec::new() })
     }
 }
 
-/// Everything of the outside that protocols need.
+/// The injected dependencies of the protocol code.
 #[derive(Clone, Debug)]
 pub struct Outside {
-    /// Time.
+    /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// Randomness.
+    /// The random source.
     pub random: Arc<dyn Random>,
     /// The network.
     pub net: Arc<dyn Net>,

@@ -1,10 +1,9 @@
-//! How a cluster's CAs follow each other: one vouches for the next, so that a node that has pinned the one trusts the
-//! other.
+//! CA rotation: each CA endorses its successor, so a node that has pinned the old CA also trusts the new CA.
 //!
-//! The old CA vouches by a certificate, the *warrant*: signed by its key, it names the CAP, the position in the
-//! cluster's log at which it was issued, and the new CA's certificate by its fingerprint. It is valid for nothing else:
-//! its key usage is its own, and it names no node. A node sends its certificate followed by the line of its cluster's
-//! CAs, so that the other end can trust the new CA in the handshake, before it was informed of it.
+//! The endorsement is a certificate called a *warrant*. Signed by the old CA, it names the CAP, the log position at
+//! which it was issued, and the new CA's fingerprint. It has a dedicated key usage and names no node, so it is valid
+//! for nothing else. A node sends its cluster's CAs and warrants after its own certificate, so a peer can accept a new
+//! CA during the handshake.
 
 use rcgen::{ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, SanType};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -19,62 +18,62 @@ use crate::planted::{self, Bug};
 use crate::refusal::Refusal;
 use crate::seam::{Clock, Random};
 
-/// Successions that are kept and shown: about a kilobyte each in every handshake of a cluster that has rotated its CA. A
-/// peer that was away for more rotations than that must be paired again.
+/// The maximum number of rotations retained. Each adds about a kilobyte to every handshake. A peer that has missed more
+/// rotations must be paired again.
 pub const CHAIN_MAX: usize = 4;
 
-/// Bytes of the certificate of a CA, or of a warrant, that is kept for others: ours fit with the longest CAP, and a whole
-/// line fits a control frame beside the longest member list.
+/// The maximum size of a stored CA certificate or warrant. Enough for the longest CAP name, while a full chain still
+/// fits a control frame along with the longest member list.
 pub const SUCCESSION_CERTIFICATE: usize = 1 << 10;
 
-/// What precedes the place and the fingerprint in the URI name of a warrant.
+/// The prefix of a warrant's URI name, which continues with the log position and the fingerprint.
 const WARRANT_URI: &str = "landfall:ca:";
 
-/// The extended key usage of a warrant, 2.25.7443: no TLS library takes it for a node's certificate.
+/// The extended key usage of a warrant (OID 2.25.7443), which keeps TLS from accepting it as a node certificate.
 const WARRANT_USAGE: [u64; 3] = [2, 25, 7443];
-/// The same, DER.
+/// The DER encoding of `WARRANT_USAGE`.
 const WARRANT_USAGE_DER: &[u8] = &[0x69, 0xba, 0x13];
 
-/// Why a CA does not follow another one.
+/// The reason why a successor CA is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Unfit {
-    /// Not certificates as ours are.
+    /// A certificate does not have the form that Landfall issues.
     #[error("it is malformed: {0}")]
     Malformed(String),
-    /// The CA before has not signed it.
+    /// The previous CA has not signed the warrant.
     #[error("it is not signed by the previous CA")]
     Unsigned,
-    /// It was signed for another cluster.
+    /// The warrant is for another cluster.
     #[error("it was signed for {claimed}, not for {cap}")]
     OtherCap {
-        /// Whose CA is to follow.
+        /// The expected CAP name.
         cap: Fqdn,
-        /// Whose it was signed for.
+        /// The CAP name in the warrant.
         claimed: Fqdn,
     },
-    /// It was signed for another CA.
+    /// The warrant names a different successor.
     #[error("the previous CA names a different successor")]
     OtherCa,
-    /// It is older than what is known.
+    /// The received chain is not newer than the known chain.
     #[error("it is outdated (log position {told}, but {known} is already known)")]
     Stale {
-        /// The position of what was received.
+        /// The log position of the received chain.
         told: Position,
-        /// The position of what is known.
+        /// The log position of the known chain.
         known: Position,
     },
-    /// Another CA was named as the next one before.
+    /// A different successor was already announced.
     #[error("that site has already announced a different successor CA")]
     Rival,
-    /// None of the CAs that are known leads to it.
+    /// The successor does not chain to a trusted CA.
     #[error("it does not chain to a known CA")]
     Unconnected,
-    /// It names more CAs than are kept.
+    /// The chain has too many successors.
     #[error("it names {0} successors; at most {CHAIN_MAX} are kept")]
     TooMany(usize),
 }
 
-/// What a warrant contains. Nothing here is proven by reading it.
+/// The unverified contents of a warrant.
 struct Warrant {
     cap: Fqdn,
     at: Position,
@@ -99,8 +98,7 @@ fn read(der: &CertificateDer<'_>) -> Result<Warrant, Unfit> {
     })
 }
 
-/// Whether `before`, a CA certificate of `cap` (DER), has signed that `step` follows it; the place in the cluster's log at
-/// which it did.
+/// Verifies that the CA `before` (DER) of `cap` endorsed `step` as its successor. Returns the warrant's log position.
 pub fn verify(before: &[u8], step: &Succession, cap: &Fqdn, now: UnixMillis) -> Result<Position, Unfit> {
     let warrant = CertificateDer::from(step.warrant.as_slice());
     let said = read(&warrant)?;
@@ -128,7 +126,7 @@ pub fn verify(before: &[u8], step: &Succession, cap: &Fqdn, now: UnixMillis) -> 
     }
 }
 
-/// Every CA that follows `from`, in order, by the steps of `line`, which may begin before it or lead elsewhere.
+/// Returns the verified successors of the CA `from`, in order. Skips steps that do not extend the chain.
 pub(crate) fn follow<'a>(from: &[u8], line: &'a [Succession], cap: &Fqdn, now: UnixMillis) -> Vec<&'a [u8]> {
     let mut reached: Vec<&[u8]> = Vec::new();
     for step in line.iter().take(CHAIN_MAX) {
@@ -140,8 +138,7 @@ pub(crate) fn follow<'a>(from: &[u8], line: &'a [Succession], cap: &Fqdn, now: U
     reached
 }
 
-/// The successions that a node shows behind its certificate, for `cap`: pairs of a CA and its warrant. What is none of them
-/// is left out.
+/// Extracts the pairs of CA and warrant for `cap` from a presented chain, ignoring other certificates.
 pub(crate) fn shown(chain: &[CertificateDer<'_>], cap: &Fqdn) -> Vec<Succession> {
     let pairs = chain.windows(2).take(2 * CHAIN_MAX + 1);
     let named = pairs.filter(|pair| match pair {
@@ -151,9 +148,10 @@ pub(crate) fn shown(chain: &[CertificateDer<'_>], cap: &Fqdn) -> Vec<Succession>
     named.map(|pair| Succession { ca: pair[0].to_vec(), warrant: pair[1].to_vec() }).collect()
 }
 
-/// Whether the line of CAs `received` from a cluster may replace the `known` one. Every CA that is to be trusted is
-/// trusted already, or follows from one that is; and of two that are named as the next one the first stays, unless the
-/// cluster has begun another incarnation since.
+/// Checks that the CA chain `received` from a cluster may replace the `known` chain.
+///
+/// Every CA to be trusted must already be trusted, or descend from a trusted CA. Of two conflicting successors, the
+/// first wins unless the cluster has since started a new incarnation.
 pub fn check(known: &CaLine, received: &CaLine, cap: &Fqdn, now: UnixMillis) -> Result<(), Unfit> {
     if received.changed <= known.changed {
         return Err(Unfit::Stale { told: received.changed, known: known.changed });
@@ -189,8 +187,7 @@ pub fn check(known: &CaLine, received: &CaLine, cap: &Fqdn, now: UnixMillis) -> 
 }
 
 impl Authority {
-    /// The certificate by which this CA vouches for `next`, of the same CAP, as its successor, from position `at` of
-    /// the cluster's log.
+    /// Issues a warrant that endorses `next`, a CA of the same CAP, as this CA's successor from log position `at`.
     pub fn warrant(
         &self,
         next: &Self,

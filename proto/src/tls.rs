@@ -1,7 +1,7 @@
-//! TLS 1.3 as every connection uses it: both sides show a certificate, nothing is ever resumed.
+//! The TLS 1.3 configuration of all QUIC connections: mutual authentication, without session resumption.
 //!
-//! A resumed session would skip the verifier, so that a removed node could return: no tickets, no session
-//! storage, no early data. Signatures are always verified. The verifiers ask [`crate::trust`] and decide nothing else.
+//! A resumed session would skip the verifier and let a removed node reconnect, so tickets, session storage and early
+//! data are disabled. Signatures are always verified. The verifiers delegate all trust decisions to [`crate::trust`].
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -27,10 +27,10 @@ use crate::refusal::{Class, Refusal, quoted};
 use crate::seam::{Clock, Outside};
 use crate::trust::{Distrust, Proven, Side, Trust, TrustedClock, prove_invited};
 
-/// The name that every dialler sends. Servers are distinguished by what their certificates prove, not by this.
+/// The placeholder server name for all connections. Servers are identified by their certificates instead.
 pub const SERVER_NAME: &str = "landfall";
 
-/// Who this node says it is: its key, and once it belongs to a cluster, the certificate for it.
+/// This node's TLS identity: its key and, once it belongs to a cluster, its certificate.
 #[derive(Clone, Debug)]
 pub struct Identity {
     key: Arc<NodeKey>,
@@ -41,15 +41,15 @@ pub struct Identity {
 struct Membership {
     leaf: Leaf,
     certificate: Vec<u8>,
-    /// The CA, and after [`Identity::following`] the oldest that is kept.
+    /// The cluster's CA or, after [`Identity::following`], its oldest retained CA.
     ca: Vec<u8>,
-    /// Those that followed it.
+    /// The successors of `ca`.
     after: Vec<Succession>,
 }
 
 impl Membership {
-    /// What is shown: the certificate, then how the cluster's CAs followed each other. One who has an invitation knows only
-    /// a fingerprint, and is shown the oldest CA as well.
+    /// Returns the chain to present: the node's certificate, then the successor CAs with their warrants. `with_first`
+    /// adds the oldest CA, for a joining node that only knows a fingerprint.
     fn chain(&self, with_first: bool) -> Vec<&[u8]> {
         let first = with_first.then_some(self.ca.as_slice());
         let after = self.after.iter().flat_map(|step| [step.ca.as_slice(), step.warrant.as_slice()]);
@@ -58,12 +58,12 @@ impl Membership {
 }
 
 impl Identity {
-    /// A node that belongs to no cluster: it can dial `landfall-join/1` and nothing else, and does not listen.
+    /// Creates the identity of a node without a cluster, which can only dial `landfall-join/1` and does not listen.
     pub fn stranger(key: Arc<NodeKey>) -> Self {
         Self { key, membership: None }
     }
 
-    /// A member with its certificate and its cluster's CA, both DER.
+    /// Creates a member's identity from its certificate and its cluster's CA, both DER-encoded.
     pub fn member(key: Arc<NodeKey>, certificate: &[u8], ca: &[u8]) -> Result<Self, Refusal> {
         let broken = |why: String| {
             Refusal::new(Class::Failed, codes::BAD_CERTIFICATE, format!("the host's certificate cannot be used: {why}"))
@@ -76,7 +76,7 @@ impl Identity {
         Ok(Self { key, membership: Some(Membership { leaf, certificate, ca, after: Vec::new() }) })
     }
 
-    /// The same, of a cluster whose CAs are `line`: it shows how they followed each other.
+    /// Adds the cluster's CA rotation history to the chain that this identity presents.
     pub fn following(mut self, line: &CaLine) -> Self {
         if let Some(membership) = &mut self.membership {
             (membership.ca, membership.after) = (line.first.clone(), line.after.clone());
@@ -84,32 +84,32 @@ impl Identity {
         self
     }
 
-    /// The key.
+    /// Returns the node's private key.
     pub fn key(&self) -> &Arc<NodeKey> {
         &self.key
     }
 
-    /// The certificate, DER, where there is one.
+    /// Returns the node's DER-encoded certificate, if any.
     pub fn certificate(&self) -> Option<&[u8]> {
         self.membership.as_ref().map(|membership| membership.certificate.as_slice())
     }
 
-    /// What the certificate says, where there is one.
+    /// Returns the parsed contents of the node's certificate, if any.
     pub fn leaf(&self) -> Option<&Leaf> {
         self.membership.as_ref().map(|membership| &membership.leaf)
     }
 }
 
-/// What a dialler expects of the server.
+/// The identity that a client expects from the server.
 #[derive(Clone, Debug)]
 pub(crate) enum Expect {
-    /// A node of a known cluster, perhaps one certain node.
+    /// A node of a known cluster, optionally with a specific key.
     Node { cap: Fqdn, key: Option<Fingerprint> },
     /// A node of the cluster that an invitation names.
     Invited { cap: Fqdn, ca: Fingerprint },
 }
 
-/// Why a TLS configuration could not be made.
+/// Returns the error for a TLS configuration that could not be built.
 pub(crate) fn unconfigured(error: &dyn fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, codes::TLS_FAILED, format!("TLS could not be configured: {error}"))
 }
@@ -119,11 +119,11 @@ pub(crate) fn unconfigured(error: &dyn fmt::Display) -> Refusal {
 pub(crate) struct HandshakeDetails {
     /// Why the certificate was not trusted.
     pub(crate) distrust: Arc<OnceLock<Distrust>>,
-    /// The protocols that it requested, where none is spoken here.
+    /// The protocols that the client requested, if none of them is supported.
     pub(crate) requested: OnceLock<String>,
 }
 
-/// The listening side: what its handshakes share.
+/// The TLS state that all inbound handshakes share.
 #[derive(Debug)]
 pub(crate) struct Listener {
     outside: Outside,
@@ -132,7 +132,7 @@ pub(crate) struct Listener {
     alpns: &'static [Alpn],
 }
 
-/// The listening side for `alpns`; `None` for a node without a cluster.
+/// Creates the server-side TLS state for `alpns`, or returns `None` if the node has no cluster.
 pub(crate) fn listener(
     outside: &Outside,
     trust: &Trust,
@@ -149,7 +149,7 @@ pub(crate) fn listener(
 }
 
 impl Listener {
-    /// The settings of one handshake, which leaves in `details` why it was refused.
+    /// Builds the configuration for one handshake, which records the reason for a rejection in `details`.
     pub(crate) fn config(&self, details: &Arc<HandshakeDetails>) -> Result<Arc<QuicServerConfig>, Refusal> {
         let crypto = &self.outside.crypto;
         let verifier = Verifier {
@@ -174,8 +174,9 @@ impl Listener {
     }
 }
 
-/// The dialling side for one protocol. A join shows a self-signed certificate even where the node has another: the
-/// server cannot know that one's CA. `verdict` keeps why the server was not trusted, which TLS reduces to an alert.
+/// Builds the client configuration for one protocol. `verdict` receives the reason if the server is rejected.
+///
+/// A join always presents a self-signed certificate, because the server cannot know this node's CA yet.
 pub(crate) fn client(
     outside: &Outside,
     trust: &Trust,
@@ -248,14 +249,14 @@ impl ResolvesClientCert for ClientCertificate {
     }
 }
 
-/// The server's certificate; with the CA for one who joins, who knows only its fingerprint.
+/// The server's certificate chains. `with_ca` is for joining nodes, which only know the CA's fingerprint.
 #[derive(Debug)]
 struct ServerCertificates {
     plain: Arc<CertifiedKey>,
     with_ca: Arc<CertifiedKey>,
 }
 
-/// Picks the certificate of one handshake, the first that sees which protocols it asks for.
+/// Selects the server's chain by the requested protocol, and records requests for unsupported protocols.
 #[derive(Debug)]
 struct Resolver {
     certificates: Arc<ServerCertificates>,
@@ -275,7 +276,7 @@ impl ResolvesServerCert for Resolver {
     }
 }
 
-/// Verifies the other side, as server (with an expectation) or as client (without).
+/// Verifies the peer's certificate: a server's if `expect` is set, or else a client's.
 #[derive(Debug)]
 struct Verifier {
     trust: Trust,
@@ -284,7 +285,7 @@ struct Verifier {
     verdict: Arc<OnceLock<Distrust>>,
 }
 
-/// Whether a server that shows `leaf` and `chain` is what was expected; who it is.
+/// Verifies a server's `leaf` and `chain` against `expect`, and returns the verified identity.
 pub(crate) fn judge_server(
     trust: &Trust,
     expect: &Expect,
@@ -312,7 +313,7 @@ pub(crate) fn judge_server(
 }
 
 impl Verifier {
-    /// Keeps the reason, of which TLS sends no more than an alert.
+    /// Records the reason for a rejection, which TLS would reduce to an alert, and returns the rustls error.
     fn refuse(&self, distrust: Distrust) -> rustls::Error {
         let _ = self.verdict.set(distrust.clone());
         refused(distrust)
@@ -396,8 +397,8 @@ impl ClientCertVerifier for Verifier {
         &[]
     }
 
-    /// A chain to a known CA, or a key that vouches for itself: the protocol is not known here, so what each may do is
-    /// decided right after the handshake, where a removed node can also be sent the reason.
+    /// Accepts a chain to a known CA, or a self-signed certificate. Authorization follows after the handshake, when the
+    /// protocol is known and a removed node can be told the reason.
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,

@@ -1,6 +1,6 @@
-//! quinn's configuration: every default that is loose for a control plane, set; every source of randomness, pinned.
+//! Configures quinn with limits tighter than its defaults, and with an injected source for all randomness.
 //!
-//! With seeded [`Random`], the same wall clock and a seeded key exchange, two runs send the same bytes.
+//! With a seeded [`Random`], the same wall clock and a seeded key exchange, two runs send the same bytes.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,7 +20,7 @@ use crate::endpoint::Role;
 use crate::limits;
 use crate::seam::{Clock, Random};
 
-/// The transport of one endpoint's connections, the same in both directions.
+/// Returns the transport settings that an endpoint's inbound and outbound connections share.
 fn transport(role: Role) -> TransportConfig {
     let mut config = TransportConfig::default();
     let idle = u32::try_from(limits::IDLE_TIME.as_millis()).unwrap_or(u32::MAX);
@@ -49,16 +49,16 @@ fn transport(role: Role) -> TransportConfig {
     config
 }
 
-/// Asks for few acknowledgements: gossip goes one way on a connection, a few datagrams a round which nobody repeats, so
-/// that each acknowledgement would be a packet of its own and wake both ends for nothing.
+/// Returns a reduced ACK frequency for gossip. Gossip is one-way and never retransmitted, so each ACK would be an extra
+/// packet that needlessly wakes both ends.
 fn seldom_acknowledged() -> AckFrequencyConfig {
     let mut config = AckFrequencyConfig::default();
     config.ack_eliciting_threshold(VarInt::from_u32(limits::GOSSIP_UNACKNOWLEDGED));
     config
 }
 
-/// What one endpoint is made with. The reset and connection-id keys follow from the node's key, so that an agent that
-/// was restarted can immediately reset its peers' connections, which are gone.
+/// Builds an endpoint's configuration. The stateless reset and connection ID keys derive from the node's key, so a
+/// restarted agent can immediately reset its peers' stale connections.
 pub(crate) fn endpoint(role: Role, key: &NodeKey, random: &dyn Random) -> EndpointConfig {
     let (reset_purpose, cid_purpose) = match role {
         Role::Control => ("landfall 2026 control stateless reset", "landfall 2026 control connection ids"),
@@ -74,7 +74,7 @@ pub(crate) fn endpoint(role: Role, key: &NodeKey, random: &dyn Random) -> Endpoi
     config
 }
 
-/// The listening side.
+/// Builds the configuration for inbound connections.
 pub(crate) fn server(
     role: Role,
     crypto: Arc<QuicServerConfig>,
@@ -83,7 +83,7 @@ pub(crate) fn server(
 ) -> quinn::ServerConfig {
     let salt = ring::hkdf::Salt::new(ring::hkdf::HKDF_SHA256, &[]);
     let token_key = salt.extract(&seed(random));
-    // The side that dialled keeps the connection alive; its packets do that for this side too.
+    // The client's keep-alives are enough to keep both sides open.
     let mut transport = transport(role);
     transport.keep_alive_interval(None);
     let mut config = quinn::ServerConfig::new(crypto, Arc::new(token_key));
@@ -99,7 +99,7 @@ pub(crate) fn server(
     config
 }
 
-/// The dialling side of a connection for `alpn`.
+/// Builds the configuration for an outbound connection with protocol `alpn`.
 pub(crate) fn client(alpn: Alpn, crypto: Arc<QuicClientConfig>, random: &Arc<dyn Random>) -> quinn::ClientConfig {
     let mut config = quinn::ClientConfig::new(crypto);
     let random = Arc::clone(random);
@@ -135,7 +135,7 @@ impl quinn::TimeSource for WallClock {
 const NONCE: usize = 6;
 const TAG: usize = 4;
 
-/// Connection ids that this endpoint recognises as its own: garbage at the socket costs one hash, no answer.
+/// Generates authenticated connection IDs, so that a garbage packet costs one hash and gets no response.
 struct ConnectionIds {
     key: [u8; 32],
     nonces: ChaCha20Rng,

@@ -1,8 +1,8 @@
-//! Who a presented certificate belongs to, by what this node has applied (ARCHITECTURE.md, Trust).
+//! Authenticates certificates against this node's applied state (see ARCHITECTURE.md).
 //!
-//! Two checks, apart because the result of the second changes: [`TrustView::prove`] verifies the certificate by the
-//! pinned CAs, [`TrustView::identify`] finds its owner on the member lists. A certificate is necessary, never
-//! sufficient.
+//! [`TrustView::prove`] verifies a certificate against the pinned CAs, and [`TrustView::identify`] looks up its subject
+//! in the member lists. The checks are separate because the second result can change while a connection is open. A
+//! valid certificate alone is never sufficient.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,28 +24,27 @@ use crate::planted::{self, Bug};
 use crate::seam::{Clock, Time};
 use crate::succession;
 
-/// One cluster whose certificates count: a CA, pinned to exactly one CAP name, and who its members are. While a CA is being
-/// rotated there are two, the old one and the one that follows it.
+/// A trusted cluster: its CA, pinned to one CAP name, and its members. During a rotation there are two CAs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterTrust {
     /// The CAP.
     pub cap: Fqdn,
-    /// The certificates of the CAs that count, DER, oldest first.
+    /// The certificates (DER) of the trusted CAs, oldest first.
     pub cas: Vec<Vec<u8>>,
     /// The members. An empty list at position 0 accepts every certificate of the CA as [`Caller::Unlisted`].
     pub list: MemberList,
 }
 
-/// Every cluster whose certificates count on this node.
+/// A snapshot of the clusters that this node trusts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustView {
     /// This node's cluster, once it has one.
     pub own: Option<ClusterTrust>,
-    /// The paired ones.
+    /// The paired clusters.
     pub peers: Vec<ClusterTrust>,
 }
 
-/// The view that all endpoints of a node share. Setting it re-examines every open connection.
+/// The trust state that a node's endpoints share. Each update rechecks all open connections.
 #[derive(Clone, Debug)]
 pub struct Trust(Arc<Shared>);
 
@@ -53,12 +52,12 @@ pub struct Trust(Arc<Shared>);
 struct Shared {
     view: ArcSwap<TrustView>,
     changes: watch::Sender<u64>,
-    /// Milliseconds since 1970 before which it cannot be.
+    /// A lower bound on the current time, in Unix milliseconds.
     floor: AtomicU64,
 }
 
 impl ClusterTrust {
-    /// The CA that counts from now on.
+    /// Returns the newest trusted CA.
     fn newest(&self) -> &[u8] {
         self.cas.last().map_or(&[], Vec::as_slice)
     }
@@ -71,34 +70,34 @@ impl Default for Trust {
 }
 
 impl Trust {
-    /// Starts from `view`.
+    /// Creates the trust state with an initial `view`.
     pub fn new(view: TrustView) -> Self {
         let (view, changes) = (ArcSwap::from_pointee(view), watch::Sender::new(0));
         Self(Arc::new(Shared { view, changes, floor: AtomicU64::new(0) }))
     }
 
-    /// It is not earlier than `at`, whatever this machine's clock says: boards without a battery begin in 1970. The latest
-    /// call counts.
+    /// Sets a lower bound on the current time, replacing the previous bound. Machines without a clock battery boot in
+    /// 1970.
     pub fn not_before(&self, at: UnixMillis) {
         self.0.floor.store(at.0, Ordering::Relaxed);
     }
 
-    /// The time that certificates are judged by, where the clock says `wall`.
+    /// Returns the time for certificate validation: `wall`, raised to the lower bound.
     pub fn time(&self, wall: UnixMillis) -> UnixMillis {
         wall.max(UnixMillis(self.0.floor.load(Ordering::Relaxed)))
     }
 
-    /// `clock`, whose wall time is that which certificates are judged by.
+    /// Wraps `clock` so that its wall time respects the lower bound.
     pub fn clock(&self, clock: Arc<dyn Clock>) -> TrustedClock {
         TrustedClock { clock, trust: self.clone() }
     }
 
-    /// The view as it stands.
+    /// Returns the current view.
     pub fn view(&self) -> Arc<TrustView> {
         self.0.view.load_full()
     }
 
-    /// Replaces the view; endpoints immediately close what it no longer allows.
+    /// Replaces the view. Endpoints immediately close the connections that are no longer allowed.
     pub fn set(&self, view: TrustView) {
         self.0.view.store(Arc::new(view));
         if !planted::is(Bug::RemovedStaysConnected) {
@@ -106,13 +105,13 @@ impl Trust {
         }
     }
 
-    /// Changes with every [`Trust::set`].
+    /// Returns a channel that is notified on every [`Trust::set`].
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 }
 
-/// A clock that is not earlier than [`Trust::not_before`] says: certificates are made by it.
+/// A clock for issuing and validating certificates, which is never earlier than [`Trust::not_before`].
 #[derive(Clone, Debug)]
 pub struct TrustedClock {
     clock: Arc<dyn Clock>,
@@ -129,7 +128,7 @@ impl Clock for TrustedClock {
     }
 }
 
-/// Who is at the other end of a connection.
+/// The identity of a connection's remote end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// A member of this node's cluster.
@@ -139,24 +138,24 @@ pub enum Caller {
     },
     /// A member of a paired cluster.
     PeerNode {
-        /// Its cluster.
+        /// The CAP name of the member's cluster.
         cap: Fqdn,
         /// The member.
         member: Member,
     },
-    /// A good certificate of a member that was admitted after the list which this node has: its id is above the list's
-    /// position. (One below it, and not on the list, was removed: that is a [`Distrust::Removed`].)
+    /// A member with a valid certificate that is newer than this node's member list: its ID is above the list's
+    /// position. An unlisted member with a lower ID was removed, and gets [`Distrust::Removed`].
     Unlisted {
-        /// Its cluster: this node's or a paired one.
+        /// The member's cluster, which is this node's own or a paired cluster.
         cap: Fqdn,
-        /// The name in its certificate.
+        /// The name in the certificate.
         fqdn: Fqdn,
-        /// Its key.
+        /// The member's key.
         key: Fingerprint,
-        /// The member id in its certificate.
+        /// The member ID in the certificate.
         member_id: MemberId,
     },
-    /// The key signs itself; it may use `landfall-join/1` only.
+    /// A node with a self-signed certificate, which may only use `landfall-join/1`.
     Stranger {
         /// The key.
         key: Fingerprint,
@@ -164,7 +163,7 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// The cluster that it belongs to.
+    /// Returns the CAP name of a peer node or an unlisted member. `None` for listed local members and strangers.
     pub fn cap(&self) -> Option<&Fqdn> {
         match self {
             Self::Member { .. } | Self::Stranger { .. } => None,
@@ -172,7 +171,7 @@ impl Caller {
         }
     }
 
-    /// Its member id in its own cluster.
+    /// Returns the caller's member ID in its own cluster.
     pub fn member_id(&self) -> Option<MemberId> {
         match self {
             Self::Member { member } | Self::PeerNode { member, .. } => Some(member.id),
@@ -181,7 +180,7 @@ impl Caller {
         }
     }
 
-    /// The key that it proved to have.
+    /// Returns the fingerprint of the caller's key.
     pub fn key(&self) -> Fingerprint {
         match self {
             Self::Member { member } | Self::PeerNode { member, .. } => member.key,
@@ -189,7 +188,7 @@ impl Caller {
         }
     }
 
-    /// The member, where the list has it.
+    /// Returns the caller's entry in the member list, if any.
     pub fn member(&self) -> Option<&Member> {
         match self {
             Self::Member { member } | Self::PeerNode { member, .. } => Some(member),
@@ -198,24 +197,24 @@ impl Caller {
     }
 }
 
-/// What a certificate has proven, whatever the lists say.
+/// The identity that a verified certificate establishes, before the member lists are consulted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proven {
-    /// The CA with this fingerprint vouches for the leaf, and the leaf names the CAP that the CA is pinned to.
+    /// A certificate signed by a trusted CA, for the CAP name that the CA is pinned to.
     Node {
-        /// What the certificate says.
+        /// The certificate's contents.
         leaf: Leaf,
-        /// The CA.
+        /// The signing CA.
         ca: Fingerprint,
-        /// The CA that is pinned here: the same one, or the one whose word led to it in the handshake.
+        /// The locally pinned CA: either `ca`, or the predecessor that endorsed it in the handshake.
         under: Fingerprint,
     },
-    /// As `Node`, but the CA is known only from an invitation: no list can be asked yet.
+    /// Like `Node`, but the CA is only known from an invitation, so there is no member list yet.
     Invited {
-        /// What the certificate says.
+        /// The certificate's contents.
         leaf: Leaf,
     },
-    /// A key that vouches for itself.
+    /// A self-signed certificate.
     Stranger {
         /// The key.
         key: Fingerprint,
@@ -223,7 +222,7 @@ pub enum Proven {
 }
 
 impl Proven {
-    /// The key that the certificate is for.
+    /// Returns the fingerprint of the certificate's key.
     pub fn key(&self) -> Fingerprint {
         match self {
             Self::Node { leaf, .. } | Self::Invited { leaf } => leaf.key,
@@ -231,7 +230,7 @@ impl Proven {
         }
     }
 
-    /// The node's name that the certificate has.
+    /// Returns the node name in the certificate.
     pub fn fqdn(&self) -> Option<&Fqdn> {
         match self {
             Self::Node { leaf, .. } | Self::Invited { leaf } => Some(&leaf.fqdn),
@@ -239,7 +238,7 @@ impl Proven {
         }
     }
 
-    /// The CAP that the certificate names.
+    /// Returns the CAP name in the certificate.
     pub fn cap(&self) -> Option<&Fqdn> {
         match self {
             Self::Node { leaf, .. } | Self::Invited { leaf } => Some(&leaf.cap),
@@ -248,22 +247,22 @@ impl Proven {
     }
 }
 
-/// Which end shows the certificate.
+/// The TLS role of the node that presents a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// The one that was dialled.
+    /// The node that accepted the connection.
     Server,
-    /// The one that dialled.
+    /// The node that opened the connection.
     Client,
 }
 
 impl TrustView {
-    /// The cluster with this CAP.
+    /// Returns the trusted cluster with this CAP name.
     pub fn cluster(&self, cap: &Fqdn) -> Option<&ClusterTrust> {
         self.clusters().find(|cluster| cluster.cap == *cap)
     }
 
-    /// Whether `cap` is this node's own cluster.
+    /// Returns true if `cap` is this node's own cluster.
     pub fn is_own(&self, cap: &Fqdn) -> bool {
         self.own.as_ref().is_some_and(|own| own.cap == *cap)
     }
@@ -272,8 +271,10 @@ impl TrustView {
         self.own.iter().chain(&self.peers)
     }
 
-    /// Verifies a leaf certificate, DER, at the wall-clock time `now`. It is signed by a CA that counts directly; or by one
-    /// that `chain`, which was shown behind it, leads to from the newest that counts.
+    /// Verifies a leaf certificate (DER) at the wall clock time `now`.
+    ///
+    /// The issuer must be a trusted CA, or a successor in `chain` of the newest trusted CA. A self-signed certificate
+    /// yields `Proven::Stranger`.
     pub fn prove(
         &self,
         der: &[u8],
@@ -296,12 +297,12 @@ impl TrustView {
         if let Some(proven) = self.prove_followed(&der, &parsed, chain, side, now)? {
             return Ok(proven);
         }
-        // Its own key as the only anchor: true of exactly those certificates that sign themselves.
+        // With the certificate as its own trust anchor, only a self-signed certificate verifies.
         verify(&parsed, &der, side, now)?;
         Ok(Proven::Stranger { key: certificate::key_of(&parsed) })
     }
 
-    /// As [`TrustView::prove`], by a CA that follows the newest one that counts.
+    /// Like [`TrustView::prove`], but only against the successors of the newest trusted CA.
     fn prove_followed(
         &self,
         der: &CertificateDer<'_>,
@@ -326,7 +327,7 @@ impl TrustView {
         Ok(None)
     }
 
-    /// Until when a certificate of a cluster that this view knows is good, whatever the time is now.
+    /// Returns the expiry time of a certificate from a trusted cluster, even if it has already expired.
     pub fn expires_at(&self, der: &[u8]) -> Option<UnixMillis> {
         self.clusters().flat_map(|cluster| &cluster.cas).find_map(|ca| expires_at(der, ca))
     }
@@ -337,7 +338,7 @@ impl TrustView {
         self.identify(proven)
     }
 
-    /// Who the owner of a proven certificate is, by the member lists.
+    /// Looks up the subject of a verified certificate in the member lists.
     pub fn identify(&self, proven: &Proven) -> Result<Caller, Distrust> {
         let (leaf, ca, under) = match proven {
             Proven::Stranger { key } => return Ok(Caller::Stranger { key: *key }),
@@ -367,13 +368,13 @@ impl TrustView {
         }
     }
 
-    /// [`TrustView::prove`] and [`TrustView::identify`] together, for a certificate without a chain.
+    /// Runs [`TrustView::prove`] and [`TrustView::identify`] on a certificate without a chain.
     pub fn classify(&self, der: &[u8], side: Side, now: UnixMillis) -> Result<Caller, Distrust> {
         self.identify(&self.prove(der, &[], side, now)?)
     }
 
-    /// Whether `caller` may open a connection of protocol `alpn`. An own node that is not listed yet
-    /// may speak consensus: a follower that was away must be able to learn of it from a newer leader.
+    /// Returns true if `caller` may connect with protocol `alpn`. An unlisted node of this cluster may use Raft, so
+    /// that a lagging follower can catch up from a leader that joined later.
     pub fn admits(&self, alpn: Alpn, caller: &Caller) -> bool {
         let own = match caller {
             Caller::Stranger { .. } => return alpn == Alpn::Join,

@@ -1,9 +1,8 @@
-//! Who may ask what: one table of every request between nodes and of every party, deny by default.
+//! The access control table: which kinds of caller (parties) may make which requests (verbs). The default is to deny.
 //!
-//! A request is looked up where it arrives, before anything is done, by what the lists and the committed state make of the
-//! caller at that moment. What it then does is checked again by the node that carries it out, against its own state: that
-//! it holds the replica, at this assignment, under no older term. [`TrustView::admits`](crate::trust::TrustView::admits)
-//! is the coarse form of the same table, asked once for a connection.
+//! Each request is checked on arrival, against the current member lists and committed state. The executing node then
+//! checks its own state too: that it holds the replica, that the epoch matches, and that the term is not stale.
+//! [`TrustView::admits`](crate::trust::TrustView::admits) is a coarser, per-connection form of this table.
 
 use crate::alpn::Alpn;
 use crate::id::VmId;
@@ -12,8 +11,8 @@ use crate::message::control::ControlRequest;
 use crate::message::data::Hello;
 use crate::planted::{self, Bug};
 
-/// What a caller is to the node that is asked, and to the VM that is asked about. A paired cluster may be both of a VM's
-/// sides while a reversal turns its records round.
+/// A caller's role relative to this node and the VM in the request. During a reversal, a paired cluster can be both
+/// `Primary` and `Keeper`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Party {
     /// A member of the same cluster that hosts VMs.
@@ -22,17 +21,17 @@ pub enum Party {
     Witness,
     /// A node of the paired cluster that sends this VM here.
     Primary,
-    /// A node of the paired cluster that keeps this cluster's VM.
+    /// A node of the paired cluster that stores this VM's replica.
     Keeper,
-    /// A node of a paired cluster, where no VM is named or neither side of the named one is here.
+    /// A node of a paired cluster, if the request names no VM or a VM that is not replicated to or from here.
     Paired,
-    /// A node of a paired cluster, where the named VM is replicated with another cluster.
+    /// A node of a paired cluster, if the named VM is replicated with a different cluster.
     Outsider,
-    /// A node with a good certificate of this cluster that the list does not have yet.
+    /// A node with a valid certificate of this cluster that is not in the local member list yet.
     Newcomer,
-    /// A self-signed key.
+    /// A node with a self-signed certificate.
     Stranger,
-    /// A node, or one of a cluster, that was removed.
+    /// A removed node, or a node of a removed peer.
     Removed,
 }
 
@@ -51,7 +50,7 @@ impl Party {
     ];
 }
 
-/// Those who may ask for one of several kinds of requests.
+/// The groups of parties that the access control table uses.
 mod parties {
     use super::Party::{self, Keeper, Member, Newcomer, Outsider, Paired, Primary, Stranger, Witness};
 
@@ -59,18 +58,18 @@ mod parties {
     pub const OWN: &[Party] = &[Member, Witness];
     /// Nodes that may have replicas or own the CAP.
     pub const HOSTS: &[Party] = &[Member];
-    /// As [`OWN`], and a member whose admission this node has not applied yet.
+    /// [`OWN`], plus members whose admission this node has not applied yet.
     pub const CONSENSUS: &[Party] = &[Member, Witness, Newcomer];
-    /// Every node of every paired cluster, whatever VM it names: what it may see or change is its own by what apply checks
-    /// (a primary moves between the servers of a trust group).
+    /// Every node of every paired cluster, for any VM. Ownership is checked when the command is applied, because a VM
+    /// can move between the primaries of a trust group.
     pub const PEERS: &[Party] = &[Primary, Keeper, Paired, Outsider];
-    /// The two clusters of a VM; of one that is not known here the answer says so.
+    /// The VM's primary or replica cluster. For an unknown VM, any peer may ask and is told that it is unknown.
     pub const SIDES: &[Party] = &[Primary, Keeper, Paired];
-    /// The cluster that keeps the VM's replica; of a VM that is not known here the answer says so.
+    /// The VM's replica cluster. For an unknown VM, any peer may ask and is told that it is unknown.
     pub const KEEPER: &[Party] = &[Keeper, Paired];
     /// Every node on the member lists.
     pub const LISTED: &[Party] = &[Member, Witness, Primary, Keeper, Paired, Outsider];
-    /// Every node that was not removed: what counts is the proof of a ticket.
+    /// Every node that was not removed. The ticket's proof authorizes the request.
     pub const ANYBODY: &[Party] = &[Member, Witness, Primary, Keeper, Paired, Outsider, Newcomer, Stranger];
 }
 
@@ -86,17 +85,17 @@ macro_rules! verbs {
             /// Every verb.
             pub const ALL: &[Self] = &[$(Self::$verb,)*];
 
-            /// The protocol that it belongs to.
+            /// Returns the protocol that carries this request.
             pub const fn alpn(self) -> Alpn {
                 match self { $(Self::$verb => Alpn::$alpn,)* }
             }
 
-            /// Who may ask for it.
+            /// Returns the parties that may make this request.
             pub const fn parties(self) -> &'static [Party] {
                 match self { $(Self::$verb => parties::$parties,)* }
             }
 
-            /// What it asks for, in words.
+            /// Returns a human-readable description of the request.
             pub const fn what(self) -> &'static str {
                 match self { $(Self::$verb => $what,)* }
             }
@@ -166,12 +165,12 @@ verbs! {
 }
 
 impl Verb {
-    /// Whether `caller`, all that a caller is, may ask for it.
+    /// Returns true if any of the caller's roles permits this request.
     pub fn is_allowed(self, caller: &[Party]) -> bool {
         caller.iter().any(|party| self.parties().contains(party)) || planted::is(Bug::VerbsForEverybody)
     }
 
-    /// The verb of a control request.
+    /// Returns the verb of a control request.
     pub fn of_control(request: &ControlRequest) -> Self {
         match request {
             ControlRequest::Propose { .. } => Self::Propose,
@@ -219,7 +218,7 @@ impl Verb {
         }
     }
 
-    /// The verb of a primary's question.
+    /// Returns the verb of a broker request.
     pub fn of_broker(request: &BrokerRequest) -> Self {
         match request {
             BrokerRequest::Probe => Self::AskReady,
@@ -230,7 +229,7 @@ impl Verb {
         }
     }
 
-    /// The verb of a data session.
+    /// Returns the verb of a data session.
     pub fn of_session(hello: &Hello) -> Self {
         match hello {
             Hello::Send { .. } | Hello::Fetch(..) | Hello::FetchFrom(..) | Hello::Rounds(..) => Self::Send,
@@ -241,7 +240,7 @@ impl Verb {
     }
 }
 
-/// The VM that a paired cluster's request is about.
+/// Returns the VM that a paired cluster's request is about, if any.
 pub fn vm_between(request: &ControlRequest) -> Option<VmId> {
     match request {
         ControlRequest::Moved { vm, .. }

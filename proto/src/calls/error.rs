@@ -1,4 +1,4 @@
-//! Why a call gave no answer, and what an operator is to do then.
+//! Errors from calls to other agents, and their conversion into errors with a remedy for the operator.
 
 use std::time::Duration;
 
@@ -11,43 +11,43 @@ use crate::level::Level;
 use crate::limits::POOL_MAX;
 use crate::refusal::{Class, Refusal};
 
-/// Why a call gave no answer.
+/// An error from a call to another agent.
 #[derive(Clone, Debug, Error)]
 pub enum CallError {
-    /// There was no connection: nothing was sent.
+    /// The connection could not be established. Nothing was sent.
     #[error(transparent)]
     Dial(#[from] DialError),
-    /// The other side closed the connection and says why. The request may have been carried out.
+    /// The peer closed the connection with a reason. The request may have been executed.
     #[error("{close}: {reason}")]
     Closed {
-        /// The code.
+        /// The close code.
         close: Close,
-        /// The sentence.
+        /// The peer's explanation.
         reason: String,
     },
-    /// The connection died. The request may have been carried out.
+    /// The connection was lost. The request may have been executed.
     #[error("the connection was lost: {0}")]
     Lost(String),
-    /// Nothing at all came back on the connection. The request may have been carried out.
+    /// No packets arrived on the connection. The request may have been executed.
     #[error("the other host stopped responding")]
     Silent,
-    /// No answer in time. The request may have been carried out.
+    /// The call timed out. The request may have been executed.
     #[error("no answer within {:.1} s", .0.as_secs_f32())]
     Late(Duration),
-    /// Request or answer is not what the protocol allows.
+    /// The request or the response violates the protocol.
     #[error("{0}")]
     Protocol(String),
-    /// The agent there is too old for this: nothing was sent.
+    /// The remote agent is too old for this request. Nothing was sent.
     #[error("{address} runs an older version of Landfall (level {speaks}), but this request needs level {needs}")]
     TooOld {
-        /// Where it answers.
+        /// The remote agent's address.
         address: std::net::SocketAddr,
-        /// What it speaks.
+        /// The level that the remote agent supports.
         speaks: Level,
-        /// What would be needed.
+        /// The level that the request requires.
         needs: Level,
     },
-    /// Too many connections are kept already: nothing was sent.
+    /// The connection pool is full. Nothing was sent.
     #[error("this agent has reached its limit of {POOL_MAX} open connections")]
     Full,
 }

@@ -1,4 +1,4 @@
-//! Asking for a replica.
+//! The broker client's requests to place a replica on a node of the remote cluster.
 
 use std::time::Duration;
 
@@ -20,16 +20,16 @@ pub struct ReplicaRequest {
     pub vm: VmSpec,
     /// The change set interval.
     pub frequency: Frequency,
-    /// Older points to keep, 0-24.
+    /// The number of older recovery points to retain, 0-24.
     pub recovery_points: u8,
-    /// The epoch at which the node placed earlier did not answer, where nothing was acknowledged yet.
+    /// The epoch of an earlier placement to replace, because its node is unreachable and has acknowledged nothing.
     pub instead_of: Option<Epoch>,
-    /// The promotion under which the primary runs; `None` for a VM as it was first enabled.
+    /// The promotion (failover) that the primary runs under, or `None` if the VM has never failed over.
     pub lineage: Option<PromotionId>,
 }
 
 impl BrokerClient {
-    /// Finds a node for a replica; where there is one already, that is the answer.
+    /// Asks the cluster to choose a node for a replica. Returns the existing location if it is already placed.
     pub async fn place(
         &self,
         replica: ReplicaRequest,
@@ -38,8 +38,8 @@ impl BrokerClient {
         self.placed(replica, None, BrokerRequest::Place, deadline).await
     }
 
-    /// As [`BrokerClient::place`], for a VM whose images take `allocated` bytes of its disks. A cluster of the first level
-    /// does not take the request.
+    /// Like [`BrokerClient::place`], for thin disks with `allocated` bytes in use. A level 1 cluster does not support
+    /// this request.
     pub async fn place_thin(
         &self,
         replica: ReplicaRequest,
@@ -49,7 +49,7 @@ impl BrokerClient {
         self.placed(replica, Some(allocated), BrokerRequest::Place, deadline).await
     }
 
-    /// As [`BrokerClient::place`]; a replica that is another cluster's becomes this one's, with its recovery points.
+    /// Like [`BrokerClient::place`], but takes over another cluster's replica along with its recovery points.
     pub async fn take_over(
         &self,
         replica: ReplicaRequest,

@@ -1,10 +1,10 @@
-//! How fast the data port sends: BBR, whose window stays near to what the connection uses.
+//! Congestion control for the data port: BBR, with the window capped near the connection's recent usage.
 //!
-//! Lines between sites lose packets although no queue is full. Cubic, quinn's default, slows down at each loss; BBR sends
-//! as fast as the other end acknowledges. quinn's BBR has one fault: until it has found the bandwidth of the line, its
-//! window grows with each acknowledged byte, and a connection that seldom fills the line never finds it. The next large
-//! change set would then be sent in one burst. It also overestimates a narrow line and fills its queue, which [`queue`]
-//! prevents.
+//! Links between sites lose packets even without congestion. Cubic, quinn's default, slows down at each loss, while BBR
+//! sends as fast as the receiver acknowledges. But until quinn's BBR has found the link's bandwidth, its window grows
+//! with each acknowledged byte, and a connection that rarely saturates the link never finds the bandwidth. Without a
+//! cap, the next large change set would be sent in one burst. BBR also overestimates slow links and fills their
+//! buffers, which [`queue`] prevents.
 
 mod queue;
 
@@ -17,13 +17,13 @@ use quinn_proto::RttEstimator;
 
 use queue::QueueLimit;
 
-/// How many times the bytes that were in flight lately may be in flight next: the growth of a slow start.
+/// The window is capped at this multiple of the recent peak of bytes in flight. Matches slow start's growth rate.
 const GROWTH: u64 = 2;
 
-/// What was in flight counts for one to two such periods, so that a short pause costs no new start.
+/// A peak of bytes in flight is remembered for one to two such periods, so a short pause causes no new slow start.
 const LATELY: Duration = Duration::from_secs(10);
 
-/// Makes the controller of each data connection.
+/// Creates the congestion controller of each data connection.
 #[derive(Debug, Default)]
 pub(crate) struct BoundedBbr(Arc<BbrConfig>);
 
@@ -38,11 +38,11 @@ impl ControllerFactory for BoundedBbr {
 struct Bounded {
     bbr: Bbr,
     queue: QueueLimit,
-    /// Bytes of the acknowledgements that are being processed.
+    /// The bytes acknowledged by the current batch of ACKs.
     acknowledged: u64,
-    /// The most bytes in flight in this period, and in the one before.
+    /// The peak bytes in flight in the current and the previous period.
     peaks: [u64; 2],
-    /// When this period began.
+    /// The start of the current period.
     period: Instant,
 }
 

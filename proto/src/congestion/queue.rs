@@ -1,44 +1,45 @@
-//! Keeps the queue before a narrow line short, for the other machines that share it.
+//! Limits bufferbloat on a slow link, to keep latency low for the other machines that share the link.
 //!
-//! A router may hold seconds of packets before it drops one. Its queue shows as round trips that stay above the line's
-//! own. The window is then limited to what the line delivers in its own round trip plus [`QUEUE`], which still fills it.
+//! A router may queue seconds of packets before dropping any. Such a queue shows as round-trip times (RTTs) that stay
+//! above the link's base RTT. The window is then limited to the bytes that the link delivers in its base RTT plus
+//! [`QUEUE`], which still saturates the link.
 
 use std::time::{Duration, Instant};
 
-/// The queue that is aimed at. Half of it counts as a queue, which is more than an acknowledgement may be delayed (25 ms).
+/// The target queueing delay. Half of it is the threshold for detecting a queue, above the maximum ACK delay (25 ms).
 const QUEUE: Duration = Duration::from_millis(80);
 
-/// The shortest time over which the line's rate is measured.
+/// The minimum interval over which the delivery rate is measured.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The line's own round trip is the least of one to two such periods, because routes change.
+/// The base RTT is the minimum over only the last one to two such periods, because routes change.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// The lowest limit: replication goes on while somebody else fills the queue.
+/// The minimum window, so that replication continues while other traffic fills the queue.
 const FLOOR: u64 = 16 * 1024;
 
-/// The lowest limit while the queue is being drained: four packets.
+/// The minimum window while the queue is being drained: four packets.
 const DRAIN_FLOOR: u64 = 6000;
 
-/// The limit that the line's queue sets to a connection's window.
+/// A limit on the congestion window, derived from the queueing delay.
 #[derive(Clone, Debug)]
 pub(super) struct QueueLimit {
-    /// `None` until a queue was seen.
+    /// The limit in bytes, or `None` until a queue is detected.
     limit: Option<u64>,
-    /// The least round trip of this period, and of the one before.
+    /// The minimum RTT in the current and the previous period.
     least: [Duration; 2],
     period_began: Instant,
     interval_began: Instant,
     /// Bytes that were acknowledged in this interval.
     delivered: u64,
-    /// The most bytes in flight in this interval.
+    /// The peak bytes in flight in this interval.
     used: u64,
-    /// Since when every acknowledgement has been late.
+    /// The start of the current unbroken series of late ACKs.
     late_since: Option<Instant>,
-    /// Whether a packet that was sent after that was late too. A process that waited for the processor makes only
-    /// those late that were under way.
+    /// Whether a packet sent after `late_since` was also late. This distinguishes a queue from a CPU stall, which only
+    /// delays packets already in flight.
     is_queued: bool,
-    /// Until when less is sent than the line carries, so that the connection's own queue never counts as the line.
+    /// The end of the drain phase, which sends below the link rate to keep self-induced delay out of the base RTT.
     drains_until: Option<Instant>,
 }
 
@@ -57,7 +58,7 @@ impl QueueLimit {
         }
     }
 
-    /// The most bytes that may be in flight.
+    /// Returns the maximum number of bytes in flight.
     pub(super) fn window(&self) -> u64 {
         let Some(limit) = self.limit else { return u64::MAX };
         match self.drains_until {
@@ -66,7 +67,7 @@ impl QueueLimit {
         }
     }
 
-    /// A packet of `bytes` that was `sent` is acknowledged.
+    /// Records the ACK of a packet of `bytes` that was sent at `sent`.
     pub(super) fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64) {
         let round_trip = now.saturating_duration_since(sent);
         self.least[0] = self.least[0].min(round_trip);
@@ -78,7 +79,7 @@ impl QueueLimit {
         }
     }
 
-    /// All packets of an acknowledgement were reported; `in_flight` bytes were under way before it.
+    /// Updates the limit after a batch of ACKs. `in_flight` is the number of bytes in flight before the batch.
     pub(super) fn on_end_acks(&mut self, now: Instant, in_flight: u64) {
         self.used = self.used.max(in_flight);
         self.drains_until = self.drains_until.filter(|until| now < *until);
@@ -89,7 +90,7 @@ impl QueueLimit {
         if self.drains_until.is_none() {
             self.limit = self.next_limit(elapsed);
         }
-        // A period lasts until it has a round trip, or the line's own would be forgotten.
+        // Extend the period until it has an RTT sample, or the base RTT would be lost.
         if now.saturating_duration_since(self.period_began) > PERIOD && self.least[0] < Duration::MAX {
             self.drains_until = self.is_queued.then(|| now + 2 * (self.base() + QUEUE));
             (self.least, self.period_began) = ([Duration::MAX, self.least[0]], now);
@@ -99,7 +100,7 @@ impl QueueLimit {
 
     fn next_limit(&self, elapsed: Duration) -> Option<u64> {
         match self.late_since {
-            // Only a line that was busy throughout shows its rate.
+            // The measured rate is only valid if the link was saturated for the whole interval.
             Some(since) if self.is_queued && since <= self.interval_began && self.used > FLOOR / 2 => {
                 let fitting = scaled(self.delivered, self.base() + QUEUE, elapsed);
                 Some(fitting.max(self.limit.unwrap_or(0) / 2).max(FLOOR))
@@ -109,13 +110,13 @@ impl QueueLimit {
         }
     }
 
-    /// The line's own round trip.
+    /// Returns the link's RTT without queueing delay.
     fn base(&self) -> Duration {
         self.least[0].min(self.least[1])
     }
 }
 
-/// `bytes` times `time`, divided by `per`.
+/// Returns `bytes * time / per`.
 fn scaled(bytes: u64, time: Duration, per: Duration) -> u64 {
     (bytes as f64 * time.div_duration_f64(per)) as u64
 }

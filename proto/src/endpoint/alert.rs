@@ -1,4 +1,4 @@
-//! Why the other end's TLS has refused this node: it sends only a number.
+//! Explains TLS alerts. A peer that rejects this node's handshake sends only an alert number.
 
 use std::fmt;
 
@@ -7,11 +7,11 @@ use quinn::ConnectionError;
 use crate::codes;
 use crate::refusal::Refusal;
 
-/// A TLS alert with which the other end has ended a handshake.
+/// A TLS alert with which the peer aborted a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Alert(u8);
 
-/// Where QUIC's error codes have those of TLS (RFC 9001, 4.8).
+/// The offset of TLS alerts within QUIC's error codes (RFC 9001, 4.8).
 const CRYPTO: u64 = 0x100;
 
 const PAIR: &str = "pair with the other site (`landfall peer invite` there, `landfall peer accept CODE` here), or join that \
@@ -19,16 +19,16 @@ const PAIR: &str = "pair with the other site (`landfall peer invite` there, `lan
 const JOIN_AGAIN: &str = "run `landfall cluster leave --force` here, then `landfall cluster join TOKEN`";
 
 impl Alert {
-    /// TLS' no_application_protocol.
+    /// The TLS alert `no_application_protocol`.
     pub(crate) const NO_PROTOCOL: Self = Self(120);
 
-    /// The alert that has ended a connection, where it was one of the other end.
+    /// Returns the alert if the peer closed the connection with a TLS alert.
     pub fn of(error: &ConnectionError) -> Option<Self> {
         let ConnectionError::ConnectionClosed(close) = error else { return None };
         u64::from(close.error_code).checked_sub(CRYPTO).and_then(|alert| u8::try_from(alert).ok()).map(Self)
     }
 
-    /// What was refused.
+    /// Returns the name of the rejected item, for an error's `field`.
     pub const fn field(self) -> &'static str {
         match self.0 {
             120 => codes::PROTOCOL,
@@ -36,7 +36,7 @@ impl Alert {
         }
     }
 
-    /// What to do about it, for the operator of the node that was refused.
+    /// Returns advice for the operator of the rejected node.
     pub const fn remedy(self) -> &'static str {
         match self.0 {
             45 => {

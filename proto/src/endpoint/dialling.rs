@@ -1,4 +1,4 @@
-//! Handshakes that this node begins.
+//! Outbound connections: dials a node and verifies its certificate.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -58,18 +58,19 @@ impl Inner {
         }
     }
 
-    /// Dials another site's node from the local address that it has called: its NAT passes no other.
+    /// Sets the source address for `to` to the local address that the remote node last connected to. The NAT of another
+    /// site only admits packets from that address.
     fn choose_source(&self, to: SocketAddr) {
         if socket::is_made_up(to) || !self.socket.bound.ip().is_unspecified() {
             return;
         }
         let to = socket::real(to);
         let links = self.table.with(to);
-        // A connection does not survive a change of its source.
+        // Changing the source address would break existing outbound connections.
         if links.iter().any(|link| link.direction() == Direction::Outbound) {
             return;
         }
-        // The broker is called at the CAP's address, which moves between nodes.
+        // Ignore broker connections: they arrive at the CAP's address, which moves between nodes.
         let counts = |link: &&Link| link.alpn() != Alpn::Broker && matches!(*link.caller(), Caller::PeerNode { .. });
         let called = links.iter().rfind(counts).and_then(|link| link.connection().local_ip());
         self.socket.send_from(to, called, |other| !self.table.with(other).is_empty());

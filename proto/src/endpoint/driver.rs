@@ -1,7 +1,7 @@
-//! quinn's endpoint task, watched: when it ends, the agent must see that and get a new one.
+//! Monitors quinn's endpoint task, so that the agent can restart the task if it exits.
 //!
-//! It ends when the socket fails. A panic in quinn is beyond this file: quinn 0.11.12 takes a lock that the panic has
-//! poisoned while it unwinds, which aborts the process (tried); the service manager must start the agent again.
+//! The task exits when the socket fails. A panic in quinn cannot be handled here: while unwinding, quinn 0.11.12 takes
+//! a lock that the panic poisoned, which aborts the process. The service manager must then restart the agent.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use crate::limits::DIAL_ANEW_AFTER;
 use crate::seam::Outside;
 use crate::{tls, transport};
 
-/// One quinn endpoint and its task's fate.
+/// A quinn endpoint, and a signal for the exit of its task.
 #[derive(Debug)]
 pub(crate) struct Driver {
     pub(crate) quinn: quinn::Endpoint,
@@ -29,8 +29,8 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Starts the task. One that replaces another takes the same socket: old connections still hold it, so no other could
-    /// have its port. Where the socket itself is broken, the new task ends immediately.
+    /// Starts the endpoint task. A restart must reuse the socket, because old connections still keep its port bound. If
+    /// the socket itself is broken, the new task exits immediately.
     pub(crate) fn start(
         outside: &Outside,
         role: Role,
@@ -44,8 +44,10 @@ impl Driver {
         Ok(Self { quinn, ended })
     }
 
-    /// Connects to `address`, by the first of several attempts that ends: one that began while the address moved from one
-    /// node to another never does. The caller bounds the time, and with it their number.
+    /// Connects to `address`, periodically starting another attempt and returning the first result.
+    ///
+    /// An attempt that starts while the address moves between nodes never completes. The caller must apply a timeout,
+    /// which also bounds the number of attempts.
     pub(crate) async fn connect(
         &self,
         config: &ClientConfig,
@@ -62,18 +64,18 @@ impl Driver {
         }
     }
 
-    /// Whether the task is gone.
+    /// Returns true if the endpoint task has exited.
     pub(crate) fn is_lost(&self) -> bool {
         *self.ended.borrow()
     }
 
-    /// Becomes `true` when the task is gone.
+    /// Returns a channel that becomes `true` when the endpoint task exits.
     pub(crate) fn ended(&self) -> watch::Receiver<bool> {
         self.ended.clone()
     }
 }
 
-/// A runtime that reports the end of the first task given to it, which is the endpoint's own.
+/// A runtime wrapper that signals the exit of the first spawned task, which is the endpoint task.
 #[derive(Debug)]
 struct Watched {
     inner: Arc<dyn Runtime>,
@@ -106,7 +108,7 @@ impl Runtime for Watched {
     }
 }
 
-/// Reports the task's end when it is dropped, whichever way that happens.
+/// Signals the task's exit on drop, whether the task finishes or is aborted.
 struct EndSignal(watch::Sender<bool>);
 
 impl Drop for EndSignal {

@@ -1,4 +1,4 @@
-//! Why there is no connection, in the forms that callers distinguish.
+//! Errors from binding, dialling and accepting connections.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,56 +14,56 @@ use crate::refusal::{Class, Refusal};
 use crate::tls::HandshakeDetails;
 use crate::trust::{Caller, Distrust};
 
-/// Why a node could not be dialled.
+/// An error from dialling a node.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DialError {
-    /// This agent's own endpoint is not working; [`crate::endpoint::Endpoint::restart`] is due.
+    /// The local endpoint task has exited. Call [`crate::endpoint::Endpoint::restart`].
     #[error("this agent's network endpoint is being restarted")]
     Lost,
-    /// Nothing answered.
+    /// The address did not respond.
     #[error("{0} does not answer")]
     Silent(SocketAddr),
-    /// What answered is not what was called.
+    /// The remote node's certificate was rejected.
     #[error("{address} is not trusted: {distrust}")]
     Untrusted {
-        /// The address.
+        /// The dialled address.
         address: SocketAddr,
-        /// Why.
+        /// The reason for the rejection.
         distrust: Distrust,
     },
-    /// The other side closed it, and says why.
+    /// The peer closed the connection with a reason.
     #[error("{address} refused the connection: {close} ({reason})")]
     Refused {
-        /// The address.
+        /// The dialled address.
         address: SocketAddr,
-        /// The code.
+        /// The close code.
         close: Close,
-        /// The sentence.
+        /// The peer's explanation.
         reason: String,
     },
-    /// The other side's TLS refused this node.
+    /// The peer rejected this node during the TLS handshake.
     #[error("{address} rejected this host: {alert}")]
     Unwanted {
-        /// The address.
+        /// The dialled address.
         address: SocketAddr,
-        /// Why.
+        /// The peer's TLS alert.
         alert: Alert,
     },
     /// The handshake failed.
     #[error("the connection to {address} failed: {error}")]
     Failed {
-        /// The address.
+        /// The dialled address.
         address: SocketAddr,
-        /// What QUIC or TLS says.
+        /// The error message from QUIC or TLS.
         error: String,
     },
-    /// This node may not dial that protocol at all.
+    /// The connection could not be set up, for example because this node may not use the protocol.
     #[error(transparent)]
     Unable(#[from] Refusal),
 }
 
 impl DialError {
-    /// Why a connection to `address` ended with `error`, as far as the other side reports it.
+    /// Classifies the `error` of a connection to `address`, using the peer's alert or close code if there is one.
     pub fn of(address: SocketAddr, error: &ConnectionError) -> Self {
         let address = super::socket::real(address);
         match (Alert::of(error), Close::of(error)) {
@@ -74,7 +74,8 @@ impl DialError {
     }
 }
 
-/// All versions have the same QUIC and TLS. They differ only in the protocols, which fail in a way of their own.
+/// The remedy for other handshake failures. An upgrade cannot help: versions differ only in their application
+/// protocols, and that mismatch has its own error.
 const CHECK_THE_LINE: &str =
     "if this happens again, run `landfall doctor` on both hosts to check the link between them";
 
@@ -86,7 +87,7 @@ impl From<DialError> for Refusal {
             DialError::Lost => unreachable(text).remedy("try again in a moment"),
             DialError::Silent(_) => unreachable(text)
                 .remedy("check that the agent is running on that host and that UDP is allowed between the two hosts"),
-            // It may pass: a node that has just started, or was cut off, does not know yet whom its cluster trusts.
+            // This may be transient: a node that has just started or was partitioned has outdated trust lists.
             DialError::Unwanted { alert, .. } => unreachable(text).field(alert.field()).remedy(alert.remedy()),
             DialError::Failed { .. } => unreachable(text).remedy(CHECK_THE_LINE),
             DialError::Untrusted { distrust, .. } => Self { message: text, ..Self::from(&distrust) },
@@ -100,7 +101,7 @@ impl From<DialError> for Refusal {
     }
 }
 
-/// Why an endpoint cannot listen at `address`, on a machine that has the addresses `here`.
+/// Returns the error for a failure to bind `address`. `local_ips` are this machine's addresses.
 pub(crate) fn not_bound(role: Role, address: SocketAddr, error: &std::io::Error, here: &[IpAddr]) -> Refusal {
     let field = if role == Role::Control { "listen" } else { "data_listen" };
     let absent = error.kind() == std::io::ErrorKind::AddrNotAvailable && !here.is_empty();
@@ -118,7 +119,7 @@ pub(crate) fn not_bound(role: Role, address: SocketAddr, error: &std::io::Error,
     }
 }
 
-/// Why a node cannot listen for TCP streams at `address`.
+/// Returns the error for a failure to listen on the TCP `address`.
 pub(crate) fn not_listening(address: SocketAddr, error: &std::io::Error) -> Refusal {
     let port = address.port();
     let remedy = match error.kind() {
@@ -134,7 +135,7 @@ pub(crate) fn not_listening(address: SocketAddr, error: &std::io::Error) -> Refu
     Refusal::new(Class::Failed, codes::BIND_FAILED, message).field("tcp_listen").remedy(remedy)
 }
 
-/// Something answers at the TCP port `address`, but not as an agent does.
+/// Returns the error for a TCP port that is served by a program other than an agent.
 pub(crate) fn another_program(address: SocketAddr) -> Refusal {
     Refusal::new(
         Class::Unreachable,
@@ -144,12 +145,12 @@ pub(crate) fn another_program(address: SocketAddr) -> Refusal {
     .remedy("forward that port to the host's `tcp_listen`, and exempt it from web proxies and TLS inspection")
 }
 
-/// Addresses for a sentence.
+/// Formats addresses as a comma-separated list.
 fn listed(addresses: &[IpAddr]) -> String {
     addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Why there are no more connections to accept.
+/// The reason that an endpoint no longer accepts connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Gone {
     /// The endpoint's task has ended: call [`crate::endpoint::Endpoint::restart`].
@@ -160,28 +161,28 @@ pub enum Gone {
     ShutDown,
 }
 
-/// A node that was refused: in the handshake, or on an open connection by a change of the lists.
+/// A report of a node that was rejected during the handshake, or disconnected after the trust lists changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TurnedAway {
-    /// Its address.
+    /// The node's address.
     pub remote: SocketAddr,
-    /// The name in its certificate, where a CA that counts vouches for that.
+    /// The name in the node's certificate, if a trusted CA signed it.
     pub who: Option<String>,
-    /// Why, and what to do about it here.
+    /// The reason, with a remedy for this node's operator.
     pub why: Refusal,
 }
 
-/// Why an inbound connection was not accepted.
+/// An error from accepting an inbound connection.
 #[derive(Debug)]
 pub(crate) enum NotAccepted {
-    /// The other end did not go on.
+    /// The attempt was abandoned, usually by the peer.
     Gone(String),
-    /// This end refused: the name in the certificate, and why.
+    /// This node rejected the peer. Holds the name in the peer's certificate and the reason.
     Refused(Option<String>, Refusal),
 }
 
 impl NotAccepted {
-    /// Why a handshake ended with `error`; `details` has what TLS reduces to an alert.
+    /// Classifies a handshake `error`. `details` preserves the cause, which TLS reduces to an alert.
     pub(crate) fn of(error: &ConnectionError, details: &HandshakeDetails) -> Self {
         let refusal = match error {
             ConnectionError::TransportError(_) | ConnectionError::VersionMismatch => {
@@ -201,26 +202,26 @@ impl NotAccepted {
     }
 }
 
-/// TLS' certificate_required.
+/// Returns true for the TLS alert `certificate_required`.
 fn is_without_certificate(error: &ConnectionError) -> bool {
     let required = quinn::TransportErrorCode::crypto(116);
     matches!(error, ConnectionError::TransportError(error) if error.code == required)
 }
 
-/// The other end requests protocols that this endpoint does not speak.
+/// Returns the error for a peer that requests only unsupported protocols.
 pub(crate) fn unknown_protocol(requested: &str) -> Refusal {
     let message = format!("the other host requested the protocol {requested}, which this host does not support");
     Refusal::new(Class::Refused, codes::UNKNOWN_PROTOCOL, message).field("protocol").remedy(Refusal::UPGRADE)
 }
 
-/// The other end has sent no certificate.
+/// Returns the error for a peer that sent no certificate.
 pub(crate) fn no_certificate() -> Refusal {
     Refusal::new(Class::Refused, codes::UNTRUSTED, "it sent no certificate")
         .field("certificate")
         .remedy("only Landfall agents may connect here: check which program runs at that address")
 }
 
-/// `caller` may not use `alpn`.
+/// Returns the error for a `caller` that may not use `alpn`.
 pub(crate) fn not_allowed(alpn: Alpn, caller: &Caller) -> Refusal {
     let (who, remedy) = match caller {
         Caller::Stranger { .. } => (
@@ -238,7 +239,7 @@ pub(crate) fn not_allowed(alpn: Alpn, caller: &Caller) -> Refusal {
 
 const STALE_ADDRESS: &str = "check with `landfall peer list` that both sites know each other's current addresses";
 
-/// A limit is reached, as `what` says.
+/// Returns the error for a connection limit that has been reached.
 pub(crate) fn busy(what: &str) -> Refusal {
     Refusal::new(Class::Failed, codes::BUSY, what)
         .remedy("run `landfall event tail --no-follow` to see which hosts are opening the connections")

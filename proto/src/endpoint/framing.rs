@@ -1,14 +1,15 @@
-//! What a TCP stream carries inside TLS: a greeting each way, then datagrams, each after its length in two bytes.
+//! The framing of QUIC datagrams in a TCP stream. Inside TLS, each side sends a greeting followed by datagrams, each
+//! with a two-byte length prefix.
 
 use thiserror::Error;
 
 use crate::endpoint::Role;
 use crate::limits::STREAM_DATAGRAM_MAX;
 
-/// The bytes of a greeting.
+/// The length of a greeting in bytes.
 pub const GREETING_LEN: usize = 10;
 
-/// The greeting of a stream for the endpoint `role`: the program, the version of this framing, and the role.
+/// Returns the greeting for `role`: the program name, the framing version and the role.
 pub const fn greeting(role: Role) -> [u8; GREETING_LEN] {
     match role {
         Role::Control => *b"landfall1c",
@@ -16,12 +17,12 @@ pub const fn greeting(role: Role) -> [u8; GREETING_LEN] {
     }
 }
 
-/// The role that `bytes` name, if they are a greeting.
+/// Parses a greeting and returns its role.
 pub fn role_of(bytes: &[u8]) -> Option<Role> {
     [Role::Control, Role::Data].into_iter().find(|role| greeting(*role) == bytes)
 }
 
-/// A length that no datagram has. It ends the stream.
+/// An invalid datagram length, which closes the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("a datagram of {0} bytes was announced, and 1 to {STREAM_DATAGRAM_MAX} are allowed")]
 pub struct BadLength(pub usize);
@@ -37,7 +38,7 @@ pub fn put(datagram: &[u8], stream: &mut Vec<u8>) -> Result<(), BadLength> {
     Ok(())
 }
 
-/// Takes the first datagram off `stream`, if all of it has arrived.
+/// Removes and returns the first datagram in `stream`, or returns `None` if it is incomplete.
 pub fn take<'a>(stream: &mut &'a [u8]) -> Result<Option<&'a [u8]>, BadLength> {
     let Some((length, rest)) = stream.split_first_chunk() else { return Ok(None) };
     let Some((datagram, rest)) = rest.split_at_checked(checked(u16::from_be_bytes(*length).into())?) else {

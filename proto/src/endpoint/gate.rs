@@ -1,4 +1,4 @@
-//! What happens to a connection attempt before it is authenticated: bounds in all and per address, Retry under load.
+//! Admission control for unauthenticated connection attempts: total and per-address limits, and QUIC Retry under load.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,45 +8,45 @@ use parking_lot::Mutex;
 
 use crate::limits::{CONNECTIONS_MAX, HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS, RETRY_ABOVE};
 
-/// What to do with an attempt.
+/// The decision on a connection attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Go on with the handshake.
+    /// Continue with the handshake.
     Accept,
-    /// The caller must prove its address first.
+    /// Send a QUIC Retry to validate the client's address first.
     Retry,
-    /// No: the address is validated, so an answer reaches the sender.
+    /// Reject with a response, which is safe because the address is validated.
     Refuse,
-    /// No, and silently: the address may be someone else's.
+    /// Drop without a response, because the address may be spoofed.
     Ignore,
 }
 
 /// The load that a verdict depends on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load {
-    /// Handshakes under way.
+    /// The number of handshakes in progress.
     pub(crate) handshakes: usize,
-    /// Those of the same address.
+    /// The number of handshakes in progress from the client's IP address.
     pub(crate) of_address: usize,
-    /// Open connections.
+    /// The number of open connections.
     pub(crate) open: usize,
 }
 
-/// Decides on one attempt.
+/// Decides whether to admit a connection attempt. `validated` is true if its source address is validated.
 pub(crate) fn verdict(load: Load, validated: bool) -> Verdict {
     let full = load.handshakes >= HANDSHAKES_MAX || load.open >= CONNECTIONS_MAX;
     let crowded = load.of_address >= HANDSHAKES_PER_ADDRESS;
     match validated {
         true if full || crowded => Verdict::Refuse,
         true => Verdict::Accept,
-        // An address that is not validated is never refused for its load: it may be spoofed to keep its owner out.
+        // Never reject an unvalidated address for its own load: it may be spoofed to lock out its real owner.
         false if full => Verdict::Ignore,
         false if crowded || load.handshakes >= RETRY_ABOVE => Verdict::Retry,
         false => Verdict::Accept,
     }
 }
 
-/// Counts handshakes under way, or TCP streams.
+/// Counts active handshakes or TCP streams, in total and per IP address.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     under_way: Mutex<UnderWay>,
@@ -59,14 +59,14 @@ struct UnderWay {
 }
 
 impl Gate {
-    /// Handshakes under way, in all and from `address`.
+    /// Returns the current load, in total and from `address`.
     pub(crate) fn load(&self, address: IpAddr, open: usize) -> Load {
         let under_way = self.under_way.lock();
         let of_address = under_way.by_address.get(&address).copied().unwrap_or(0);
         Load { handshakes: under_way.total, of_address, open }
     }
 
-    /// Like [`Gate::enter`], unless there are `most` already, or `most_of_address` from `address`.
+    /// Like [`Gate::enter`], but returns `None` if the total or the per-address limit is reached.
     pub(crate) fn enter_below(
         self: &Arc<Self>,
         address: IpAddr,
@@ -77,7 +77,7 @@ impl Gate {
         (load.handshakes < most && load.of_address < most_of_address).then(|| self.enter(address))
     }
 
-    /// Counts one more until the returned value is dropped.
+    /// Counts a handshake or stream from `address` until the returned permit is dropped.
     pub(crate) fn enter(self: &Arc<Self>, address: IpAddr) -> Handshake {
         let mut under_way = self.under_way.lock();
         under_way.total += 1;
@@ -86,7 +86,7 @@ impl Gate {
     }
 }
 
-/// A handshake under way.
+/// A guard for one counted handshake or TCP stream.
 #[derive(Debug)]
 pub(crate) struct Handshake {
     gate: Arc<Gate>,

@@ -1,4 +1,4 @@
-//! Verified connections, and the table of those that are open: it closes those of a removed node (R11).
+//! Authenticated connections, and the table of open connections that is used to disconnect removed nodes (R11).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,14 +20,16 @@ use crate::trust::{Caller, Distrust, Proven, TrustView};
 /// Which side opened a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// The other.
+    /// The remote node opened the connection.
     Inbound,
-    /// This one.
+    /// This node opened the connection.
     Outbound,
 }
 
-/// An open connection whose other end is known. Dropping the last clone closes it: clones of the `quinn::Connection`
-/// are not kept longer, so that the table reaches every connection.
+/// An authenticated connection.
+///
+/// Dropping the last clone closes it, even if clones of the `quinn::Connection` remain, so no open connection escapes
+/// the endpoint's table.
 #[derive(Clone, Debug)]
 pub struct Link(Arc<Open>);
 
@@ -45,58 +47,59 @@ struct Open {
 }
 
 impl Link {
-    /// The connection: for streams and datagrams.
+    /// Returns the underlying QUIC connection, for streams and datagrams.
     pub fn connection(&self) -> &quinn::Connection {
         &self.0.connection
     }
 
-    /// The protocol.
+    /// Returns the negotiated protocol.
     pub fn alpn(&self) -> Alpn {
         self.0.alpn
     }
 
-    /// The level that both ends speak: nothing of a higher one is sent here.
+    /// Returns the negotiated level. No message of a higher level is sent on this connection.
     pub fn level(&self) -> Level {
         self.0.level
     }
 
-    /// Who is at the other end, as the lists have it now: an unlisted member becomes a listed one without a new
-    /// connection.
+    /// Returns the remote identity according to the current member lists. An unlisted member can become listed without
+    /// reconnecting.
     pub fn caller(&self) -> Arc<Caller> {
         self.0.caller.load_full()
     }
 
-    /// The other end's address, at which it can be dialled back. Over TCP it is made up of the stream's real address.
+    /// Returns the address at which the remote node can be dialled back. Over TCP, this is the stream's virtual
+    /// address.
     pub fn remote(&self) -> SocketAddr {
         self.0.remote
     }
 
-    /// Whether its datagrams go through a TCP stream.
+    /// Returns true if the connection is tunnelled through a TCP stream.
     pub fn is_over_tcp(&self) -> bool {
         socket::is_made_up(self.0.remote)
     }
 
-    /// The certificate that the other end has shown, DER.
+    /// Returns the remote node's DER-encoded certificate.
     pub fn certificate(&self) -> Option<Vec<u8>> {
         super::presented(&self.0.connection).first().map(|leaf| leaf.to_vec())
     }
 
-    /// Which side opened it.
+    /// Returns which side opened the connection.
     pub fn direction(&self) -> Direction {
         self.0.direction
     }
 
-    /// Whether it is closed, by whichever side.
+    /// Returns true if either side has closed the connection.
     pub fn is_closed(&self) -> bool {
         self.0.connection.close_reason().is_some()
     }
 
-    /// Closes it.
+    /// Closes the connection with a code and a reason.
     pub fn close(&self, close: Close, reason: &str) {
         close.apply(&self.0.connection, reason);
     }
 
-    /// Whether both are the same connection.
+    /// Returns true if both handles refer to the same connection.
     pub fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -111,7 +114,7 @@ impl Drop for Open {
     }
 }
 
-/// Why one more stranger is turned away.
+/// The close reason when the limit on connections from unknown hosts is reached.
 pub(crate) const STRANGERS: &str = "too many unknown hosts are trying to join at the same time";
 
 /// The open connections of one endpoint.
@@ -137,7 +140,7 @@ struct Entry {
 }
 
 impl Table {
-    /// Takes a verified connection in. The error is why it was closed instead.
+    /// Registers an authenticated connection. If a limit is reached, closes the connection and returns the close code.
     pub(crate) fn insert(
         self: &Arc<Self>,
         connection: quinn::Connection,
@@ -148,7 +151,7 @@ impl Table {
     ) -> Result<Link, Close> {
         let stranger = matches!(proven, Proven::Stranger { .. });
         let key = proven.key();
-        // It never changes: connections do not migrate.
+        // The remote address never changes, because connection migration is disabled.
         let remote = connection.remote_address();
         let remote = if socket::is_made_up(remote) { remote } else { socket::real(remote) };
         let mut older = Vec::new();
@@ -182,12 +185,12 @@ impl Table {
         Ok(link)
     }
 
-    /// Every open connection. The lock is released first: closing one may drop it, which takes the lock.
+    /// Returns all connections. Callers use them outside the lock, because dropping a last handle takes the lock.
     pub(crate) fn links(&self) -> Vec<Link> {
         self.open.lock().links.values().filter_map(|entry| entry.link.upgrade().map(Link)).collect()
     }
 
-    /// The open connections with `remote`, oldest first.
+    /// Returns the open connections with `remote`, oldest first.
     pub(crate) fn with(&self, remote: SocketAddr) -> Vec<Link> {
         let of_remote = |entry: &Entry| (entry.remote == remote).then(|| entry.link.upgrade().map(Link))?;
         let mut links: Vec<Link> = self.open.lock().links.values().filter_map(of_remote).collect();
@@ -199,15 +202,16 @@ impl Table {
         self.open.lock().links.len()
     }
 
-    /// Checks every connection against the lists again, and closes those that are no longer allowed; which those were.
+    /// Rechecks all connections against the trust lists. Closes and reports those that are no longer allowed.
     pub(crate) fn examine(&self, view: &TrustView) -> Vec<TurnedAway> {
         self.links().iter().filter_map(|link| link.examine(view)).collect()
     }
 }
 
 impl Links {
-    /// The inbound connections of this identity and protocol, oldest first. The caller drops them after the lock is
-    /// released: dropping a last one takes it.
+    /// Returns the inbound connections with this key and protocol, oldest first.
+    ///
+    /// Release the lock before dropping the result: dropping a last handle takes the lock.
     fn of(&self, alpn: Alpn, key: &Fingerprint) -> Vec<Link> {
         self.links
             .values()
@@ -217,7 +221,7 @@ impl Links {
     }
 }
 
-/// How many inbound connections of one identity may stay when one more comes.
+/// Returns how many existing inbound connections an identity may keep when it opens another.
 const fn kept_beside_a_new_one(alpn: Alpn) -> usize {
     match alpn {
         Alpn::Gossip => 0,
@@ -236,7 +240,7 @@ impl Link {
                 return None;
             }
             Ok(caller) => failure::not_allowed(self.0.alpn, &caller),
-            // Its node has a new certificate by now, and may connect again with it: that is no refusal.
+            // Not a rejection: the node has a new certificate by now and may reconnect with it.
             Err(distrust @ Distrust::Retired { .. }) => {
                 tracing::debug!(remote = %self.remote(), alpn = %self.0.alpn, %distrust, "closing a connection");
                 self.close(Close::Replaced, &distrust.to_string());

@@ -1,4 +1,4 @@
-//! Handshakes from outside: each with settings of its own, so that it is known why one was refused.
+//! Inbound handshakes. Each gets its own TLS configuration, which records the reason for a rejection.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::seam::Outside;
 use crate::tls::{HandshakeDetails, Listener};
 use crate::transport;
 
-/// What the handshakes of one endpoint are made with.
+/// The TLS and QUIC configuration for an endpoint's inbound handshakes.
 #[derive(Debug)]
 pub(crate) struct Listening {
     tls: Listener,
@@ -26,12 +26,12 @@ impl Listening {
         Ok(Self { tls, quinn })
     }
 
-    /// The settings for whatever comes before a handshake is taken up.
+    /// Returns the default server configuration, which applies until a handshake is accepted.
     pub(crate) fn settings(&self) -> quinn::ServerConfig {
         self.quinn.clone()
     }
 
-    /// The handshake alone.
+    /// Performs the QUIC handshake. The caller must still authorize the peer.
     pub(crate) async fn shake_hands(&self, incoming: quinn::Incoming) -> Result<quinn::Connection, NotAccepted> {
         let details = Arc::new(HandshakeDetails::default());
         let mut settings = self.settings();

@@ -1,9 +1,8 @@
-//! An agent's end of the network: one UDP socket for dialling and listening, TCP streams if UDP does not pass, and
-//! connections whose other end is known.
+//! An agent's QUIC endpoint: one UDP socket for dialling and listening, with a TCP fallback where UDP is blocked.
 //!
-//! [`Endpoint::accept`] yields connections that are verified and allowed on their protocol, nothing else; everything
-//! before that is bounded (R10). Open connections are re-examined whenever [`Trust`] changes (R11). What is said on
-//! them is the agent's.
+//! [`Endpoint::accept`] only yields connections that are authenticated and authorized for their protocol. All work
+//! before that point is bounded (R10). Open connections are rechecked whenever [`Trust`] changes (R11). Handling the
+//! messages on a connection is left to the agent.
 
 mod alert;
 mod dialling;
@@ -45,17 +44,17 @@ use link::{STRANGERS, Table};
 use listening::Listening;
 use socket::Socket;
 
-/// Which of an agent's two endpoints: bulk must never queue before a heartbeat.
+/// Selects one of an agent's two endpoints. They are separate so that bulk data never delays a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// Everything but data.
+    /// Carries all protocols except the data protocol.
     Control,
-    /// `landfall-data/1`.
+    /// Carries `landfall-data/1`.
     Data,
 }
 
 impl Role {
-    /// The endpoint that speaks `alpn`.
+    /// Returns the role of the endpoint that carries `alpn`.
     pub const fn of(alpn: Alpn) -> Self {
         match alpn {
             Alpn::Data => Self::Data,
@@ -71,18 +70,18 @@ impl Role {
     }
 }
 
-/// Where to dial, and what must answer there.
+/// An address to dial, and the identity expected at that address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Target {
     /// The cluster whose node must answer.
     pub cap: Fqdn,
     /// The address: control or data, as the protocol needs.
     pub address: SocketAddr,
-    /// The node's key, where exactly one node will do.
+    /// The expected node's key, or `None` to accept any node of the cluster.
     pub key: Option<Fingerprint>,
 }
 
-/// One endpoint of an agent. Clones are handles to the same one; dropping the last closes it.
+/// A cloneable handle to a QUIC endpoint. Dropping the last handle closes the endpoint.
 #[derive(Clone, Debug)]
 pub struct Endpoint(Arc<Inner>);
 
@@ -105,7 +104,7 @@ struct Inner {
 }
 
 impl Endpoint {
-    /// Binds `address` (port 0 takes any) and starts to listen, if `identity` has a certificate.
+    /// Binds `address` (port 0 picks a free port), and starts listening if `identity` has a certificate.
     pub fn bind(
         outside: &Outside,
         role: Role,
@@ -140,33 +139,34 @@ impl Endpoint {
         Ok(Self(inner))
     }
 
-    /// The address that it is bound to.
+    /// Returns the bound address.
     pub fn local_address(&self) -> Result<SocketAddr, Refusal> {
         Ok(self.0.socket.bound)
     }
 
-    /// The seams that it was made with.
+    /// Returns the endpoint's injected dependencies, such as the clock and the network.
     pub fn outside(&self) -> &Outside {
         &self.0.outside
     }
 
-    /// The trust that it asks.
+    /// Returns the trust lists that the endpoint checks peers against.
     pub fn trust(&self) -> &Trust {
         &self.0.trust
     }
 
-    /// Who this node says it is.
+    /// Returns the identity that this node presents.
     pub fn identity(&self) -> Arc<Identity> {
         self.0.identity.load_full()
     }
 
-    /// Changes who this node says it is, for new connections: after init or join it begins to listen.
+    /// Sets the identity for new connections. After init or join, this makes the endpoint start listening.
     pub fn set_identity(&self, identity: Identity) -> Result<(), Refusal> {
         self.0.identity.store(Arc::new(identity));
         self.0.listen_as_identity(&self.0.driver.load())
     }
 
-    /// The next connection from outside: verified, listed or newer than the list, and allowed on its protocol.
+    /// Waits for the next inbound connection that is authenticated and authorized for its protocol. The remote node may
+    /// be newer than the local member list.
     pub async fn accept(&self) -> Result<Link, Gone> {
         let driver = self.0.driver.load_full();
         let (mut ended, mut shut) = (driver.ended(), self.0.shut.subscribe());
@@ -179,17 +179,17 @@ impl Endpoint {
         }
     }
 
-    /// The next one that was turned away before [`Endpoint::accept`] would have yielded it, or whose open connection the
-    /// lists have ended. Past [`TURNED_AWAY_QUEUE`] that were not taken they are left out.
+    /// Waits for the next report of a node that was rejected before [`Endpoint::accept`], or disconnected by a trust
+    /// change. Reports are dropped while [`TURNED_AWAY_QUEUE`] of them are unread.
     pub async fn turned_away(&self) -> TurnedAway {
         match self.0.reports.lock().await.recv().await {
             Some(turned_away) => turned_away,
-            // Not while this handle is there.
+            // Unreachable: this endpoint owns the sender.
             None => std::future::pending().await,
         }
     }
 
-    /// Closes every connection, takes no more, and waits until the other sides can know (bounded by a second).
+    /// Closes all connections, stops accepting, and waits up to a second for the peers to be notified.
     pub async fn shut_down(&self) {
         self.0.shut.send_replace(true);
         let quinn = self.0.driver.load().quinn.clone();
@@ -208,7 +208,7 @@ impl Endpoint {
         self.0.dial(address, Alpn::Join, Expect::Invited { cap: cap.clone(), ca }).await
     }
 
-    /// Closes every open connection whose other end `of` picks; says how many.
+    /// Closes all connections whose remote end matches `predicate`, and returns their number.
     pub fn close(&self, of: impl Fn(&Caller) -> bool, close: Close, reason: &str) -> usize {
         let picked: Vec<Link> = self.0.table.links().into_iter().filter(|link| of(&link.caller())).collect();
         for link in &picked {
@@ -217,23 +217,24 @@ impl Endpoint {
         picked.len()
     }
 
-    /// Closes what the lists no longer allow; says how many. Happens automatically after [`Trust::set`]; a caller that
-    /// must know that it has happened calls it.
+    /// Closes the connections that the trust lists no longer allow, and returns their number.
+    ///
+    /// This also runs in the background after [`Trust::set`]. Call it to be sure that the check has finished.
     pub fn examine(&self) -> usize {
         self.0.examine()
     }
 
-    /// Every open connection.
+    /// Returns all open connections.
     pub fn links(&self) -> Vec<Link> {
         self.0.table.links().into_iter().filter(|link| !link.is_closed()).collect()
     }
 
-    /// Whether quinn's task is gone.
+    /// Returns true if quinn's endpoint task has exited.
     pub fn is_lost(&self) -> bool {
         self.0.driver.load().is_lost()
     }
 
-    /// Starts a new task in place of one that is gone. Every connection is lost; trust and identity stay.
+    /// Restarts the endpoint task if it has exited. All connections are closed; trust and identity are retained.
     pub fn restart(&self) -> Result<(), Refusal> {
         let inner = &self.0;
         if !self.is_lost() {
@@ -273,7 +274,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Takes attempts from quinn until its task ends. Holds no handle to the endpoint, so that it can be dropped.
+    /// Spawns the accept loop, which runs until quinn's task exits. The loop does not keep the endpoint alive.
     fn start_listening(self: Arc<Self>) {
         let quinn = self.driver.load().quinn.clone();
         let inner = Arc::downgrade(&self);
@@ -285,7 +286,7 @@ impl Inner {
         }));
     }
 
-    /// Re-examines open connections after each change of trust.
+    /// Spawns a task that rechecks open connections after each trust change.
     fn start_examining(self: &Arc<Self>) {
         let mut changes = self.trust.changes();
         let inner: Weak<Self> = Arc::downgrade(self);
@@ -305,13 +306,13 @@ impl Inner {
     }
 
     fn report(&self, turned_away: TurnedAway) {
-        // Of a flood the first ones are enough.
+        // If the queue is full, drop the report: the first reports of a flood are enough.
         drop(self.turned_away.try_send(turned_away));
     }
 
     fn admit(self: Arc<Self>, incoming: quinn::Incoming) {
         let remote = socket::real(incoming.remote_address());
-        // TCP has proven the address of a stream.
+        // The TCP handshake has already validated a stream's address.
         let validated = incoming.remote_address_validated() || socket::is_made_up(incoming.remote_address());
         match gate::verdict(self.gate.load(remote.ip(), self.table.len()), validated) {
             Verdict::Accept => {}
@@ -381,7 +382,7 @@ impl Inner {
             .table
             .insert(connection, (alpn, level), Direction::Inbound, proven, caller)
             .map_err(|_| NotAccepted::Refused(who.clone(), busy(STRANGERS)))?;
-        // The lists may have changed since they were read: from here on the table is examined at every change.
+        // The lists may have changed before the insert. Later changes trigger a recheck of the whole table.
         if let Some(TurnedAway { why, .. }) = link.examine(&self.trust.view()) {
             return Err(NotAccepted::Refused(who, why));
         }
@@ -396,7 +397,7 @@ impl Inner {
     }
 }
 
-/// The certificates that the other end has shown and proven to own.
+/// Returns the certificate chain that the peer presented in the handshake.
 fn presented(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
     connection
         .peer_identity()

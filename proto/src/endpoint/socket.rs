@@ -1,8 +1,8 @@
-//! What quinn takes for one IPv6 socket: the UDP socket, a second one for IPv6 if the first cannot reach it, and the
-//! TCP streams.
+//! Presents several transports to quinn as one IPv6 socket: the UDP socket, a second UDP socket if the first cannot
+//! reach IPv6, and the TCP streams.
 //!
-//! A stream's made-up address is its real one with a number as IPv6 flow information. So logs and bounds see the real
-//! IP address, and no UDP packet can claim such an address.
+//! Each stream has a *virtual address*: its real address, with the stream number as IPv6 flow information. Logs and
+//! limits thus see the real IP address, and no UDP packet can spoof a stream's address.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
@@ -21,19 +21,19 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use crate::endpoint::stream::Streams;
 use crate::seam::Net;
 
-/// The address that stands for the stream `number` to `real`.
+/// Returns the virtual address of TCP stream `number`, whose remote end is `real`.
 pub(crate) fn made_up(real: SocketAddr, number: NonZeroU32) -> SocketAddr {
     let mut address = as_v6(real);
     address.set_flowinfo(number.get());
     address.into()
 }
 
-/// Whether `address` stands for a stream.
+/// Returns true if `address` is the virtual address of a TCP stream.
 pub(crate) fn is_made_up(address: SocketAddr) -> bool {
     matches!(address, SocketAddr::V6(address) if address.flowinfo() != 0)
 }
 
-/// `address` as people write it: IPv4 as IPv4, and a stream's real address.
+/// Returns `address` without its stream number, converting an IPv4-mapped address to IPv4.
 pub(crate) fn real(address: SocketAddr) -> SocketAddr {
     let SocketAddr::V6(mut v6) = address else { return address };
     v6.set_flowinfo(0);
@@ -47,20 +47,20 @@ fn as_v6(address: SocketAddr) -> SocketAddrV6 {
     }
 }
 
-/// Everything through which one endpoint sends and receives datagrams.
+/// The UDP sockets and TCP streams of one endpoint.
 #[derive(Debug)]
 pub(crate) struct Socket {
     udp: Arc<dyn AsyncUdpSocket>,
     /// The address of `udp`.
     pub(crate) bound: SocketAddr,
-    /// Bound at the first dial that needs it, so that a node that is to listen on IPv4 has no idle port on IPv6.
+    /// An extra IPv6 socket. Bound on first use, so that a node configured for IPv4 has no idle IPv6 port.
     ipv6: OnceLock<Arc<dyn AsyncUdpSocket>>,
     /// Wakes the receiving task when `ipv6` is bound.
     receiver: AtomicWaker,
     pub(crate) streams: Arc<Streams>,
-    /// The local address to send from, for destinations at which the kernel's choice may not arrive.
+    /// The source address to use per destination, where packets from the kernel's default may not arrive.
     sources: ArcSwap<BTreeMap<SocketAddr, IpAddr>>,
-    /// Which source is read first, so that a busy one cannot starve the others.
+    /// A round-robin counter for the transport to read first, so that a busy transport cannot starve the others.
     turn: AtomicUsize,
 }
 
@@ -79,7 +79,7 @@ impl Socket {
         })
     }
 
-    /// Sends to `address` from `source`, or from the kernel's choice. Forgets the other addresses unless they are `in_use`.
+    /// Sets the source IP for `address`; `None` lets the kernel choose. Removes other entries that are not `in_use`.
     pub(crate) fn send_from(&self, address: SocketAddr, source: Option<IpAddr>, in_use: impl Fn(SocketAddr) -> bool) {
         self.sources.rcu(|sources| {
             let others = sources.iter().map(|(to, from)| (*to, *from)).filter(|(to, _)| *to != address && in_use(*to));
@@ -87,7 +87,7 @@ impl Socket {
         });
     }
 
-    /// Prepares for sending to `address`. The error says why that is impossible.
+    /// Binds the IPv6 socket if `address` needs it. Fails if this host cannot send to IPv6 addresses.
     pub(crate) fn reach(&self, net: &dyn Net, address: SocketAddr) -> Result<(), String> {
         if is_made_up(address) || self.bound.is_ipv6() || real(address).is_ipv4() || self.ipv6.get().is_some() {
             return Ok(());
@@ -175,7 +175,7 @@ fn receive(
     Poll::Ready(Ok(count))
 }
 
-/// Waits for the UDP sockets. A stream never makes a sender wait: it drops datagrams, like a router.
+/// Polls the UDP sockets for writability. TCP streams never block a sender: they drop datagrams, like a router.
 #[derive(Debug)]
 struct Poller {
     socket: Arc<Socket>,

@@ -1,4 +1,4 @@
-//! The open TCP streams of one endpoint, and the datagrams on their way through them.
+//! Tunnels an endpoint's QUIC datagrams through TCP streams, and closes idle streams.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,21 +22,21 @@ use crate::endpoint::{framing, socket};
 use crate::limits::{IDLE_TIME, STREAM_ARRIVALS, STREAM_CHUNK, STREAM_FRESH, STREAM_QUEUE, STREAMS_MAX};
 use crate::seam::ByteStream;
 
-/// How often a stream checks whether it is still of use.
+/// How often a stream checks whether it is idle.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Whole datagrams with their lengths, and the made-up address of their stream.
+/// A stream's virtual address, and complete length-prefixed datagrams received from that stream.
 type Arrival = (SocketAddr, Bytes);
 
-/// The streams of one endpoint, by their made-up addresses.
+/// The TCP streams of one endpoint, keyed by virtual address.
 #[derive(Debug)]
 pub(crate) struct Streams {
     open: Mutex<BTreeMap<SocketAddr, Arc<Stream>>>,
     numbers: AtomicU32,
     arrive: mpsc::Sender<Arrival>,
-    /// With the rest of the arrival that quinn has begun to read.
+    /// The queue of received batches, and the remainder of the batch that quinn is reading.
     arrived: Mutex<(mpsc::Receiver<Arrival>, Option<Arrival>)>,
-    /// Dials to one address take turns, so that they share a stream.
+    /// Serializes dials to the same address, so that they share a stream.
     turns: Mutex<BTreeMap<SocketAddr, Weak<tokio::sync::Mutex<()>>>>,
 }
 
@@ -47,7 +47,7 @@ struct Stream {
     queued: Notify,
     /// When the last datagram arrived.
     heard: Mutex<Instant>,
-    /// When it last carried a verified connection, or was handed out for one.
+    /// When the stream last carried an authenticated connection or was reused for a dial.
     needed: Mutex<Instant>,
 }
 
@@ -58,7 +58,7 @@ impl Streams {
         Self { open: Mutex::default(), numbers: 1.into(), arrive, arrived, turns: Mutex::default() }
     }
 
-    /// The lock that a dial to `address` holds.
+    /// Returns the lock to hold while dialling `address`.
     pub(crate) fn turn(&self, address: SocketAddr) -> Arc<tokio::sync::Mutex<()>> {
         let mut turns = self.turns.lock();
         turns.retain(|_, turn| turn.strong_count() > 0);
@@ -67,7 +67,7 @@ impl Streams {
         turn
     }
 
-    /// A stream that was opened to `address` and whose other end was heard just now.
+    /// Returns the virtual address of an outbound stream to `address` that recently received data.
     pub(crate) fn reuse(&self, address: SocketAddr) -> Option<SocketAddr> {
         let open = self.open.lock();
         let (made_up, stream) = open.iter().rev().find(|(made_up, stream)| {
@@ -79,8 +79,10 @@ impl Streams {
         Some(*made_up)
     }
 
-    /// Adds a stream to `remote` after its greetings: its made-up address, and the task that carries its datagrams until
-    /// it fails or `table` has no connection through it. `None` if too many are open.
+    /// Registers a stream to `remote` after the greetings. Returns `None` if too many streams are open.
+    ///
+    /// Otherwise returns the virtual address, and a task that forwards datagrams until the stream fails or no
+    /// connection in `table` uses it.
     pub(crate) fn add(
         self: &Arc<Self>,
         bytes: Box<dyn ByteStream>,
@@ -111,7 +113,7 @@ impl Streams {
         Some((address, task))
     }
 
-    /// Queues the datagrams of `transmit`. They are lost if the stream is gone or its queue is full.
+    /// Queues the datagrams of `transmit`, or drops them if the stream is closed or its queue is full.
     pub(crate) fn send(&self, transmit: &Transmit<'_>) {
         let Some(stream) = self.open.lock().get(&transmit.destination).cloned() else { return };
         let mut queue = stream.queue.lock();
@@ -124,7 +126,7 @@ impl Streams {
         stream.queued.notify_one();
     }
 
-    /// Fills `bufs` with a datagram each; says how many.
+    /// Receives one datagram into each buffer, and returns the number of buffers filled.
     pub(crate) fn poll_recv(
         &self,
         cx: &mut Context<'_>,
@@ -192,8 +194,8 @@ impl Stream {
         }
     }
 
-    /// Ends a stream without a verified connection, whatever it sends. If the other end has vanished, its connections end
-    /// by their own timeout.
+    /// Fails once the stream has had no authenticated connection for `IDLE_TIME`, regardless of traffic. If the peer
+    /// has vanished, its connections time out first.
     async fn watch(&self, address: SocketAddr, table: &Weak<Table>) -> io::Result<Infallible> {
         loop {
             sleep(CHECK_EVERY).await;

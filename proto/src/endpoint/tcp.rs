@@ -1,7 +1,7 @@
-//! Opens and accepts TCP streams, for lines that pass no UDP.
+//! Opens and accepts TCP streams, as a fallback for links that block UDP.
 //!
-//! Their TLS is there for firewalls, which expect it on port 443, and proves nothing: the QUIC connections inside verify
-//! and encrypt as they do over UDP.
+//! The streams use TLS only because firewalls expect it on port 443. That outer layer authenticates nothing: the
+//! tunnelled QUIC connections authenticate and encrypt as they do over UDP.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,12 +26,12 @@ use crate::refusal::Refusal;
 use crate::seam::{ByteStream, Outside};
 use crate::tls::unconfigured;
 
-/// The wait after a failed accept: without a free file descriptor the next one would fail immediately.
+/// The delay after a failed accept, which avoids a busy loop when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 impl Endpoint {
-    /// Accepts TCP streams at `address` for this endpoint, which is the control endpoint, and for `data`, until this one
-    /// is shut down. The node needs no certificate yet.
+    /// Accepts TCP streams at `address` for both `self`, which must be the control endpoint, and `data`, until `self`
+    /// is shut down. The node does not need a certificate yet.
     pub fn listen_on_tcp(&self, data: &Endpoint, address: SocketAddr) -> Result<(), Refusal> {
         let outside = self.outside();
         let listener = Arc::new(Listener {
@@ -67,8 +67,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Opens or reuses a TCP stream to the node that listens at `address`. Returns the made-up address at which
-    /// [`Endpoint::dial`] and [`Endpoint::dial_join`] reach that node through it. An unused stream closes automatically.
+    /// Opens or reuses a TCP stream to `address`. Returns the stream's virtual address, for use with [`Endpoint::dial`]
+    /// and [`Endpoint::dial_join`]. An unused stream closes automatically.
     pub async fn stream_to(&self, address: SocketAddr) -> Result<SocketAddr, DialError> {
         let streams = Arc::clone(&self.0.socket.streams);
         let opened = async {
@@ -108,7 +108,7 @@ async fn open(outside: &Outside, role: Role, address: SocketAddr) -> Result<Box<
     }
 }
 
-/// The listening side. It does not keep the endpoints alive.
+/// The state of the TCP listener. It does not keep the endpoints alive.
 struct Listener {
     tls: TlsAcceptor,
     control: Weak<Inner>,
@@ -118,7 +118,7 @@ struct Listener {
 }
 
 impl Listener {
-    /// The task of a new stream; `None` past a bound.
+    /// Returns the task that serves a new stream, or `None` if a limit is reached.
     fn admit(
         self: &Arc<Self>,
         bytes: Box<dyn ByteStream>,
@@ -160,7 +160,7 @@ impl Listener {
     }
 }
 
-/// With a key of its own, so that a port scan learns nothing about the node.
+/// Builds the outer TLS acceptor with a throwaway key, so that a port scan learns nothing about the node.
 fn acceptor(outside: &Outside) -> Result<TlsAcceptor, Refusal> {
     let key = NodeKey::generate(&*outside.random)?;
     let chain = vec![CertificateDer::from(key.self_signed(&*outside.clock, &*outside.random)?)];
@@ -175,7 +175,7 @@ fn acceptor(outside: &Outside) -> Result<TlsAcceptor, Refusal> {
     Ok(Arc::new(config).into())
 }
 
-/// The TLS that a stream is opened with. It takes any certificate, so it must carry nothing but QUIC.
+/// Builds the outer TLS connector. It accepts any certificate, so the stream must carry nothing but QUIC.
 fn connector(outside: &Outside) -> Result<TlsConnector, Refusal> {
     let mut config = rustls::ClientConfig::builder_with_provider(Arc::clone(&outside.crypto))
         .with_protocol_versions(&[&rustls::version::TLS13])

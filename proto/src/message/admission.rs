@@ -1,4 +1,4 @@
-//! Whether a VM would start on a host (R19).
+//! The results of preflight checks: whether a VM would start on a host (R19).
 
 use std::collections::BTreeMap;
 
@@ -7,27 +7,27 @@ use serde::{Deserialize, Serialize};
 use super::reading::Note;
 use crate::Refusal;
 
-/// What a host has found out about a VM that it may have to start.
+/// The result of a host's preflight check for a VM that the host may have to start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Verdict {
-    /// Why it does not start.
+    /// The reason that the VM cannot start.
     pub obstacle: Option<Refusal>,
-    /// Why that is not known yet.
+    /// The reason that the result is not available yet.
     pub pending: Option<String>,
-    /// What it needs and the host lacks. Only a failover after a loss starts it without that.
+    /// Resources that the VM needs and the host lacks. Only an unplanned failover starts the VM without them.
     pub missing: Vec<Note>,
-    /// What else would change in it. A host that cannot try says so here.
+    /// Other changes that the VM would undergo, or a note that the host cannot run the check.
     pub notes: Vec<Note>,
-    /// The memory that it takes.
+    /// The memory that the VM needs.
     pub demand: Demand,
-    /// The memory that the host has for it.
+    /// The memory available on the host.
     pub supply: Supply,
 }
 
 impl Verdict {
-    /// That of a check whose refusal means that the VM does not start. Any other error is passed on.
+    /// Converts the result of a check. An error of class `Refused` becomes the obstacle; other errors are returned.
     pub fn of_check(checked: Result<(), Refusal>) -> Result<Self, Refusal> {
         match checked {
             Err(failure) if failure.class != crate::Class::Refused => Err(failure),
@@ -35,25 +35,25 @@ impl Verdict {
         }
     }
 
-    /// One that is still to come.
+    /// Returns a verdict for a check that has not finished.
     pub fn pending(why: impl Into<String>) -> Self {
         Self { pending: Some(why.into()), ..Self::default() }
     }
 }
 
-/// The memory of a VM.
+/// A VM's memory requirement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
-    /// How much; 0 if that is not known.
+    /// The size in bytes, or 0 if unknown.
     pub bytes: u64,
-    /// The size of its huge pages in KiB, if it has such.
+    /// The huge page size in KiB, if the VM uses huge pages.
     pub page_kib: Option<u64>,
 }
 
 /// The memory that a host has for further VMs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Supply {
-    /// All of it, huge pages included; `None` if the host does not say.
+    /// The total in bytes, including huge pages, or `None` if the host does not report it.
     pub bytes: Option<u64>,
     /// How many huge pages are free, by their size in KiB.
     pub huge_pages: BTreeMap<u64, u64>,
@@ -63,20 +63,20 @@ pub struct Supply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Freshness {
-    /// What the host has found lately will do.
+    /// A recent cached result is sufficient.
     Recent,
-    /// A running VM is about to be stopped: the host looks again, and repeats a trial that has failed.
+    /// A running VM is about to be stopped, so the host must check again and retry a failed preflight check.
     Now,
 }
 
-/// What a site says of the start of one VM. Each text names the host.
+/// A site's assessment of whether it can start a VM. Each message names the host concerned.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Admission {
     /// Why the VM must not be stopped for this start.
     pub obstacles: Vec<Refusal>,
-    /// Why it must not be stopped yet.
+    /// Why the VM must not be stopped yet.
     pub pending: Option<Refusal>,
-    /// What a person should know before.
+    /// Warnings to show to the operator beforehand.
     pub warnings: Vec<String>,
 }

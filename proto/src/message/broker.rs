@@ -1,4 +1,5 @@
-//! `landfall-broker/1`: what a primary asks a CAP. Any agent answers; one that does not own the CAP forwards.
+//! Messages of `landfall-broker/1`, with which a primary places and locates replicas through a cluster's client access
+//! point (CAP). Any agent accepts them, and forwards to the CAP's owner if needed.
 
 use std::net::SocketAddr;
 
@@ -9,103 +10,103 @@ use crate::level::{Form, Since};
 use crate::model::{Frequency, PromotionId, VmSpec};
 use crate::refusal::Refusal;
 
-/// A question to the broker.
+/// A request to the broker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BrokerRequest {
-    /// May I replicate to you?
+    /// Asks whether the caller may replicate to this cluster.
     Probe,
-    /// Find a node for this VM's replica.
+    /// Chooses a node for a VM's replica.
     Place(Box<Place>),
-    /// Where is the replica of this VM?
+    /// Asks for the location of a VM's replica.
     Locate {
         /// The VM.
         vm: VmId,
         /// The answering node must have applied this position; one that is behind waits or forwards.
         at_least: Position,
     },
-    /// The primary gives the relationship up.
+    /// Ends a VM's replication relationship.
     Remove {
-        /// The request, applied once.
+        /// The ID that makes retries idempotent.
         request: RequestId,
         /// The VM.
         vm: VmId,
     },
     /// The primary's disks or adapters changed.
     Respecify {
-        /// The request, applied once.
+        /// The ID that makes retries idempotent.
         request: RequestId,
-        /// The VM as it is now.
+        /// The VM's current specification.
         vm: Box<VmSpec>,
     },
-    /// As [`BrokerRequest::Place`], for a VM that has come from another cluster: its replica, with its points, is this
-    /// primary's from now on.
+    /// Like [`BrokerRequest::Place`], for a VM that came from another cluster. The caller becomes the primary of the
+    /// existing replica and its recovery points.
     TakeOver(Form<2>, Box<Place>),
 }
 
 /// A request for a new replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
-    /// The request, applied once.
+    /// The ID that makes retries idempotent.
     pub request: RequestId,
     /// The VM.
     pub vm: VmSpec,
     /// The change set interval.
     pub frequency: Frequency,
-    /// Older points to keep, 0-24.
+    /// The number of older recovery points to retain, 0-24.
     pub recovery_points: u8,
-    /// The epoch at which the node placed earlier did not answer, where nothing was acknowledged yet.
+    /// The epoch of an earlier placement to replace, because its node is unreachable and has acknowledged nothing.
     pub instead_of: Option<Epoch>,
-    /// The promotion under which the primary runs; `None` for a VM as it was first enabled.
+    /// The promotion (failover) that the primary runs under, or `None` if the VM has never failed over.
     pub lineage: Option<PromotionId>,
-    /// What the VM's images take of their disks, in bytes: a thin disk needs no room for what it does not have.
+    /// The allocated size of the VM's images in bytes. Unallocated ranges of a thin disk need no space.
     pub allocated: Since<2, Option<u64>>,
 }
 
 /// The broker's answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BrokerAnswer {
-    /// To [`BrokerRequest::Probe`].
+    /// The response to [`BrokerRequest::Probe`].
     Ready {
         /// The cluster's CAP.
         cap: Fqdn,
-        /// The CAP's own addresses and every agent's: what a client should remember of this CAP.
+        /// The addresses of the CAP and of every agent, for the client to remember.
         agents: Vec<SocketAddr>,
         /// Whether this cluster accepts replication from the caller at all, and if not, why.
         authorized: Result<(), Refusal>,
     },
-    /// To Place.
+    /// The response to `Place` and `TakeOver`.
     Placed {
-        /// Where.
+        /// The replica's location.
         at: Location,
-        /// Why each other node was not taken.
+        /// The other nodes, and why each was not chosen.
         passed_over: Vec<PassedOver>,
     },
-    /// To Locate.
+    /// The response to `Locate`.
     Located(Location),
-    /// To Remove and Respecify.
+    /// The response to `Remove` and `Respecify`.
     Done {
-        /// Where it was committed.
+        /// The log position of the commit.
         position: Position,
     },
-    /// Another agent owns the CAP; ask there.
+    /// A referral to the agent that owns the CAP.
     Owner {
-        /// Its control address.
+        /// The owner's control address.
         control: SocketAddr,
     },
-    /// Refused or failed; nothing was changed.
+    /// The request was rejected or failed. Nothing was changed.
     Refused(Refusal),
 }
 
-/// Where a replica is received.
+/// The node that receives a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
     /// The node's name.
     pub node: NodeName,
-    /// Its member id.
+    /// The node's member ID.
     pub member: MemberId,
-    /// Its data address.
+    /// The node's data address.
     pub data: SocketAddr,
-    /// The assignment: a primary follows the highest it has seen.
+    /// The epoch of the assignment. A primary follows the highest epoch that it has seen.
     pub epoch: Epoch,
     /// The answering node's applied position, for the next `at_least`.
     pub position: Position,
@@ -116,6 +117,6 @@ pub struct Location {
 pub struct PassedOver {
     /// The node.
     pub node: NodeName,
-    /// Why: `not drawn` where it would have done.
+    /// The reason, or `not drawn` if the node was eligible but lost the random choice.
     pub reason: String,
 }

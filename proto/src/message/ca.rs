@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::Fingerprint;
 use crate::model::{CaLine, MemberList};
 
-/// A private key of a CA, PKCS #8. It is not shown.
+/// A CA's private key in PKCS #8 format. `Debug` output redacts it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct CaKey(pub Vec<u8>);
@@ -18,13 +18,13 @@ impl fmt::Debug for CaKey {
     }
 }
 
-/// What a cluster sends a paired one about itself.
+/// The membership and CA update that a cluster sends to a paired cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct News {
-    /// Its members, as the sender has applied them.
+    /// The sending cluster's members, as applied on the sending node.
     pub list: MemberList,
-    /// Its CAs.
+    /// The sending cluster's CAs.
     pub line: CaLine,
-    /// The newest CA of the other cluster that this one has committed.
+    /// The receiving cluster's newest CA that the sending cluster has committed.
     pub follows: Fingerprint,
 }

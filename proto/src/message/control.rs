@@ -1,4 +1,5 @@
-//! `landfall-control/1`: between the agents of a cluster, and a few verbs between paired clusters.
+//! Messages of `landfall-control/1`, used between the agents of a cluster and, for some requests, between paired
+//! clusters.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,239 +21,239 @@ pub use crate::message::traffic::Traffic;
 use crate::model::{Answer, Command, HandOff, LogMark, PointName, PromotionId, Return, Right, Succession};
 use crate::refusal::Refusal;
 
-/// A request between agents. Verbs marked *peer* are also taken from paired clusters.
+/// A request between agents. Requests marked *peer* are accepted from paired clusters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// To the owner: commit this. The owner checks its lease, adds its term and clock, and answers what apply gave.
+    /// Asks the owner (leader) to commit a command. The owner checks its lease, adds its term and time, and returns the
+    /// result of applying the command.
     Propose {
-        /// The request it carries out.
+        /// The ID that makes retries idempotent.
         request: Option<crate::id::RequestId>,
         /// The command.
         command: Box<Command>,
     },
-    /// To the owner: a primary's Place that reached another agent.
+    /// Forwards a primary's `Place` request to the owner.
     Place {
-        /// The primary's CAP, as its certificate proved it to the forwarding agent.
+        /// The primary's CAP name, which the forwarding agent verified from its certificate.
         primary: crate::id::Fqdn,
         /// The request.
         place: Box<Place>,
     },
-    /// Are you alive, and is your replica storage?
+    /// Checks that the node is alive and its replica storage works.
     Probe,
-    /// Please probe that member for me.
+    /// Asks the node to probe another member on the caller's behalf.
     ProbeFor(MemberId),
-    /// From the owner: wait until you have applied `position` and your VM service has registered the replica.
+    /// Waits until the node has applied `position` and its VM service has registered the replica. Sent by the owner.
     AwaitRegistered {
-        /// The owner's term: an older one than the receiver has seen is refused.
+        /// The owner's term. The receiver rejects a stale term.
         term: Term,
         /// The replica.
         vm: VmId,
-        /// Its assignment.
+        /// The epoch of the replica's assignment.
         epoch: Epoch,
-        /// The position that assigned it.
+        /// The log position of the assignment.
         position: Position,
     },
-    /// *peer*: the replica of this VM is now received elsewhere.
+    /// *peer*: reports that a VM's replica has moved to another node.
     Moved {
         /// The VM.
         vm: VmId,
-        /// Where.
+        /// The new location.
         to: Location,
     },
-    /// *peer*: our members and CAs as this node has applied them; the answer is the receiver's own.
+    /// *peer*: exchanges the member lists and CAs of the two clusters.
     Members(Box<News>),
-    /// What you know of this VM: as holder, or as sender.
+    /// Asks for the node's statistics on a VM, as its replica host or sender.
     Figures(VmId),
-    /// Wait until your VM service has acknowledged the settings at this revision.
+    /// Waits until the node's VM service has acknowledged this revision of the settings.
     AwaitSettings(Revision),
-    /// Which VMs does your VM service have?
+    /// Lists the VMs of the node's VM service.
     Vms,
-    /// To the owner: do you act, and up to where is the log committed? What a holder confirms its assignment with.
+    /// Asks the owner to confirm its lease and commit position. A replica host uses this to confirm its assignment.
     Confirm,
-    /// Forward: the recovery point list or an export is the holder's business; run this for my user.
+    /// Forwards a user's export of a recovery point to the replica host.
     Export {
         /// The replica.
         vm: VmId,
-        /// The point; the newest where none is given.
+        /// The recovery point, or `None` for the newest.
         point: Option<u64>,
         /// The folder on the executing node.
         folder: String,
     },
-    /// *peer*: this VM's replica is no longer paused, so that its sender need not wait for its next try.
+    /// *peer*: reports that a VM's replica is no longer paused, so the sender can retry immediately.
     Resumed(VmId),
-    /// Count this VM's statistics from zero: you send it.
+    /// Asks a VM's sender to reset the VM's statistics.
     ResetStatistics(VmId),
-    /// *peer*: what does your clock read?
+    /// *peer*: asks for the node's wall clock time.
     Clock,
-    /// *peer*: our right to run this VM is released to you: take it, decline it, or say what became of it.
+    /// *peer*: asks the receiver to accept, decline or report on a released right to run a VM.
     HandOff {
         /// The VM.
         vm: VmId,
-        /// The departure.
+        /// The ID of the planned failover.
         id: PromotionId,
-        /// Its order, a position of the asker's log.
+        /// The position in the caller's log that orders this handover.
         order: Position,
-        /// The content at which it was released.
+        /// The recovery point at which the VM was released.
         point: PointName,
-        /// What is wanted.
+        /// The requested action.
         wish: HandOffRequest,
     },
-    /// *peer*: does this VM run on your side? Refused with what keeps it from running there.
+    /// *peer*: asks whether a VM runs at the receiving site. An error says what prevents it from running.
     Runs(VmId),
-    /// What is this node doing for the failover of this VM?
+    /// Asks for the node's progress on a VM's failover.
     Run(VmId),
-    /// *peer*: open a connection to each of my ports, at the addresses that the member list has, and say what came of it.
+    /// *peer*: asks the node to dial both of the caller's ports at their listed addresses, and to report the results.
     ReachBack,
-    /// Write the VM's disks as a seed, or take one for the replica: run this for my user.
+    /// Forwards a user's request to export a VM's disks as a seed, or to import a seed into the replica.
     Seed {
         /// The VM.
         vm: VmId,
         /// The folder on the executing node.
         folder: String,
-        /// Whether the seed is taken; else it is written.
+        /// True to import the seed, false to export it.
         import: bool,
     },
-    /// Issue a new certificate for my key: I hold no key of the CA.
+    /// Requests a new certificate for a node that has no CA key.
     Renew {
         /// The caller's SubjectPublicKeyInfo, DER.
         public_key: Vec<u8>,
     },
-    /// Read a point back and compare it with its hashes, or say how far that is.
+    /// Verifies a recovery point against its hashes, or reports the progress of the verification.
     Prove {
         /// The replica.
         vm: VmId,
-        /// The point; the newest, or the one that is being read, where none is given.
+        /// The recovery point. `None` means the point being verified, or else the newest.
         point: Option<u64>,
-        /// Whether to begin, where it is not under way.
+        /// Whether to start a verification if none is running.
         begin: bool,
     },
-    /// Which bytes differ between two points of the replica that you hold?
+    /// Asks the replica host which byte ranges differ between two recovery points.
     Difference {
         /// The replica.
         vm: VmId,
-        /// One point.
+        /// The first point.
         from: u64,
-        /// The other.
+        /// The second point.
         to: u64,
-        /// Ranges to list at most.
+        /// The maximum number of ranges to list.
         limit: u32,
     },
-    /// Remove a branch of this VM that you keep.
+    /// Deletes a saved branch of a VM from the node.
     DropBranch {
         /// The VM.
         vm: VmId,
-        /// The promotion that the branch was.
+        /// The promotion (failover) that created the branch.
         id: PromotionId,
-        /// Only say whether you keep it.
+        /// Only check whether the node has the branch.
         look: bool,
     },
-    /// *peer*: we run your VM: keep a replica of it.
+    /// *peer*: reverses replication, asking a VM's former primary to keep a replica now that the caller runs the VM.
     Return {
         /// The VM.
         vm: VmId,
-        /// What it comes back from.
+        /// The failover that is being reversed.
         back: Return,
         /// The promotion's parent.
         parent: Option<PromotionId>,
-        /// Only say what stands in the way.
+        /// Only report the blockers.
         check: bool,
     },
-    /// *peer*: we run a branch of your VM.
+    /// *peer*: reports that the caller runs a branch (a diverged version) of the receiver's VM.
     Branch {
         /// The VM.
         vm: VmId,
-        /// Its promotion.
+        /// The promotion (failover) that created the branch.
         id: PromotionId,
         /// The promotion's parent.
         parent: Option<PromotionId>,
-        /// The content with which it began.
+        /// The recovery point that the branch started from.
         point: PointName,
     },
-    /// *peer*: do you run a branch of our VM?
+    /// *peer*: asks whether the receiver runs a branch of the caller's VM.
     Branches(VmId),
-    /// *peer*: our branch of the VM is kept: drop yours, and say what became of it.
+    /// *peer*: resolves a split brain for the primary. The receiver abandons its branch and reports the outcome.
     Abandon {
         /// The VM.
         vm: VmId,
-        /// Your promotion.
+        /// The promotion of the receiver's branch.
         id: PromotionId,
-        /// Only say what became of it.
+        /// Only report the outcome.
         look: bool,
     },
-    /// *peer*: our branch of your VM is kept: give it up.
+    /// *peer*: resolves a split brain for the caller's branch. The receiver, which is the primary, gives up the VM.
     GiveUp {
         /// The VM.
         vm: VmId,
-        /// Our promotion.
+        /// The promotion of the caller's branch.
         id: PromotionId,
     },
-    /// To the owner: give the CAP to this member; to whichever is best, where none is named.
+    /// Asks the owner to transfer ownership of the CAP to another member.
     HandOver {
-        /// The next owner.
+        /// The next owner, or `None` for the best candidate.
         to: Option<MemberId>,
     },
-    /// Do you own the CAP, or do you follow a leader that sends heartbeats?
+    /// Asks whether the node owns the CAP or receives heartbeats from a leader.
     Hears,
-    /// Could you have the CAP's own address? Done, or refused with what is in the way.
+    /// Checks that the node could configure the CAP's IP address. The response is `Done` or an error.
     CouldHoldAddress,
-    /// *peer*: this cluster has begun its next incarnation: where is the right to run this VM, as you have committed
-    /// it?
+    /// *peer*: asks which cluster has the right to run a VM. Sent after `cluster recover` starts a new incarnation.
     Rights {
         /// The VM.
         vm: VmId,
-        /// Where our present incarnation begins: nothing that we released before is to be taken any more.
+        /// The start of the caller's current incarnation. Rights released before it must no longer be accepted.
         before: Position,
-        /// Whether an operator has decided here that we have it.
+        /// Whether an operator has decided that the caller has the right.
         contested: bool,
     },
-    /// I was started again: how far had my log come, as you know?
+    /// Asks for the last known position of the caller's own log. Sent after a restart.
     Recall,
-    /// To the owner: make a new CA, and have it take the present one's place.
+    /// Asks the owner to replace the current CA with a new CA.
     RotateCa {
-        /// Only say which nodes would not get its key.
+        /// Only report which nodes would not get the new key.
         dry_run: bool,
     },
-    /// From the owner: keep this key, of the CA that is about to follow the present one.
+    /// Distributes the key of the next CA. Sent by the owner.
     KeepCa {
-        /// The owner's term: an older one than the receiver has seen is refused.
+        /// The owner's term. The receiver rejects a stale term.
         term: Term,
-        /// The CA, and the certificate by which the present one vouches for it.
+        /// The next CA, and its cross-certificate from the current CA.
         step: Box<Succession>,
-        /// Its key.
+        /// The next CA's private key.
         key: CaKey,
     },
-    /// Give me the key of this CA: I host VMs, and lack it.
+    /// Requests the private key of a CA. Sent by a data node that lacks the key.
     AskCa(Fingerprint),
-    /// Which files of this VM do you have?
+    /// Lists the node's files of a VM.
     Files(Form<2>, VmId),
-    /// Of which replicas do you have files? From the first VM after this one, in the order of their UUIDs.
+    /// Lists the replicas that the node has files of, in UUID order, starting after the given VM.
     Stored(Form<2>, Option<VmId>),
-    /// Which VMs does your VM service have? From the first one after this, in the order of their UUIDs.
+    /// Lists the VMs of the node's VM service, in UUID order, starting after the given VM.
     VmsAfter(Form<2>, Option<VmId>),
-    /// What does your VM service note of this VM? Without one: which of its notes are findings?
+    /// Asks for the VM service's notes on a VM, or with `None`, for all notes that are findings.
     Notes(Form<3>, Option<VmId>),
-    /// This VM has come from you to me: give me its indexes.
+    /// Requests the hash indexes of a VM that has migrated from the receiver to the caller.
     Index(Form<3>, VmId, IndexRequest),
-    /// Start this VM of yours; with `false`, shut it down.
+    /// Starts a VM (`true`) or shuts it down (`false`).
     Power(Form<3>, VmId, bool),
-    /// When did this peer last send you anything?
+    /// Asks when the node last received anything from the given paired cluster.
     Heard(Form<4>, crate::id::Fqdn),
-    /// What would a failover to you change in this VM of mine? Answered as `Notes` is.
+    /// Asks how a failover to the receiver would change the caller's VM. The response is `Notes`.
     Rehearsal(Form<4>, VmId),
-    /// *peer*: about the plan or a run of our sites.
+    /// *peer*: a request about a site's plan or runs.
     Site(Form<4>, Box<SiteRequest>),
-    /// About your part in a run.
+    /// A request about a member's part in a site run.
     Job(Form<4>, Box<MemberRequest>),
 }
 
-/// What the primary's cluster wants of the replica's.
+/// The action that a primary cluster requests from the replica cluster in a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HandOffRequest {
-    /// Take it.
+    /// Accept the right to run the VM.
     Take,
-    /// Decline it, unless it is taken.
+    /// Decline the right, unless it was already accepted.
     Decline,
-    /// Say what became of it.
+    /// Only report the state of the handover.
     Look,
 }
 
@@ -263,128 +264,128 @@ pub type HandOffWish = HandOffRequest;
 /// The answer to a [`ControlRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ControlAnswer {
-    /// What applying gave, and the entry's position.
+    /// The response to `Propose`.
     Applied {
-        /// The answer.
+        /// The result of applying the command.
         answer: Answer,
-        /// Where.
+        /// The position of the command's log entry.
         position: Position,
     },
-    /// To Place.
+    /// The response to `Place`.
     Broker(Box<crate::message::broker::BrokerAnswer>),
-    /// Alive; what takes nothing new here, where something does not.
+    /// The response to `Probe`.
     Alive {
-        /// What, and why.
+        /// The storage locations and replicas that cannot accept new data, and why.
         faults: StagingFaults,
     },
-    /// The probed member answered, or did not.
+    /// The response to `ProbeFor`: whether the member responded.
     Reached(bool),
-    /// Done.
+    /// The request succeeded.
     Done,
-    /// To Members.
+    /// The response to `Members`.
     Members(Box<News>),
-    /// To Figures.
+    /// The response to `Figures`.
     Figures(Box<Figures>),
-    /// To Vms.
+    /// The response to `Vms`.
     Vms(Vec<LocalVm>),
-    /// To Confirm.
+    /// The response to `Confirm`.
     Confirmed {
         /// The owner's term.
         term: Term,
-        /// The owner's applied position, at least as new as any commit when it was asked.
+        /// The owner's applied position, which covers every commit before the request.
         position: Position,
     },
-    /// To Export: the files that were written, on the executing node.
+    /// The response to `Export`: the files written on the executing node.
     Exported {
         /// The executing node.
         node: NodeName,
         /// The point.
         point: u64,
-        /// The disks with their sizes in bytes and their roots: the BLAKE3 hash of the raw image.
+        /// Each disk with its size in bytes and the BLAKE3 hash of its raw image.
         files: Vec<(String, u64, Root)>,
     },
-    /// Refused or failed; nothing was changed.
+    /// The request was rejected or failed. Nothing was changed.
     Refused(Refusal),
-    /// To Clock.
+    /// The response to `Clock`.
     Clock(UnixMillis),
-    /// To HandOff.
+    /// The response to `HandOff`.
     HandOff(HandOff),
-    /// To Runs: `None` where this cluster does not know.
+    /// The response to `Runs`. `None` means unknown.
     Runs(Option<bool>),
-    /// To Run.
+    /// The response to `Run`.
     Run(Option<Box<RunFigures>>),
-    /// To ReachBack.
+    /// The response to `ReachBack`.
     ReachedBack {
         /// The control port.
         control: Reach,
         /// The data port.
         data: Reach,
     },
-    /// To Seed: what is in the folder, on the executing node.
+    /// The response to `Seed`: the contents of the seed folder on the executing node.
     Seeded {
         /// The executing node.
         node: NodeName,
-        /// The instant, by the clock of the node that wrote the seed.
+        /// The capture time, by the clock of the node that wrote the seed.
         taken_at: UnixMillis,
-        /// The disks with their sizes in bytes and their roots: the BLAKE3 hash of the raw image.
+        /// Each disk with its size in bytes and the BLAKE3 hash of its raw image.
         files: Vec<(String, u64, Root)>,
     },
-    /// To Prove.
+    /// The response to `Prove`.
     Proof(ProofFigures),
-    /// To Difference.
+    /// The response to `Difference`.
     Difference(Vec<DiskDifference>),
-    /// To Return: what stands in the way; where nothing does, it is so, or could be.
+    /// The response to `Return`. Without blockers, the reversal was done or, for a check, is possible.
     Return {
-        /// Each with its remedy.
+        /// The problems that prevent the reversal, each with a remedy.
         blockers: Vec<Refusal>,
     },
-    /// To Branches: the promotion, its parent, and the content with which it began.
+    /// The response to `Branches`: the branch's promotion, its parent, and its starting point.
     Branch(Option<(PromotionId, Option<PromotionId>, PointName)>),
-    /// To HandOver.
+    /// The response to `HandOver`.
     HandedOver {
-        /// Who owns the CAP now.
+        /// The new owner.
         owner: MemberId,
-        /// Its term.
+        /// The new owner's term.
         term: Term,
-        /// For how long no owner acted, at most: from when the old one stopped until it learned that the new one acts.
+        /// An upper bound on the time without an owner: from when the old owner stopped until it saw the new owner act.
         gap_ms: u64,
     },
-    /// To Hears.
+    /// The response to `Hears`.
     Hears(bool),
-    /// A new certificate, DER.
+    /// The response to `Renew`: the new DER-encoded certificate.
     Renewed(Vec<u8>),
-    /// To Rights.
+    /// The response to `Rights`.
     Right(Right),
-    /// To Recall.
+    /// The response to `Recall`.
     Recalled {
-        /// What is committed of it.
+        /// The caller's log position, as recorded in the committed state.
         noted: Option<LogMark>,
-        /// What the answerer has of it as the leader, in its own term, committed or not.
+        /// The caller's log position as the responder saw it while leader in the current term, committed or not.
         led: Option<LogMark>,
     },
-    /// To RotateCa.
+    /// The response to `RotateCa`.
     Rotates {
         /// Nodes that did not get the key.
         missed: Vec<NodeName>,
-        /// The entry that began it; of a dry run, the last one that was applied.
+        /// The log entry that started the rotation, or the last applied entry for a dry run.
         position: Position,
     },
-    /// To AskCa.
+    /// The response to `AskCa`.
     CaKey(CaKey),
-    /// To Files.
+    /// The response to `Files`.
     Files(Form<2>, Box<VmFiles>),
-    /// To Stored, and whether there are more.
+    /// The response to `Stored`. The flag is true if more pages follow.
     Stored(Form<2>, Vec<StoredFiles>, bool),
-    /// To VmsAfter, and whether there are more.
+    /// The response to `VmsAfter`. The flag is true if more pages follow.
     VmsAfter(Form<2>, Vec<LocalVm>, bool),
-    /// To Notes.
+    /// The response to `Notes`.
     Notes(Form<3>, Vec<Note>),
-    /// To Index.
+    /// The response to `Index`.
     Index(Form<3>, IndexAnswer),
-    /// To Heard: so many milliseconds ago.
+    /// The response to `Heard`: the milliseconds since the last contact.
     Heard(Form<4>, Option<u64>),
-    /// To Site.
+    /// The response to `Site`.
     Site(Form<4>, Box<SiteAnswer>),
-    /// To Job.
+    /// The response to `Job`.
     Job(Form<4>, Box<MemberAnswer>),
 }

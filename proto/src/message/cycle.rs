@@ -1,52 +1,52 @@
-//! What a sender is doing, or did last, as it reports.
+//! A sender's reports on its current and past replication cycles.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::UnixMillis;
 
-/// A change set on its way.
+/// A change set that is being transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InFlight {
-    /// The point that it makes.
+    /// The sequence number of the resulting recovery point.
     pub sequence: u64,
-    /// The instant, by the sender's wall clock.
+    /// The capture time, by the sender's wall clock.
     pub taken_at: UnixMillis,
-    /// Its size in the spool.
+    /// The change set's size in the spool.
     pub bytes: u64,
 }
 
-/// A comparison of both sides.
+/// The cause and time of a resync.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compared {
-    /// Why, one word of a fixed list.
+    /// The cause, as a stable code.
     pub code: String,
-    /// Why, a sentence.
+    /// The cause, as a human-readable message.
     pub message: String,
-    /// When it began, by the sender's wall clock.
+    /// The start time, by the sender's wall clock.
     pub at: UnixMillis,
 }
 
-/// What a sender has counted since the monitoring window began, or since counting began within it.
+/// A sender's counters for the current monitoring window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Statistics {
-    /// Since when, by the sender's wall clock.
+    /// When counting started, by the sender's wall clock. This may be after the start of the window.
     pub since: UnixMillis,
     /// When the window ends.
     pub until: UnixMillis,
     /// Change sets that were acknowledged.
     pub cycles: u64,
-    /// Intervals in which none could begin, because the one before took longer.
+    /// Intervals that were skipped because the previous cycle was still running.
     pub missed: u64,
-    /// Tries that failed.
+    /// Failed attempts.
     pub failures: u64,
-    /// Those of them in which the replica's node did not answer, or the connection to it broke.
+    /// Attempts that failed because the replica host was unreachable or the connection broke.
     pub network_failures: u64,
     /// Bytes of disk content sent.
     pub bytes: u64,
-    /// The most of them for one change set.
+    /// The size of the largest change set.
     pub bytes_max: u64,
-    /// From the time a change set was due until it was acknowledged, all together.
+    /// The sum of all latencies, each from when a change set was due until it was acknowledged.
     pub latency_ms: u64,
-    /// The longest.
+    /// The highest latency of a change set.
     pub latency_max_ms: u64,
 }

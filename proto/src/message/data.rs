@@ -1,9 +1,9 @@
-//! `landfall-data/1`: from the sender to the holder, and between nodes that copy a replica.
+//! Messages of `landfall-data/1`, used from a sender to the replica host (holder) and between nodes that copy a
+//! replica.
 //!
-//! One bidirectional stream is one session over one VM. The opener sends [`Hello`] and gets [`Welcome`]; then it sends
-//! [`DataRequest`] frames one after the other, each answered by one [`DataAnswer`] frame, except that what carries content
-//! ([`DataRequest::Fill`], [`DataRequest::Extent`], packed or not) is answered only when it fails: it streams without
-//! waiting.
+//! Each bidirectional stream is a session for one VM. The client sends [`Hello`] and receives [`Welcome`]. It then
+//! sends [`DataRequest`] frames, each answered by a [`DataAnswer`]. Frames with disk content ([`DataRequest::Fill`],
+//! [`DataRequest::Extent`] and their compressed forms) are pipelined, and only answered on failure.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,104 +24,104 @@ pub enum Hello {
     Send {
         /// The VM.
         vm: VmId,
-        /// The assignment that the sender believes in.
+        /// The epoch of the replica's assignment, as the sender knows it.
         epoch: Epoch,
-        /// The sender's own.
+        /// The epoch at which the sender claimed the VM.
         sender_epoch: SenderEpoch,
         /// The VM's disks.
         disks: Vec<DiskSpec>,
-        /// Points that the sender knows to have been acknowledged, at most [`POINTS_TOLD`], so that a new holder can
-        /// say which are unreachable.
+        /// Up to [`POINTS_TOLD`] acknowledged points, so that a new replica host can report which are unreachable.
         known: Vec<Point>,
     },
     /// A member copies the replica's files.
     Copy {
         /// The VM.
         vm: VmId,
-        /// The assignment of the node that is asked.
+        /// The epoch at which the source node was assigned the replica.
         epoch: Epoch,
     },
-    /// The holder passes change sets on to a node that has a copy: see [`super::pass`].
+    /// The replica host forwards change sets to a node that has a copy: see [`super::pass`].
     Pass(Box<PassHello>),
-    /// A member that has a copy asks another one for parts of its points: see [`super::leaves`].
+    /// A member repairs its copy with data from another copy: see [`super::leaves`].
     Leaves {
         /// The VM.
         vm: VmId,
     },
     /// A primary's node fetches the differences for a restore: see [`super::rewind`].
     Fetch(Form<5>, Box<FetchHello>),
-    /// Send the change sets of a failed-over VM, from the holder that runs it to its own replica.
+    /// A replica host that runs a failed-over VM sends the VM's change sets to its local replica.
     SendOwn {
-        /// The level of this form.
+        /// The level marker.
         form: Form<6>,
         /// The VM.
         vm: VmId,
-        /// The assignment.
+        /// The epoch of the replica's assignment.
         epoch: Epoch,
-        /// Its disks.
+        /// The VM's disks.
         disks: Vec<DiskSpec>,
     },
-    /// The home of this failed-over VM fetches it in [rounds](super::rounds).
+    /// The home site fetches a failed-over VM's changes in [rounds](super::rounds).
     Rounds(Form<7>, VmId),
-    /// As `Fetch`, from a place on.
+    /// Like `Fetch`, but starts at the given disk and offset.
     FetchFrom(Form<7>, Box<FetchHello>, FetchPlace, FetchUse),
-    /// The holder passes the upload of this VM's old copy on to the host of the second copy.
+    /// The replica host forwards the upload of a VM's old copy to the host of the second copy.
     Branch(Form<8>, VmId),
 }
 
 /// The answer to [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Welcome {
-    /// Go on.
+    /// The session is accepted.
     Ready {
-        /// What the next change set builds on: the newest listed point, or since level 7 the last part above it.
+        /// The base of the next change set: the newest listed point or, since level 7, the last batch (part) after it.
         newest: Option<Tip>,
-        /// What an earlier session left staged and durable, to be resumed where the end root is the same.
+        /// A change set that an earlier session durably staged. It can be resumed if the resulting root hash is the
+        /// same.
         staged: Option<Staged>,
-        /// Whether there is content to compare with, though no point is listed (a seeding, an initial copy cut off).
+        /// Whether there is content to resync against without a listed point, from a seed or an interrupted initial
+        /// replication.
         comparable: bool,
-        /// The points that are listed here, oldest first, at most [`POINTS_TOLD`]: a sender that has just taken over
-        /// knows none of those that were made before it.
+        /// Up to [`POINTS_TOLD`] listed points, oldest first. A sender that has just taken over does not know them.
         points: Vec<Point>,
-        /// Whether this node is sure, of late, that it still is the one to receive the replica.
+        /// Whether this node has recently confirmed that it is still the replica host.
         confirmed: bool,
     },
-    /// The replica is received elsewhere.
+    /// The replica has moved to another node.
     Moved(Location),
-    /// This node does not receive that VM and does not know who does.
+    /// This node is not the VM's replica host and does not know which node is.
     NotHere,
-    /// Refused; nothing was changed.
+    /// The session is rejected. Nothing was changed.
     Refused(Refusal),
-    /// As [`DataAnswer::Working`]: another welcome follows.
+    /// A keep-alive like [`DataAnswer::Working`]. Another `Welcome` follows.
     Working(Form<4>),
 }
 
-/// Points that each side sends the other: the newest and the 24 older ones that a replica can be asked to keep.
+/// The maximum number of points exchanged when a session opens: the newest, plus up to 24 older retained points.
 pub const POINTS_TOLD: usize = 25;
 
-/// The identity of a point's content, or of a [part's](super::part).
+/// Identifies the content of a recovery point or of a [batch](super::part).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tip {
-    /// Its sequence number.
+    /// The sequence number.
     #[serde(with = "super::part::leveled")]
     pub sequence: u64,
-    /// Its content root.
+    /// The root hash of the content.
     pub root: Root,
 }
 
-/// A change set that was received in part.
+/// A partially received change set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Staged {
-    /// The point it will make.
+    /// The resulting recovery point.
     pub tip: Tip,
-    /// Extents that are durable.
+    /// The number of extents that are durably stored.
     pub extents: u64,
 }
 
 /// A frame of a sending session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DataRequest {
-    /// Hashes of the holder's present content.
+    /// Requests hash tree nodes of the replica's current content.
     Compare {
         /// The disk.
         disk: DiskTarget,
@@ -129,48 +129,48 @@ pub enum DataRequest {
         node_bytes: u32,
         /// The first node.
         first: u64,
-        /// How many, at most [`COMPARE_MAX`].
+        /// The number of nodes, at most [`COMPARE_MAX`].
         count: u32,
     },
-    /// Writes content into a replica that has no point yet: it is no point until `Begin` and `End` have made one.
+    /// Writes content into a replica that has no recovery point yet. A later `Begin` and `End` create the first point.
     Fill(Extent),
-    /// A change set begins.
+    /// Starts a change set.
     Begin(ChangeSet),
-    /// One extent of it, in order of disk and offset.
+    /// An extent of the change set. Extents are ordered by disk and offset.
     Extent(Extent),
-    /// It is complete: stage, verify, make durable, acknowledge.
+    /// Ends the change set. The receiver stages, verifies, syncs and acknowledges it.
     End {
-        /// How many extents it had.
+        /// The number of extents in the change set.
         extents: u64,
     },
     /// The sender ends the session.
     Bye,
-    /// As `Fill`, compressed on the way.
+    /// Like `Fill`, but compressed.
     FillPacked(Packed),
-    /// As `Extent`, compressed on the way.
+    /// Like `Extent`, but compressed.
     ExtentPacked(Packed),
 }
 
-/// Hashes in one answer: 16,384 of 32 bytes fit one data frame of 1 MiB.
+/// The maximum number of hashes per response. At 32 bytes each, they fit a data frame of 1 MiB.
 pub const COMPARE_MAX: u32 = 16_384;
 
-/// The identity of a change set.
+/// The header of a change set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeSet {
-    /// The content it changes; `None` where there is no point yet and what is there was compared.
+    /// The content that the change set applies to, or `None` if there is no point yet and the content was resynced.
     pub base: Option<Tip>,
-    /// What it makes.
+    /// The resulting content.
     pub tip: Tip,
-    /// The root of each disk, in the order of the VM's disks.
+    /// The root hash of each disk, in the order of the VM's disks.
     pub disks: Vec<(DiskSpec, Root)>,
-    /// The sender's wall clock at the instant.
+    /// The capture time, by the sender's wall clock.
     pub taken_at: UnixMillis,
-    /// What the instant was.
+    /// The consistency of the captured state.
     pub consistency: Consistency,
-    /// Whether its point stays listed once there is a newer one. The holder decides it; what a sender says counts for
-    /// nothing.
+    /// Whether the point is retained once a newer point exists. The replica host sets this and ignores the sender's
+    /// value.
     pub stays: bool,
-    /// Extents of it that were staged by an earlier session and are not sent again.
+    /// The number of extents that an earlier session staged, which are not sent again.
     pub resume_at: u64,
 }
 
@@ -181,27 +181,27 @@ pub struct Extent {
     pub disk: u16,
     /// Byte offset.
     pub offset: u64,
-    /// What is there now.
+    /// The new content.
     pub content: Content,
 }
 
 /// The content of an extent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Content {
-    /// These bytes, at most [`EXTENT_MAX`], and their BLAKE3. Since level 7 it may be a tagged hash of their blocks' hashes.
+    /// Up to [`EXTENT_MAX`] bytes and their BLAKE3 hash. Since level 7, this may be a tagged hash of the block hashes.
     Data(#[serde(with = "crate::codec::bytes")] Vec<u8>, [u8; 32]),
-    /// So many zero bytes.
+    /// A run of this many zero bytes.
     Zero(u64),
 }
 
-/// An extent of data as zstd made it smaller on its way: what is kept, compared and hashed is always the raw content.
+/// An extent compressed with zstd for transfer. Storage, comparison and hashing use the uncompressed content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Packed {
     /// Index of the disk in the VM's disks.
     pub disk: u16,
     /// Byte offset.
     pub offset: u64,
-    /// Bytes of the raw content, at most [`EXTENT_MAX`]: checked before room for them is made.
+    /// The uncompressed length, at most [`EXTENT_MAX`]. It is checked before allocating.
     pub length: u32,
     /// The hash of the raw content, as in [`Content::Data`].
     pub hash: [u8; 32],
@@ -210,76 +210,76 @@ pub struct Packed {
     pub frame: Vec<u8>,
 }
 
-/// Bytes of content in one extent: with its header it stays well below a data frame.
+/// The maximum size of an extent's content. With its header, an extent is well below the data frame limit.
 pub const EXTENT_MAX: usize = 512 * 1024;
 
 /// The answer to a [`DataRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DataAnswer {
-    /// To Compare: BLAKE3 chaining values of the nodes, in order.
+    /// The response to `Compare`: the BLAKE3 chaining values of the tree nodes, in order.
     Hashes(Vec<[u8; 32]>),
-    /// To Begin.
+    /// The response to `Begin`.
     Go,
-    /// To End: staged and durable on `copies` nodes; `confirmed` unless the holder could not ask its quorum.
+    /// The response to `End`: the change set is durably staged on the nodes in `point.copies`.
     Acknowledged {
         /// The point.
         point: Point,
-        /// Whether the holder is sure that it still is the holder.
+        /// Whether the replica host could confirm its assignment with a quorum.
         confirmed: bool,
     },
-    /// The replica is received elsewhere from now on.
+    /// The replica has moved to another node.
     Moved(Location),
-    /// Refused or failed; the change set in flight is dropped.
+    /// The request was rejected or failed. The change set in flight is discarded.
     Refused(Refusal),
-    /// No answer yet, but the holder's work on this replica has made progress. It may come at any time.
+    /// A keep-alive: the replica host is making progress but has no response yet. May arrive at any time.
     Working(Form<4>),
 }
 
-/// Bytes of a file that one digest is of.
+/// The size of the file chunk that one digest covers.
 pub const DIGEST_BYTES: u64 = 64 * 1024;
 
-/// Digests in one answer: 64 MiB of a file, which is read within the time that a copying session waits.
+/// The maximum number of digests per response. They cover 64 MiB, which can be read within a copy session's timeout.
 pub const DIGESTS_MAX: u32 = 1024;
 
-/// Parts of a file in one answer: 64 KiB.
+/// The maximum number of allocated ranges per response, which take 64 KiB.
 pub const RUNS_MAX: usize = 4096;
 
 /// A frame of a copying session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyRequest {
-    /// What files does the replica have? With `freeze` the holder takes nothing new until the session ends.
+    /// Lists the replica's files. With `freeze`, the replica host accepts no change sets until the session ends.
     List {
         /// Whether to stop accepting change sets.
         freeze: bool,
     },
-    /// A piece of one file.
+    /// Reads a range of a file.
     Read {
         /// The file's name in the replica's folder.
         file: String,
         /// Byte offset.
         offset: u64,
-        /// Bytes, at most [`EXTENT_MAX`].
+        /// The length in bytes, at most [`EXTENT_MAX`].
         length: u32,
     },
-    /// BLAKE3 of each [`DIGEST_BYTES`] of a part of one file, so that what the asker has alike is not sent.
+    /// Requests the BLAKE3 hash of each [`DIGEST_BYTES`] chunk in a range, so the caller can skip chunks that it has.
     Digests {
         /// The file's name in the replica's folder.
         file: String,
         /// Byte offset, a multiple of [`DIGEST_BYTES`].
         offset: u64,
-        /// How many, at most [`DIGESTS_MAX`]; the last piece of the file may be shorter.
+        /// The number of chunks, at most [`DIGESTS_MAX`]. A file's last chunk may be shorter.
         count: u32,
     },
-    /// The copy is complete, verified and durable: hand the replica over, or admit the asker to the in-sync set,
-    /// whichever it was to copy for. Only after a `List` with `freeze`.
+    /// Reports that the copy is complete, verified and durable. Depending on the copy's purpose, the caller becomes the
+    /// replica host or joins the in-sync set. Only valid after a `List` with `freeze`.
     Complete,
-    /// The parts of one file that are no holes.
+    /// Requests the allocated ranges of a sparse file.
     Runs {
-        /// Since level 4.
+        /// The level marker.
         form: Form<4>,
         /// The file's name in the replica's folder.
         file: String,
-        /// The byte offset from which they are wanted.
+        /// The byte offset to start at.
         offset: u64,
     },
 }
@@ -287,27 +287,27 @@ pub enum CopyRequest {
 /// A replica's files at one moment, for a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyListing {
-    /// Names and sizes; the names are plain and end in no folder of their own.
+    /// File names, without any directory component, and sizes.
     pub files: Vec<(String, u64)>,
-    /// Points that are known to be damaged there and could not be repaired, by number: they are copied as they are.
+    /// The numbers of damaged points that could not be repaired. Their files are copied unchanged.
     pub damaged: Vec<u64>,
 }
 
 /// The answer to a [`CopyRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyAnswer {
-    /// The files.
+    /// The response to `List`.
     Files(CopyListing),
-    /// The asker holds the replica from now on, at this assignment.
+    /// The caller is now the replica host, at this epoch.
     Handed(Epoch),
-    /// The asker is in the in-sync set from now on.
+    /// The caller is now in the in-sync set.
     Admitted,
-    /// BLAKE3 of the pieces, in order.
+    /// The BLAKE3 hashes of the chunks, in order.
     Digests(Vec<[u8; 32]>),
-    /// The bytes; what is missing of those asked for is zero.
+    /// The response to `Read`. If it is shorter than requested, the remaining bytes are zero.
     Piece(#[serde(with = "crate::codec::bytes")] Vec<u8>),
-    /// Refused or failed.
+    /// The request was rejected or failed.
     Refused(Refusal),
-    /// The starts and ends of the next parts that are no holes. None follow if they are fewer than [`RUNS_MAX`].
+    /// The start and end of the next allocated ranges. Fewer than [`RUNS_MAX`] ranges mean that none follow.
     Runs(Form<4>, Vec<(u64, u64)>),
 }

@@ -1,27 +1,27 @@
-//! What cannot stage on a node.
+//! Reports of storage errors that prevent a node from staging change sets.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{StorageName, VmId};
 
-/// Faults of one kind in one answer: with [`FAULT_TEXT_MAX`] bytes each, both kinds fit a control frame of 64 KiB. The
-/// others come once these are mended, or their replicas are elsewhere.
+/// The maximum number of errors of each kind per response. At [`FAULT_TEXT_MAX`] bytes each, both kinds fit a control
+/// frame. Further errors are reported once these are fixed or their replicas have moved.
 pub const FAULTS_MAX: usize = 100;
 
-/// Bytes of one fault's reason.
+/// The maximum length of an error message in bytes.
 pub const FAULT_TEXT_MAX: usize = 200;
 
-/// What cannot stage on a node: a storage location with everything in it, or one replica alone.
+/// The storage locations and individual replicas in which a node cannot stage change sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StagingFaults {
-    /// Storage locations, and why nothing can be stored there.
+    /// The failed storage locations, each with its error.
     pub storage: Vec<(StorageName, String)>,
-    /// Replicas that the node receives, and why these take nothing new.
+    /// The replicas that cannot accept new data, each with its error.
     pub replicas: Vec<(VmId, String)>,
 }
 
 impl StagingFaults {
-    /// Says these faults, as many and as long as one answer may hold.
+    /// Creates a report, truncating the lists and messages to fit one response.
     pub fn new(
         storage: impl IntoIterator<Item = (StorageName, String)>,
         replicas: impl IntoIterator<Item = (VmId, String)>,

@@ -1,4 +1,4 @@
-//! What a node reports of one VM's replication, as its holder or as its sender.
+//! The replication statistics that a node reports for a VM, as its replica host (holder) or its sender.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,78 +11,78 @@ use crate::message::traffic::Traffic;
 use crate::model::PromotionId;
 use crate::refusal::Refusal;
 
-/// What one node knows of one VM's replication. High-rate figures live where they arise and are asked for on demand.
+/// One node's replication statistics for a VM. They change often, so they are fetched on demand instead of committed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Figures {
-    /// As the node that receives it.
+    /// Present if the node is the VM's replica host.
     pub holder: Option<HolderFigures>,
-    /// As the node that sends it.
+    /// Present if the node is the VM's sender.
     pub sender: Option<SenderFigures>,
-    /// What it has sent of it since replication was enabled, whether or not it is the sender now.
+    /// The node's traffic for the VM since replication was enabled, even if the node is no longer the sender.
     pub traffic: Traffic,
-    /// As a node with a copy: when the oldest byte of its files was last read back, or else written.
+    /// If the node has a copy: when its least recently checked data was last verified, or else written.
     pub read_back_at: Since<4, Option<UnixMillis>>,
 }
 
-/// The holder's side.
+/// The statistics of a replica host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderFigures {
-    /// Its assignment.
+    /// The epoch of the replica's assignment.
     pub epoch: Epoch,
     /// Listed points and points known to be elsewhere, oldest first.
     pub points: Vec<Point>,
-    /// What was received since the agent started; zeroes count as content here.
+    /// The traffic received since the agent started. Zeroes count as content.
     pub received: Traffic,
     /// Why nothing can be received just now, or why the replica cannot run here.
     pub fault: Option<String>,
-    /// What was found damaged, and not repaired: point, disk and range of bytes.
+    /// A description of unrepaired damage: the point, disk and byte range.
     pub damage: Option<String>,
-    /// Branches that are kept beside the replica.
+    /// The saved branches that are stored next to the replica.
     pub branches: Vec<PromotionId>,
 }
 
-/// The sender's side.
+/// The statistics of a sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SenderFigures {
     /// The sender's epoch.
     pub epoch: SenderEpoch,
-    /// What it is doing, one word (`waiting`, `comparing`, `sending`, `retrying`, `stopped`).
+    /// The current activity: `waiting`, `comparing`, `sending`, `retrying` or `stopped`.
     pub activity: String,
     /// The point acknowledged last.
     pub acknowledged: Option<Point>,
-    /// Where it sends to.
+    /// The replica host that receives the change sets.
     pub receiver: Option<NodeName>,
-    /// What was sent since replication was enabled, by this node and, as far as they could be asked when it took the
-    /// role, by those that sent before it.
+    /// The traffic since replication was enabled. Includes earlier senders that were reachable when this node took
+    /// over.
     pub traffic: Traffic,
     /// Cycles that were late.
     pub missed_cycles: u64,
-    /// How the last instant was frozen: `cloned` or `stopped`.
+    /// How the last point-in-time view was captured: `cloned` or `stopped`.
     pub freeze: Option<String>,
-    /// For how long the VM stood still for it, in microseconds.
+    /// How long the VM was paused for the last capture, in microseconds.
     pub frozen_micros: u64,
     /// Where the last changes came from: `index`, `compare`, `initial`.
     pub source: Option<String>,
-    /// The last failure, while it lasts.
+    /// The current error, if any.
     pub fault: Option<Refusal>,
-    /// The change set interval really used, where the node's file shortens it for a test.
+    /// The effective change set interval, if the configuration file shortens it for testing.
     pub testing_interval_ms: Option<u64>,
-    /// The assignment under which it is received there.
+    /// The epoch of the replica host's assignment.
     pub assignment: Option<Epoch>,
-    /// A newer point than the acknowledged one that does not count yet: its holder could not ask its quorum.
+    /// A point newer than `acknowledged` that does not count yet, because the replica host could not reach its quorum.
     pub unconfirmed: Option<Point>,
-    /// What was counted in this monitoring window.
+    /// The counters of the current monitoring window.
     pub statistics: Statistics,
     /// The change set that is captured and not acknowledged.
     pub in_flight: Option<InFlight>,
-    /// The last comparison of both sides by this sender, and why.
+    /// This sender's last resync and its cause.
     pub compared: Option<Compared>,
-    /// How far the other side's clock is ahead, in milliseconds, where it was asked.
+    /// How far the receiver's clock is ahead in milliseconds, if measured.
     pub clock_skew_ms: Option<i64>,
-    /// Kilobits a second that it may take of the line now, where something limits it.
+    /// The current bandwidth limit in kbit/s, if any.
     pub limited_to_kbit: Option<u64>,
-    /// How the VM is read.
+    /// Statistics on reading the VM's disks.
     pub reading: Since<3, ReadingFigures>,
-    /// How the holder was reached last.
+    /// The route of the last connection to the replica host.
     pub route: Since<4, Option<crate::routes::Route>>,
 }

@@ -1,19 +1,19 @@
-//! A sender's index on its way to the node to which the VM has migrated.
+//! Messages that transfer a sender's hash index to the node that a VM has migrated to.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DiskTarget, Root};
 
-/// What is asked of the node that sent a VM before.
+/// A request to a VM's previous sender.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexRequest {
-    /// The root of each disk of the point with this content root.
+    /// Requests the root hash of each disk in the recovery point with the given root hash.
     Roots(Root),
-    /// A part of one disk's index.
+    /// Requests consecutive regions of a disk's index.
     Regions {
         /// The disk.
         disk: DiskTarget,
-        /// Its root.
+        /// The disk's root hash.
         root: Root,
         /// The number of the first region.
         first: u64,
@@ -23,18 +23,19 @@ pub enum IndexRequest {
 /// The answer to an [`IndexRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexAnswer {
-    /// To Roots.
+    /// The response to `Roots`.
     Roots(Vec<(DiskTarget, Root)>),
-    /// To Regions.
+    /// The response to `Regions`.
     Regions(IndexPart),
 }
 
-/// Regions of an index that follow each other: holes, and then at most one with data.
+/// Consecutive regions of an index: any number of holes, followed by at most one region with data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexPart {
-    /// The hash of each region that is one hole.
+    /// The hash of each region that is entirely a hole.
     pub holes: Vec<[u8; 32]>,
-    /// The hashes of the next region's blocks; or since level 7 the entries of its leaves, which their length tells.
+    /// The block hashes of the region with data or, since level 7, its leaf entries. The length tells the formats
+    /// apart.
     #[serde(with = "crate::codec::bytes")]
     pub blocks: Vec<u8>,
 }

@@ -1,7 +1,7 @@
-//! `landfall-join/1`: a node that no certificate vouches for yet proves that it holds a ticket's secret.
+//! Messages of `landfall-join/1`, with which an untrusted node proves that it knows a ticket's secret.
 //!
-//! The asker's TLS certificate is self-signed; the server's chains to the CA whose fingerprint the token names. The
-//! proof is an HMAC over the TLS exporter, so it is worth nothing on any other connection, and the secret is never sent.
+//! The client's TLS certificate is self-signed. The server's chains to the CA whose fingerprint is in the token. The
+//! proof is an HMAC over the TLS exporter, so it cannot be replayed on another connection and the secret is never sent.
 
 use std::net::SocketAddr;
 
@@ -16,35 +16,35 @@ use crate::refusal::Refusal;
 /// A request of a node or cluster that is not trusted yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The ticket's public part.
+    /// The ticket's public ID.
     pub ticket: u64,
     /// HMAC-SHA256, keyed with the ticket's secret, over the TLS exporter of this connection.
     pub proof: [u8; 32],
-    /// What is asked.
+    /// The requested operation.
     pub ask: Ask,
 }
 
-/// What the asker wants.
+/// The operation that a `JoinRequest` asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
-    /// To become a member.
+    /// Join the cluster as a member.
     Member {
-        /// Its name.
+        /// The joining node's name.
         node: NodeName,
-        /// The name for its certificate, where its file gives one; else its name in the CAP's domain.
+        /// The configured name for the node's certificate. Defaults to the node's name in the CAP's domain.
         fqdn: Option<crate::id::Fqdn>,
-        /// Its SubjectPublicKeyInfo, DER, which the certificate is issued for.
+        /// The key to issue the certificate for (SubjectPublicKeyInfo, DER).
         public_key: Vec<u8>,
-        /// Its control address.
+        /// The node's control address.
         control: SocketAddr,
-        /// Its data address.
+        /// The node's data address.
         data: SocketAddr,
-        /// Whether its file says that it is a witness.
+        /// Whether the node is configured as a witness.
         witness: bool,
     },
-    /// To pair two clusters.
+    /// Pair the two clusters.
     Pair {
-        /// The asking cluster.
+        /// The requesting cluster.
         peer: Box<Peer>,
     },
 }
@@ -52,65 +52,64 @@ pub enum Ask {
 /// The answer to a [`JoinRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinAnswer {
-    /// Admitted.
+    /// The node was admitted as a member.
     Member(Box<Welcome>),
-    /// Paired: the answering cluster.
+    /// The clusters are paired. Describes the responding cluster.
     Paired(Box<Peer>),
-    /// This agent cannot issue certificates or commit; ask one of these.
+    /// This agent cannot issue certificates or commit. Retry at one of these addresses.
     Elsewhere(Vec<SocketAddr>),
-    /// Refused; nothing was changed.
+    /// The request was rejected. Nothing was changed.
     Refused(Refusal),
 }
 
-/// What a new member needs to start.
+/// The identity and cluster state that a new member needs to start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
-    /// Its id.
+    /// The new member's ID.
     pub member: MemberId,
-    /// Its certificate, DER.
+    /// The new member's DER-encoded certificate.
     pub certificate: Vec<u8>,
-    /// What `cluster init` recorded: first CA, CAP, clocks.
+    /// The parameters from `cluster init`: the first CA, the CAP and the timing.
     pub found: Found,
-    /// The members, itself included.
+    /// The member list, including the new member.
     pub members: MemberList,
     /// The cluster's CAs.
     pub line: CaLine,
-    /// The keys of those that count, oldest first, for a node that may issue (not for a witness).
+    /// The private keys of the active CAs, oldest first. Empty for a witness, which may not issue certificates.
     pub ca_keys: Vec<CaKey>,
 }
 
-/// What a join token or a pairing code says, in text `landfall-join-...` or `landfall-pair-...`.
+/// The decoded contents of a join token (`landfall-join-...`) or a pairing code (`landfall-pair-...`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// The ticket's public part.
+    /// The ticket's public ID.
     pub ticket: u64,
     /// The secret.
     pub secret: [u8; 32],
-    /// BLAKE3 of the CA certificate's DER: what the server must chain to.
+    /// The fingerprint of the CA that the server's certificate must chain to.
     pub ca: Fingerprint,
     /// The cluster's CAP.
     pub cap: crate::id::Fqdn,
     /// Agents to ask, at most [`INVITATION_AGENTS`].
     pub agents: Vec<SocketAddr>,
-    /// Past this time it admits nothing.
+    /// The expiry time.
     pub expires_at: UnixMillis,
-    /// How else another site reaches the `agents`, in their order; empty if there is no other way.
+    /// The external addresses of `agents`, in the same order. Empty if they have none.
     pub outside: Since<4, Vec<External>>,
 }
 
-/// The ticket of a request that needs none: the asker's key is on a member list already, and its TLS handshake proves it.
-/// No ticket has this number: they are drawn at random.
+/// The ticket ID of a request that needs no ticket, because the caller's TLS key is already on a member list. Real
+/// ticket IDs are random and never have this value.
 pub const BY_KEY: u64 = 0;
 
 impl Invitation {
-    /// An invitation to the agent at `address` of the cluster `cap`, for a node that this cluster knows by its key. It holds
-    /// no secret.
+    /// Creates an invitation without a secret, for a node whose key the cluster `cap` already knows.
     pub fn by_key(cap: crate::id::Fqdn, ca: Fingerprint, address: SocketAddr) -> Self {
         let expires_at = UnixMillis(u64::MAX);
         Self { ticket: BY_KEY, secret: [0; 32], ca, cap, agents: vec![address], expires_at, outside: Since::default() }
     }
 
-    /// As [`Invitation::by_key`], to an agent that may be known by a name.
+    /// Like [`Invitation::by_key`], but `address` may be a host name.
     pub fn by_key_at(cap: crate::id::Fqdn, ca: Fingerprint, address: HostPort) -> Self {
         if let Some(address) = address.address() {
             return Self::by_key(cap, ca, address);
@@ -120,13 +119,13 @@ impl Invitation {
         Self { outside, ..Self::by_key(cap, ca, unspecified) }
     }
 
-    /// How else another site reaches `agent`.
+    /// Returns the external addresses of `agent`.
     pub fn outside_of(&self, agent: SocketAddr) -> External {
         let found = self.agents.iter().zip(&self.outside.0).find(|(listed, _)| **listed == agent);
         found.map(|(_, outside)| outside.clone()).unwrap_or_default()
     }
 }
 
-/// Agents named in an invitation, the CAP's own addresses included: enough that one is up, few enough that the text fits
-/// three terminal lines.
+/// The maximum number of addresses in an invitation, including the CAP's. Enough for one agent to be up, and few enough
+/// for the text to fit three terminal lines.
 pub const INVITATION_AGENTS: usize = 5;

@@ -1,8 +1,7 @@
-//! Parts of a point's content, asked of another node that has a copy of the replica, on `landfall-data/1`: to repair what
-//! is damaged.
+//! Messages on `landfall-data/1` that repair a damaged recovery point from another copy of the replica.
 //!
-//! A member of the in-sync set opens a stream with [`Hello::Leaves`](super::data::Hello) and sends [`LeafRequest`] frames,
-//! each answered by one [`LeafAnswer`]. It accepts what it gets only if that matches the hash that it has of it.
+//! A member of the in-sync set opens a stream with [`Hello::Leaves`](super::data::Hello) and sends [`LeafRequest`]
+//! frames, each answered by a [`LeafAnswer`]. The member only accepts data that matches its own stored hash.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,10 +9,10 @@ use crate::id::DiskTarget;
 use crate::message::data::Tip;
 use crate::refusal::Refusal;
 
-/// Bytes in one request, at most: one leaf of a point's hash tree.
+/// The maximum length of a request: one leaf of a point's hash tree.
 pub const LEAF_MAX: u32 = 64 << 10;
 
-/// What a disk shows at a point.
+/// A request for a range of a disk at a recovery point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeafRequest {
     /// The point.
@@ -22,15 +21,15 @@ pub struct LeafRequest {
     pub disk: DiskTarget,
     /// Byte offset.
     pub offset: u64,
-    /// Bytes, at most [`LEAF_MAX`].
+    /// The length in bytes, at most [`LEAF_MAX`].
     pub length: u32,
 }
 
-/// The answer.
+/// The response to a `LeafRequest`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeafAnswer {
-    /// The bytes.
+    /// The requested data.
     Leaf(#[serde(with = "crate::codec::bytes")] Vec<u8>),
-    /// Refused or failed: the point is not listed here, or cannot be read. The stream goes on.
+    /// The point is not listed on this node or cannot be read. The stream stays open.
     Refused(Refusal),
 }

@@ -1,4 +1,4 @@
-//! What one node has of VMs: in its VM service, and as files.
+//! A node's reports on its local VMs, their files and their failovers.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,40 +6,40 @@ use crate::id::{DiskFormat, DiskTarget, StorageName, UnixMillis, VmId};
 use crate::model::VmSpec;
 use crate::refusal::Refusal;
 
-/// What a node does for a failover.
+/// A node's progress on a failover.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunFigures {
-    /// One word: `preparing`, `starting`, `running`, `stopped`, `stopping`, `sending`.
+    /// The current step: `preparing`, `starting`, `running`, `stopped`, `stopping` or `sending`.
     pub step: String,
-    /// The VM that runs, where it is another one than the replicated.
+    /// The ID of the running VM, if it differs from the replicated VM's ID.
     pub run_vm: Option<VmId>,
-    /// Bytes of images made so far, where they are made.
+    /// The bytes written so far, if images have to be created.
     pub prepared_bytes: u64,
-    /// What went wrong, while it lasts.
+    /// The current error, if any.
     pub fault: Option<Refusal>,
 }
 
 /// A VM on a node, as its VM service reports it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalVm {
-    /// What it is.
+    /// The VM's specification.
     pub vm: VmSpec,
-    /// Whether it is a replica, which may not start.
+    /// Whether the VM is a replica, which may not be started.
     pub replica: bool,
-    /// Whether it runs.
+    /// Whether the VM is running.
     pub running: bool,
-    /// Why it cannot be replicated.
+    /// Why the VM cannot be replicated.
     pub fault: Option<Refusal>,
 }
 
 /// The files of a VM on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmFiles {
-    /// The images that the VM uses there.
+    /// The images that the VM uses on the node.
     pub images: Vec<LocalImage>,
-    /// The folder of its replica, where the node keeps one.
+    /// The replica's folder, if the node has a copy.
     pub replica: Option<String>,
-    /// Images that the VM had there before it ran elsewhere, and that nothing uses any more.
+    /// Unused images left over from before the VM ran elsewhere.
     pub stale: Vec<String>,
 }
 
@@ -48,11 +48,11 @@ pub struct VmFiles {
 pub struct LocalImage {
     /// The disk.
     pub target: DiskTarget,
-    /// Its file.
+    /// The image's path.
     pub path: String,
-    /// Its format.
+    /// The image's format.
     pub format: DiskFormat,
-    /// Bytes that it takes of the file system, the images below it included; `None` where that cannot be said.
+    /// The disk space used by the image and its backing files in bytes, or `None` if unknown.
     pub allocated: Option<u64>,
 }
 
@@ -61,24 +61,24 @@ pub struct LocalImage {
 pub struct StoredFiles {
     /// The VM.
     pub vm: VmId,
-    /// Its name, where it was written down.
+    /// The VM's name, if recorded.
     pub name: Option<String>,
     /// The storage location.
     pub storage: StorageName,
     /// The folder.
     pub path: String,
-    /// What they take of the file system.
+    /// The disk space that the files use.
     pub bytes: u64,
     /// When the replica last changed, by the node's clock.
     pub changed: Option<UnixMillis>,
-    /// Whether somebody needs them.
+    /// Whether the files are still needed.
     pub usage: FilesUse,
 }
 
-/// Whether somebody needs a replica's files.
+/// Whether a replica's files are still needed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FilesUse {
-    /// They are needed: why.
+    /// The files are needed, for the given reason.
     Needed(String),
     /// Another node has taken the replica over.
     Superseded,

@@ -1,6 +1,6 @@
-//! The messages of each protocol, one file an ALPN. Encoded by [`crate::codec`], framed by [`crate::frame`].
+//! The messages of all protocols. They are encoded by [`crate::codec`] and framed by [`crate::frame`].
 //!
-//! Every request is one bidirectional stream: one request frame, one answer frame, except where the file says so.
+//! Unless a module says otherwise, each request uses its own bidirectional stream, with one frame in each direction.
 
 pub mod admission;
 pub mod broker;

@@ -1,17 +1,18 @@
-//! A *part* is a change set that is no instant: one piece of a transfer that is too large for the sender's spool.
+//! Sequence numbers for *parts*: the batches of a transfer that is too large for the sender's spool.
 //!
-//! It travels, is verified and is copied like any change set, but is never listed. Only its number tells it from a point.
-//! Parts have a range of numbers of their own, so they use up no number of a point.
+//! A part is sent, verified and copied like any change set, but it is not a consistent state and is never listed as a
+//! recovery point. Parts are distinguished only by their reserved range of sequence numbers.
 
 use crate::message::data::Tip;
 
-/// The numbers of parts.
+/// The sequence numbers reserved for parts.
 const NUMBERS: std::ops::Range<u64> = 1 << 62..1 << 63;
 
-/// The low bits of such a number count the parts of one point. The others name that point: 2,700 years of the shortest interval.
+/// The number of low bits that count the parts of one point. The higher bits hold the point's number, and last 2,700
+/// years at the shortest interval.
 const COUNT_BITS: u32 = 28;
 
-/// The number of the next part on the way to point number `point`, if the holder's content is `head`.
+/// Returns the sequence number of the next part of recovery point `point`, given the replica's current `head`.
 pub fn next_number(point: u64, head: Option<Tip>) -> u64 {
     let first = NUMBERS.start.saturating_add(point.saturating_mul(1 << COUNT_BITS));
     let following = head.filter(Tip::is_part).map_or(first, |part| part.sequence + 1);
@@ -19,18 +20,18 @@ pub fn next_number(point: u64, head: Option<Tip>) -> u64 {
 }
 
 impl Tip {
-    /// Whether this content is that of a part.
+    /// Returns true if this is a batch (part) rather than a recovery point.
     pub fn is_part(&self) -> bool {
         NUMBERS.contains(&self.sequence)
     }
 
-    /// The number of this point, or of the point that this part leads to.
+    /// Returns the number of this point, or of the point that this part leads to.
     pub fn point_number(&self) -> u64 {
         if self.is_part() { (self.sequence - NUMBERS.start) >> COUNT_BITS } else { self.sequence }
     }
 }
 
-/// Keeps the number of a part from an older agent, which would list it as a point.
+/// A serde adapter that keeps part numbers from older agents, which would list a part as a recovery point.
 pub(super) mod leveled {
     use serde::{Deserialize, Deserializer, Serializer};
 

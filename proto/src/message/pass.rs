@@ -1,10 +1,9 @@
-//! Passing change sets on within a cluster: from the holder of a replica to another node that has a copy, on
-//! `landfall-data/1`.
+//! Messages on `landfall-data/1` that forward change sets from the replica host (holder) to a node with another copy.
 //!
-//! The holder opens a stream with [`PassHello`] in a [`Hello`](super::data::Hello); the other node answers with one
-//! [`PassAnswer`], and then with one for each [`PassRequest::End`] and [`PassRequest::Apply`]. Anything else is answered
-//! only when it fails, which ends the stream. A node applies what it has staged only when the holder says so: that
-//! every node of the in-sync set has staged it.
+//! The holder opens a stream with [`PassHello`] in a [`Hello`](super::data::Hello). The other node sends a
+//! [`PassAnswer`] for the hello and for each [`PassRequest::End`] and [`PassRequest::Apply`]. Other frames are only
+//! answered on failure, which ends the stream. A node applies a staged change set only after the holder confirms that
+//! the whole in-sync set has staged it.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,57 +12,57 @@ use crate::level::Form;
 use crate::message::data::{ChangeSet, Extent, Tip};
 use crate::refusal::Refusal;
 
-/// What the holder says of itself and of its copy.
+/// Opens a forwarding session, and describes the state of the replica host's copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PassHello {
     /// The VM.
     pub vm: VmId,
-    /// The assignment at which the opener holds the replica.
+    /// The epoch of the replica host's assignment.
     pub epoch: Epoch,
-    /// The primary cluster that sends, by its CA.
+    /// The CA fingerprint of the primary cluster.
     pub cluster: Fingerprint,
-    /// The sender's own epoch in that cluster.
+    /// The sender's epoch in the primary cluster.
     pub sender: SenderEpoch,
     /// The newest point that the holder lists.
     pub newest: Tip,
-    /// What the holder has staged whole and not listed yet: it may have been acknowledged. Whatever else the other node
-    /// has staged is no point of the replica, and is dropped there.
+    /// A change set that the replica host has fully staged but not listed, and may have acknowledged. The other node
+    /// discards any different staged change set.
     pub staged: Option<Tip>,
 }
 
-/// A frame from the holder.
+/// A frame from the replica host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum PassRequest {
-    /// A change set begins.
+    /// Starts a change set.
     Begin(ChangeSet),
-    /// One extent of it, in order of disk and offset.
+    /// An extent of the change set. Extents are ordered by disk and offset.
     Extent(Extent),
-    /// It is complete: stage, verify, make durable, say so.
+    /// Ends the change set. The receiver stages, verifies, syncs and acknowledges it.
     End {
-        /// How many extents it had.
+        /// The number of extents in the change set.
         extents: u64,
     },
-    /// Every node of the in-sync set has staged it: apply and list it.
+    /// Applies and lists a change set that the whole in-sync set has staged.
     Apply(Tip),
-    /// It began to arrive at the holder at this time. Sent after `Begin`, if the site keeps trails.
+    /// The time at which the change set started arriving at the replica host. Follows `Begin` if rewind is enabled.
     Dated(Form<5>, Tip, UnixMillis),
 }
 
-/// An answer to the holder.
+/// A response to the replica host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PassAnswer {
-    /// To the hello: what this node lists as its newest point, and has staged whole.
+    /// The response to the hello: the state of this node's copy.
     Stands {
         /// The newest listed point.
         newest: Option<Tip>,
-        /// What is staged whole and durable.
+        /// The change set that is fully and durably staged.
         staged: Option<Tip>,
     },
-    /// To End: it is staged whole and durable.
+    /// The response to `End`: the change set is fully and durably staged.
     Staged(Tip),
-    /// To Apply: it is listed.
+    /// The response to `Apply`: the point is listed.
     Applied(Tip),
-    /// Refused or failed; the stream ends.
+    /// The request was rejected or failed. The stream ends.
     Refused(Refusal),
 }

@@ -8,33 +8,33 @@ use crate::level::{self, Level, Since};
 /// A recovery point as it is listed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Point {
-    /// Its sequence number: what orders points.
+    /// The sequence number, which orders points.
     pub sequence: u64,
-    /// The sender's wall clock at the instant; display only.
+    /// The capture time by the sender's wall clock, for display only.
     pub taken_at: UnixMillis,
-    /// What the instant was.
+    /// The consistency of the captured state.
     pub consistency: Consistency,
-    /// Bytes of changed content that made it.
+    /// The size of the changes that produced this point.
     pub bytes: u64,
-    /// The content root over all disks.
+    /// The root hash over all disks.
     pub root: Root,
-    /// Nodes that have it.
+    /// The nodes that store this point.
     pub copies: Vec<NodeName>,
-    /// Whether it can be restored now.
+    /// Whether the point can currently be restored.
     pub state: PointState,
-    /// Whether it stays listed, as long as retention keeps it, once there is a newer one. One that does not is the head:
-    /// what changed in it becomes part of the next point.
+    /// Whether the point remains listed, subject to retention, once a newer point exists. If not, its changes are
+    /// merged into the next point.
     pub stays: bool,
-    /// When it was last read back and found to be what it should, by the reading node's wall clock.
+    /// When the point was last verified, by the verifying node's wall clock.
     pub verified_at: Option<UnixMillis>,
 }
 
-/// What kind of instant a point is.
+/// The consistency guarantee of a recovery point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
-    /// As after a power cut: all disks at one instant of a running VM.
+    /// Crash-consistent: all disks of a running VM were captured at the same moment, as in a power failure.
     Crash,
     /// The VM was off.
     Off,
@@ -43,7 +43,7 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// The level since which agents know [`Consistency::Application`].
+    /// The level that introduced [`Consistency::Application`].
     pub const APPLICATION_SINCE: Level = Level(3);
 }
 
@@ -53,7 +53,7 @@ impl Serialize for Consistency {
             Self::Application if serializer.is_human_readable() || level::admits(Self::APPLICATION_SINCE) => {
                 (2, "application")
             }
-            // For an older agent: such a point is crash-consistent as well.
+            // Fallback for older agents: an application-consistent point is also crash-consistent.
             Self::Crash | Self::Application => (0, "crash"),
             Self::Off => (1, "off"),
         };
@@ -68,31 +68,31 @@ impl Serialize for Consistency {
 pub enum PointState {
     /// Complete on this node.
     Listed,
-    /// Acknowledged while its holder could not confirm with a quorum.
+    /// Acknowledged while the replica host could not reach its quorum.
     Unconfirmed,
-    /// Known to be on nodes that do not answer.
+    /// Stored only on unreachable nodes.
     Unreachable,
-    /// Read back and found not to be what it should: it cannot be failed over to.
+    /// Failed verification. A failover to this point must be forced.
     Damaged,
 }
 
-/// How far the reading of a point is, and what it found.
+/// The progress and result of verifying a recovery point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProofFigures {
     /// The point.
     pub point: u64,
-    /// Its root.
+    /// The point's root hash.
     pub root: Root,
-    /// The sizes of its disks together.
+    /// The total size of the point's disks.
     pub bytes: u64,
-    /// How much of that was read.
+    /// The bytes read so far.
     pub read_bytes: u64,
-    /// When it was found whole.
+    /// When the point was found intact.
     pub verified_at: Option<UnixMillis>,
-    /// What was found damaged, and is.
+    /// A description of damage that remains.
     pub damage: Option<String>,
-    /// What was found damaged and repaired, out of which copies.
+    /// A description of repaired damage, and of the copies used.
     pub repaired: Option<String>,
-    /// Whether another program has changed its files, so that nothing should run from it before it is read.
+    /// Whether another program has changed the point's files, so no VM should start from it before verification.
     pub touched: Since<4, bool>,
 }

@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 use crate::level::Since;
 use crate::routes::Route;
 
-/// What trying one port gave.
+/// The result of a connectivity check on one port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reach {
-    /// The size of the packets, where a connection was made.
+    /// The path MTU, if the connection succeeded.
     pub mtu: Option<u16>,
-    /// Why none was.
+    /// The error, if the connection failed.
     pub fault: Option<String>,
     /// How the connection was made.
     pub route: Since<4, Route>,

@@ -1,4 +1,4 @@
-//! How a VM is read: what its sender and its VM service report.
+//! Reports from a sender and its VM service: disk read statistics, guest freezes and diagnostic notes.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,10 +10,10 @@ use crate::message::cycle::Compared;
 /// How many freezes of a guest are reported.
 pub const GUEST_FREEZES_MAX: usize = 6;
 
-/// How a sender reads its VM.
+/// Statistics on how a sender reads a VM's disks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadingFigures {
-    /// Each disk in the last cycle.
+    /// Per-disk statistics for the last cycle.
     pub disks: Vec<DiskReading>,
     /// The last time that more than the changes had to be read, and why.
     pub read_whole: Option<Compared>,
@@ -21,25 +21,25 @@ pub struct ReadingFigures {
     pub guest_freezes: Vec<GuestFreeze>,
     /// Why there has been no application-consistent point for two of their intervals.
     pub application_overdue: Option<String>,
-    /// Why a disk that the VM has gained is not replicated.
+    /// Why a newly added disk is not replicated.
     pub left_out: Option<Refusal>,
-    /// How far the first copy is, while it is sent.
+    /// The progress of the initial replication, while it runs.
     pub copy: Option<CopyProgress>,
-    /// Tries that failed since this sender began.
+    /// The number of failed attempts since this sender started.
     pub failures: u64,
-    /// For how long the VM or its file systems were frozen since then.
+    /// The total time that the VM or its file systems were frozen since this sender started.
     pub frozen_micros: u64,
 }
 
-/// How far a first copy is.
+/// The progress of an initial replication.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CopyProgress {
-    /// Content that was sent.
+    /// The bytes sent so far.
     pub done_bytes: u64,
-    /// What the images take of their file system: about what is to be sent.
+    /// The allocated size of the images, as an estimate of the bytes to send.
     pub total_bytes: u64,
-    /// The average so far.
+    /// The average rate so far.
     pub bytes_per_second: u64,
 }
 
@@ -49,41 +49,41 @@ pub struct CopyProgress {
 pub struct DiskReading {
     /// The disk.
     pub target: DiskTarget,
-    /// Whether the VM service reported what was written to it.
+    /// Whether the VM service reported the disk's changed blocks.
     pub tracked: bool,
-    /// How much of it was looked at, holes included.
+    /// The bytes scanned, including holes.
     pub read_bytes: u64,
 }
 
 /// One request to a guest to freeze its file systems.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestFreeze {
-    /// When, by the sender's wall clock.
+    /// The time of the request, by the sender's wall clock.
     pub at: UnixMillis,
-    /// From the request until the guest had thawed them.
+    /// The time from the request until the file systems were thawed.
     pub micros: u64,
     /// Why the point is only crash-consistent.
     pub failure: Option<String>,
 }
 
-/// Something that people should know of a VM, which does not keep it from being replicated.
+/// A diagnostic about a VM that does not prevent its replication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Note {
     /// The VM, or [`Note::HOST`].
     pub vm: VmId,
-    /// A stable word.
+    /// A stable, machine-readable code.
     pub code: String,
-    /// One sentence for people.
+    /// A human-readable description.
     pub message: String,
-    /// What to do about it.
+    /// The suggested fix.
     pub remedy: String,
 }
 
 impl Note {
-    /// Stands for the VM in a note about the whole node.
+    /// The placeholder VM ID of a note about the whole node.
     pub const HOST: VmId = VmId(uuid::Uuid::nil());
 
-    /// Whether somebody should act on it. Other notes describe what the VM is, and may stay for ever.
+    /// Returns true if the note calls for operator action. Other notes are informational and may be permanent.
     pub fn is_finding(&self) -> bool {
         const FINDINGS: &[&str] = &[
             codes::PAUSED_FOR_ROOM,

@@ -1,4 +1,5 @@
-//! Going back in time: the trail of a replica, labelled points, and the differences that a restore fetches.
+//! Messages for rewind and restore: a replica's rewind journal (trail) and its rewind points (ticks), labelled recovery
+//! points, and the differences that a restore fetches.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,52 +10,52 @@ use crate::message::point::Point;
 use crate::model::{DiskSpec, HeldPoint, Label, PointName, SameDisk, SeenDisk};
 use crate::refusal::Refusal;
 
-/// The most rows of one listing, which fit into a control frame. An hour of 5 s cycles has fewer ticks.
+/// The maximum number of rows in a listing. They fit a control frame, and cover an hour of 5 s cycles.
 pub const ROWS_MAX: u16 = 1000;
 
-/// Which point or tick is meant.
+/// Selects a recovery point or rewind point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Which {
-    /// The one with this number.
+    /// The point with this sequence number.
     Number(u64),
-    /// The newest that had arrived by this time.
+    /// The newest point that had arrived by this time.
     Before(UnixMillis),
 }
 
-/// Which ticks are to be listed.
+/// The time range of rewind points to list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
-    /// The earliest arrival.
+    /// The earliest arrival time.
     pub from: UnixMillis,
-    /// The latest.
+    /// The latest arrival time.
     pub to: UnixMillis,
-    /// The most rows. If there are more ticks, a row stands for several.
+    /// The maximum number of rows. If there are more rewind points, each row aggregates several.
     pub rows: u16,
 }
 
-/// A request about the past of one VM.
+/// A request about a VM's recovery points or rewind journal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RewindRequest {
-    /// What does its trail hold?
+    /// Lists the rewind journal.
     List(Window),
-    /// Make this a point unless it is one, and keep it for some minutes. Asked again until it is made.
+    /// Turns a rewind point into a recovery point if needed, and retains it for a few minutes. Polled until done.
     Make(Which),
-    /// Keep its newest point, which is this one, under this label, whose `until` counts from now. Only from its primary.
+    /// Labels and retains the newest point. The label's `until` is relative to now. Only the primary may send this.
     Label(Label),
-    /// Which is the newest tick that had arrived by this time? Only from a member.
+    /// Finds the newest rewind point that had arrived by this time. Only a member may send this.
     Find(UnixMillis),
-    /// Take a point now, with this text and for so many seconds. Only from a member, to the sender.
+    /// Asks the sender to take a point now, with a label and a retention in seconds. Only a member may send this.
     Create(String, u64),
-    /// What would a restore of these disks do? Only from a member, to the sender.
+    /// Asks the sender what a restore of these disks would do. Only a member may send this.
     Plan(Vec<(DiskSpec, Root)>),
-    /// The point of this number, which is about to be sent, has these disks. Only from its primary.
+    /// Announces the disks of the numbered point that is about to be sent. Only the primary may send this.
     Disks(Form<6>, u64, Vec<SeenDisk>),
-    /// Which disks of the point with this root does the newest point still have?
+    /// Asks which disks of the point with this root hash still exist in the newest point.
     SameDisks(Form<6>, Root),
-    /// Why does each point stay?
+    /// Asks why each point is retained.
     Holds(Form<6>),
-    /// A step of its restore.
+    /// A step of the VM's restore.
     Restore(Form<8>, crate::internal::RestoreRequest),
 }
 
@@ -62,119 +63,119 @@ pub enum RewindRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RewindAnswer {
-    /// To List.
+    /// The response to `List`.
     Listing(Box<TrailListing>),
-    /// To Make, Find and Create. Only Make gets the disks.
+    /// The response to `Make`, `Find` and `Create`. The disks are only filled in for `Make`.
     Point(Point, Vec<(DiskSpec, Root)>),
-    /// To Make: not yet.
+    /// The response to `Make` while the point is still being built.
     Making,
-    /// To Label and Disks.
+    /// The response to `Label` and `Disks`.
     Done,
-    /// To Plan, a sentence each.
+    /// The response to `Plan`, as human-readable messages.
     Notes(Vec<String>),
-    /// To SameDisks, with the root of the newest point.
+    /// The response to `SameDisks`, with the root hash of the newest point.
     SameDisks(Form<6>, Root, Vec<SameDisk>),
-    /// To Holds, oldest first.
+    /// The response to `Holds`, oldest first.
     Holds(Form<6>, Vec<HeldPoint>),
 }
 
-/// The past of a VM as one node has it.
+/// A VM's rewind journal and recovery points on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrailListing {
     /// The node.
     pub node: NodeName,
-    /// The setting `rewind` of its site, in seconds.
+    /// The site's `rewind` setting, in seconds.
     pub rewind_seconds: Option<u64>,
-    /// What its trail holds.
+    /// A summary of the rewind journal.
     pub trail: TrailFigures,
-    /// Its points, oldest first.
+    /// The recovery points, oldest first.
     pub points: Vec<Point>,
-    /// Their labels.
+    /// The labels of the recovery points.
     pub labels: Vec<Label>,
 }
 
-/// What a trail holds.
+/// A summary of a rewind journal (trail).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrailFigures {
-    /// When its first and its last tick arrived.
+    /// The arrival times of the first and last rewind points.
     pub span: Option<(UnixMillis, UnixMillis)>,
-    /// How many ticks it has.
+    /// The number of rewind points.
     pub ticks: u64,
-    /// The room that it takes.
+    /// The disk space that the journal uses.
     pub stored_bytes: u64,
-    /// The newest times without a tick that can be used, oldest first.
+    /// The most recent periods without a usable rewind point, oldest first.
     pub gaps: Vec<Gap>,
-    /// The ticks of the window, oldest first.
+    /// The rewind points in the requested window, oldest first.
     pub rows: Vec<TickRow>,
 }
 
-/// A time that a trail does not reach.
+/// A period that the rewind journal does not cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
-    /// The last tick before it.
+    /// The time of the last rewind point before the gap.
     pub from: UnixMillis,
-    /// The first one after it, or the end of the trail.
+    /// The time of the first rewind point after the gap, or the end of the journal.
     pub to: UnixMillis,
     /// Whether a damaged log is the cause.
     pub is_damage: bool,
 }
 
-/// One tick, or several in a row.
+/// One or more consecutive rewind points (ticks).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TickRow {
-    /// The number of the last of them.
+    /// The sequence number of the row's last rewind point.
     pub sequence: u64,
-    /// When that arrived.
+    /// The arrival time of the row's last rewind point.
     pub at: UnixMillis,
-    /// How many they are.
+    /// The number of rewind points in the row.
     pub ticks: u64,
-    /// The bytes that they changed.
+    /// The total bytes changed.
     pub bytes: u64,
 }
 
-/// A primary asks for what turns one point of its VM into another.
+/// A primary's request for the extents that turn one recovery point of its VM into another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchHello {
     /// The VM.
     pub vm: VmId,
-    /// What its disks hold.
+    /// The point that the VM's disks currently contain.
     pub from: PointName,
-    /// What they are to hold.
+    /// The point to restore.
     pub to: PointName,
-    /// The disks. Extents name them by their place in this list.
+    /// The disks. Extents refer to them by index in this list.
     pub disks: Vec<DiskTarget>,
     /// How many extents the primary has already.
     pub resume_at: u64,
 }
 
-/// Where a fetch goes on. The holder reads nothing before that place.
+/// The position at which a fetch resumes. The replica host reads nothing before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchPlace {
-    /// The disk, by its place in [`FetchHello::disks`].
+    /// The index of the disk in [`FetchHello::disks`].
     pub disk: u16,
     /// The end of the last extent that the primary has.
     pub offset: u64,
 }
 
-/// What the primary does with the extents.
+/// How the primary applies the fetched extents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum FetchUse {
-    /// It logs all of them before it writes one.
+    /// The primary logs all extents before writing any.
     Log,
-    /// It is about to write them in place, so the replica must have all its copies.
+    /// The primary is about to write in place, so the replica must have all its copies.
     FirstPart,
-    /// It has written some in place.
+    /// The primary has already written some extents in place.
     LaterPart,
 }
 
 /// A frame of the answer to a [`FetchHello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FetchAnswer {
-    /// An extent, packed or not, or the end.
+    /// An extent, possibly compressed, or the end marker.
     Part(DataRequest),
-    /// Nothing yet, but the holder reads on.
+    /// A keep-alive: the replica host is still reading.
     Working,
-    /// Refused or failed; the stream ends.
+    /// The request was rejected or failed. The stream ends.
     Refused(Refusal),
 }

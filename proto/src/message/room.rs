@@ -1,89 +1,90 @@
-//! What hosts and sites tell each other to find out whether protection, a move or a failback fits.
+//! Messages for disk space ("room") estimates: whether there is enough to protect, move or fail back VMs.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeName, VmId};
 use crate::model::DiskSpec;
 
-/// How much a VM brings along.
+/// The amount of data that moves with a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmLoad {
     /// The VM.
     pub vm: VmId,
-    /// Its replicated disks.
+    /// The VM's replicated disks.
     pub disks: Vec<DiskLoad>,
-    /// Whether it comes home in rounds, and so needs no replica there.
+    /// Whether the VM fails back directly into its images (in rounds), and so needs no replica at its home site.
     pub in_rounds: bool,
 }
 
-/// How much one disk holds, by the sizes of its files.
+/// The amount of data on one disk, estimated from its file sizes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskLoad {
     /// The disk.
     pub disk: DiskSpec,
-    /// The most data that it has.
+    /// An upper bound on the disk's data.
     pub data_bytes: u64,
-    /// The most of that which was written at the site that it leaves.
+    /// An upper bound on the data written at the site that the VM leaves.
     pub written_bytes: u64,
 }
 
-/// What a run needs on one file system of one node.
+/// The disk space that a run needs on one file system of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoomNeed {
     /// The node.
     pub node: NodeName,
-    /// A number that tells the file systems of that node apart.
+    /// An ID of the file system, unique on the node.
     pub file_system: u64,
-    /// A folder on it.
+    /// A folder on the file system.
     pub folder: String,
-    /// What can be used there.
+    /// The usable free space.
     pub available_bytes: u64,
-    /// What stays used. That of several VMs adds up.
+    /// The space needed permanently, which adds up across VMs.
     pub lasting_bytes: u64,
-    /// What is used for a while. VMs that lack it wait for each other, so only the largest counts.
+    /// The space needed temporarily. VMs take turns if it is short, so only the maximum across VMs counts.
     pub passing_bytes: u64,
-    /// The log of the largest round. `--in-place` does without it.
+    /// The space for the log of the largest round. Not needed with `--in-place`.
     pub log_bytes: u64,
 }
 
-/// What a VM holds and writes on its host, for an estimate. Excluded disks do not count.
+/// A VM's size and write volume, for estimates. Excluded disks do not count.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmUsage {
-    /// The size of its disks.
+    /// The total virtual size of the disks.
     pub disk_bytes: u64,
-    /// The most data that they have.
+    /// An upper bound on the disks' data.
     pub data_bytes: u64,
-    /// What it has written; `None` if nothing has counted that.
+    /// The write volume, or `None` if it was not measured.
     pub writes: Option<Writes>,
-    /// The room for the indexes that its host lacks.
+    /// The disk space needed for the hash indexes that the host does not have yet.
     pub indexes: RoomNeed,
 }
 
-/// What a VM has written in some time.
+/// A VM's write volume over a period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writes {
-    /// The bytes.
+    /// The bytes written.
     pub bytes: u64,
-    /// The time.
+    /// The length of the period.
     pub seconds: u64,
-    /// Whether its cycles have sent them. Otherwise its hypervisor has counted each write, also to the same block.
+    /// True if `bytes` counts replicated data. Otherwise it is the hypervisor's count, which includes rewrites of a
+    /// block.
     pub are_sent: bool,
 }
 
-/// The room that a site has for the replicas of one primary.
+/// The disk space that a site has for the replicas of one primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteRoom {
-    /// On how many hosts it keeps each replica.
+    /// The number of hosts that store each replica.
     pub copies: u32,
-    /// The hosts that take replicas.
+    /// The hosts that accept replicas.
     pub hosts: Vec<HostRoom>,
 }
 
-/// One of those hosts.
+/// The disk space that one host has for replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostRoom {
     /// The host.
     pub node: NodeName,
-    /// What is free for replicas.
+    /// The free space for replicas.
     pub free_bytes: u64,
 }

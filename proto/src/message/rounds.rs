@@ -1,4 +1,5 @@
-//! The session in which a VM's home fetches its differences for a failback. Each request gets one answer, in order.
+//! Messages of a failback session, in which a VM's home site fetches the VM's changes. Each *round* brings the home
+//! site's disks up to one recovery point. Every request gets one response, in order.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,107 +9,108 @@ use crate::message::data::DataRequest;
 use crate::model::{DiskSpec, PointName, PromotionId, Round, VmSpec};
 use crate::refusal::Refusal;
 
-/// The most leaves of one request. Their data fits into a frame.
+/// The maximum number of leaves per request, chosen so that their data fits into a frame.
 pub const LEAVES_MAX: usize = 8;
 
-/// The hashes of one answer, and so the children of each node that is compared.
+/// The number of hashes per response, and thus the fan-out of the hash tree comparison.
 pub const HASHES: u64 = 128;
 
-/// What home asks.
+/// A request from the VM's home site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RoundRequest {
-    /// Opens the point of the next round: this one if it is still held, and otherwise the newest.
+    /// Opens the point for the next round: the given point if it is still retained, or else the newest.
     Open(Option<PointName>),
-    /// Begins a branch for the old copy, and opens the point that the branch is based on.
+    /// Starts saving the home site's old copy as a branch, and opens the point that the branch is based on.
     OpenBranch {
         /// The disks of the old copy.
         disks: Vec<(DiskSpec, Root)>,
-        /// Whether they are nearer to the newest point than to that of the failover.
+        /// Whether the disks are closer to the newest point than to the point that the failover started from.
         are_recent: bool,
     },
-    /// The hashes of up to [`HASHES`] nodes of the open point.
+    /// Requests up to [`HASHES`] hash tree nodes of the open point.
     Hashes {
         /// The disk.
         disk: DiskTarget,
-        /// The size of the nodes.
+        /// The bytes that each tree node covers.
         node_bytes: u64,
-        /// The first of them.
+        /// The index of the first tree node.
         first: u64,
     },
-    /// The blocks in which these leaves of the open point differ. The disk is named by its place in that point.
+    /// Requests the blocks of the open point that differ from these leaves. The number is the disk's index in the
+    /// point.
     Blocks(u16, Vec<KnownLeaf>),
-    /// Only the room that a log of those blocks takes.
+    /// Like `Blocks`, but only returns the disk space needed to log the blocks.
     Measure(u16, Vec<KnownLeaf>),
-    /// An extent of the branch, packed or not.
+    /// Uploads an extent of the branch, possibly compressed.
     Upload(DataRequest),
-    /// Reads the branch back, and completes it.
+    /// Verifies and completes the branch.
     Verify,
-    /// The old copy is about to be overwritten. Refused unless this branch is whole.
+    /// Announces that the old copy is about to be overwritten. Fails unless this branch is complete.
     Overwrite(PromotionId),
-    /// The upload will have this many bytes. Refused unless they fit.
+    /// Announces the size of the upload in bytes. Fails if there is not enough disk space.
     Reserve(Form<8>, u64),
-    /// Opens these disks of a pinned point for a restore. Each has its name in the point, and its present name.
+    /// Opens disks of a pinned point for a restore. Each pair is a disk's name in the point and its current name.
     OpenTarget(Form<8>, PointName, Vec<(DiskTarget, DiskTarget)>),
 }
 
-/// What home has of one leaf.
+/// The home site's hashes for one leaf (64 KiB) of a disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownLeaf {
-    /// Its number.
+    /// The leaf's index within the disk.
     pub leaf: u64,
-    /// Its entry in home's index.
+    /// The leaf's entry in the home site's hash index.
     pub entry: Vec<u8>,
 }
 
-/// The point of a round.
+/// The recovery point that a round transfers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferedPoint {
-    /// Its name and instant.
+    /// The point's name and capture time.
     pub round: Round,
-    /// Its disks.
+    /// The point's disks and their root hashes.
     pub disks: Vec<(DiskSpec, Root)>,
-    /// The VM as it is described where it runs.
+    /// The VM's specification at the site where it runs.
     pub vm: VmSpec,
     /// Whether the VM was off.
     pub was_off: bool,
     /// Whether all copies that the VM should have are in sync.
     pub has_all_copies: bool,
-    /// Whether an operator there has given `--in-place`.
+    /// Whether the operator at the recovery site passed `--in-place`.
     pub may_tear: bool,
 }
 
-/// The branch that keeps an old copy.
+/// The branch that preserves a VM's old copy before a failback overwrites it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OldCopyBranch {
-    /// Its name.
+    /// The branch's ID.
     pub id: PromotionId,
-    /// Whether the VM has started from exactly that content, so that the branch expires.
+    /// Whether the failover started from exactly this content, in which case the branch expires.
     pub was_sent: bool,
-    /// Whether all of it has been uploaded.
+    /// Whether the upload is complete.
     pub is_whole: bool,
 }
 
-/// What the holder answers.
+/// The replica host's response to a `RoundRequest`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RoundAnswer {
-    /// To Open.
+    /// The response to `Open`.
     Point(Box<OfferedPoint>),
-    /// To OpenBranch.
+    /// The response to `OpenBranch`.
     Branch(OldCopyBranch),
-    /// To Hashes. It lacks the nodes that the point does not have.
+    /// The response to `Hashes`. Omits tree nodes that the point does not have.
     Hashes(Vec<[u8; 32]>),
-    /// To Blocks: extents, packed or not.
+    /// The response to `Blocks`: extents, possibly compressed.
     Extents(Vec<DataRequest>),
-    /// To Measure.
+    /// The response to `Measure`.
     Bytes(u64),
-    /// To Verify, which is then asked again.
+    /// The response to `Verify` while verification is running. The caller repeats the request.
     Working,
-    /// To Upload, Verify and Overwrite.
+    /// The response to `Upload`, `Verify` and `Overwrite`.
     Done,
-    /// Refused or failed; the session ends.
+    /// The request was rejected or failed. The session ends.
     Refused(Refusal),
-    /// To OpenTarget: whether all copies of the replica are in sync.
+    /// The response to `OpenTarget`: whether all copies of the replica are in sync.
     Target(Form<8>, bool),
 }

@@ -1,4 +1,4 @@
-//! What agents ask each other about a site as a whole: its plan, its runs and its test network.
+//! Messages about a site as a whole: its recovery plan, its runs (such as failovers and drills) and its test network.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,234 +11,234 @@ use crate::message::room::{RoomNeed, SiteRoom, VmLoad, VmUsage};
 use crate::model::{Boot, DiskSpec, GuestNetwork, PointName, PromotionId, Proven, SiteRun, StepFile, VmPlan};
 use crate::refusal::Refusal;
 
-/// A request of a paired cluster. It only ever concerns VMs that are replicated between the two.
+/// A request from a paired cluster. It only concerns VMs that are replicated between the two clusters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum SiteRequest {
-    /// These are the plans of our VMs.
+    /// Shares the recovery plans of the caller's VMs.
     Plans(Vec<(VmId, VmPlan)>),
-    /// These VMs of ours have no replica.
+    /// Reports the caller's VMs that have no replica.
     Unprotected(Vec<VmName>),
-    /// Your VMs have booted in our drills.
+    /// Reports which of the receiver's VMs have booted in the caller's drills.
     Proofs(Vec<(VmId, Proven)>),
-    /// An operator has given this VM its order and port.
+    /// Reports that an operator has set a VM's boot order and health check port.
     Boot(VmId, Boot),
-    /// These VMs are to move to you: begin your half of the run.
+    /// Starts the receiver's half of a run that moves VMs to the receiver.
     Arrive {
-        /// Our half.
+        /// The caller's half of the run.
         run: Box<SiteRun>,
-        /// Only say what you would do.
+        /// Only return the plan (a dry run).
         check: bool,
     },
-    /// How far is your half of this run?
+    /// Asks for the progress of the receiver's half of a run.
     Half(PromotionId),
-    /// Bring our VMs home. The run names them, or none for all but those that it leaves out.
+    /// Starts a failback of the caller's VMs. A run that lists no VMs covers all except those it excludes.
     Failback {
-        /// What an operator has asked here.
+        /// The run that the caller's operator requested.
         run: Box<SiteRun>,
-        /// Only say what you would do.
+        /// Only return the plan (a dry run).
         check: bool,
     },
-    /// An operator wants this run cancelled.
+    /// Cancels a run at an operator's request.
     Cancel(PromotionId),
-    /// What would you do if the VMs of this run moved to you? Those that are not replicated now have these disks.
+    /// Plans a move of the run's VMs to the receiver. The list has the disks of VMs that are not replicated now.
     Rehearse(Form<5>, Box<SiteRun>, Vec<(VmId, Vec<DiskSpec>)>),
-    /// Would you drop your branch of this VM if we kept ours?
+    /// Asks whether the receiver would abandon its branch of a VM in favor of the caller's.
     Obeys(Form<5>, VmId),
-    /// No node of ours has these VMs any more, although all answer.
+    /// Reports VMs that no longer exist on any of the caller's nodes, although all nodes are reachable.
     Gone(Form<5>, Vec<VmId>),
-    /// So many VMs of ours have no replica, and are not exempt.
+    /// Reports how many of the caller's VMs have no replica and are not exempt from protection.
     Unexempt(Form<5>, u32),
-    /// Where these VMs have come from.
+    /// Reports which sites these VMs came from.
     Provenances(Form<5>, Vec<crate::model::Provenance>),
-    /// Exactly these VMs cannot be sent until a person mends them.
+    /// Reports the complete set of VMs that cannot be replicated until an operator fixes them.
     Stuck(Form<5>, Vec<VmId>),
-    /// The guests of our VMs have said so.
+    /// Shares the network configurations reported by the guests of the caller's VMs.
     GuestNetworks(Form<5>, Vec<(VmId, GuestNetwork)>),
-    /// About the past of this VM of ours.
+    /// A request about the recovery points or rewind journal of one of the caller's VMs.
     Rewind(Form<5>, VmId, RewindRequest),
-    /// Whether we have rules of subnets for your VMs.
+    /// Reports whether the caller has subnet mapping rules for the receiver's VMs.
     HasRules(Form<6>, bool),
-    /// Which room would you need if these VMs moved to you?
+    /// Asks how much disk space the receiver would need to take over these VMs.
     Needs(Form<7>, Vec<VmLoad>),
-    /// Would this VM start with you, if we stopped it now?
+    /// Asks whether a VM would start at the receiver if the caller stopped it now.
     Admit {
-        /// The form.
+        /// The level marker.
         form: Form<7>,
         /// The VM.
         vm: VmId,
-        /// Whether it is to start although memory is short.
+        /// Whether to start the VM even if memory is short.
         overcommit: bool,
     },
-    /// How much room do you have for our replicas?
+    /// Asks how much disk space the receiver has for the caller's replicas.
     Room(Form<7>),
-    /// Have you started this VM during its failback? The flag says whether we believe so.
+    /// Asks whether the receiver started a VM during its failback. The flag is true if the caller believes so.
     Takeover(Form<8>, VmId, bool),
-    /// As `Failback`, with options. The flag asks only for the plan.
+    /// Like `Failback`, with options. The flag requests a dry run.
     FailbackWith(Form<8>, Box<SiteRun>, bool, crate::internal::RunChoices),
-    /// Refuse if a disk of this VM is unreadable.
+    /// Fails if a disk of the VM is unreadable.
     CheckStorage(Form<8>, VmId),
     /// Asks what would keep the other site from starting the VMs of the asking site.
     Readiness(Form<8>),
 }
 
-/// A run as it would begin, with what a person should know before.
+/// The plan of a run, with the warnings and blockers to show to the operator beforehand.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunPlan {
     /// The run.
     pub run: SiteRun,
-    /// What happens to single VMs beside the usual.
+    /// Notes on VMs that get special treatment.
     pub notes: Vec<(VmId, String)>,
-    /// What to think of before.
+    /// Warnings about the run.
     pub warnings: Vec<String>,
-    /// Why it would be refused.
+    /// The problems that prevent the run from starting.
     pub blockers: Vec<Refusal>,
 }
 
-/// The answer to a [`SiteRequest`] that has more to say than "done".
+/// The response to a [`SiteRequest`] that returns data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum SiteAnswer {
-    /// To Arrive and Failback.
+    /// The response to `Arrive` and `Failback`.
     Plan(RunPlan),
-    /// To Half; `None` if there is no such run.
+    /// The response to `Half`, or `None` if there is no such run.
     Half(Option<SiteRun>),
-    /// To Rewind.
+    /// The response to `Rewind`.
     Rewind(Form<5>, RewindAnswer),
-    /// To Needs, one for each file system.
+    /// The response to `Needs`, with one entry per file system.
     Needs(Form<7>, Vec<RoomNeed>),
-    /// To Admit.
+    /// The response to `Admit`.
     Admission(Form<7>, Admission),
-    /// To Room.
+    /// The response to `Room`.
     Room(Form<7>, SiteRoom),
-    /// To Takeover: when.
+    /// The response to `Takeover`: when the VM was started.
     Takeover(Form<8>, Option<UnixMillis>),
     /// Answers `Readiness` with the obstacles.
     Readiness(Form<8>, Vec<Refusal>),
 }
 
-/// A request of a member, for a run or for the page.
+/// A request from a member of the same cluster, mostly on behalf of a run or the web page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MemberRequest {
-    /// What do you see of these VMs?
+    /// Asks for the node's observed status of these VMs.
     Signs(Vec<VmId>),
-    /// Give me the picture of this VM's screen in this run, from this byte on.
+    /// Requests a chunk of a VM's screenshot from a run.
     Screenshot {
         /// The run.
         run: PromotionId,
         /// The VM.
         vm: VmId,
-        /// How much of it the asker has.
+        /// The byte offset to continue at.
         offset: u64,
     },
-    /// Pass these Ethernet frames, each with its segment, to your VMs of this drill.
+    /// Delivers Ethernet frames, each with its network segment, to the node's VMs in a drill.
     Frames(PromotionId, Vec<(String, Vec<u8>)>),
-    /// What have you recorded of this VM's replication during the last day?
+    /// Asks for a VM's replication samples from the last day.
     History(VmId),
-    /// Does the guest of this test failover answer?
+    /// Asks whether the guest of a test failover responds.
     Guest(VmId),
-    /// List or copy a file of a guest out of a point that you hold.
+    /// Lists or copies guest files from a recovery point on the node.
     Files(FilesRequest),
-    /// Keep your newest point of this replica for a moment: a failover is about to begin from it.
+    /// Briefly pins the replica's newest point, because a failover is about to start from it.
     Choose(VmId),
-    /// What would become of the images that this VM has left with you, if it came home with these disks?
+    /// Asks what would happen to a VM's old images on the node if the VM failed back with these disks.
     OldImages(Form<5>, VmId, Vec<DiskSpec>),
-    /// Which points do you have of this VM, of which the cluster keeps no replica any more?
+    /// Lists the node's remaining points of a VM whose replication has ended.
     Former(Form<5>, VmId),
-    /// Which branches of this VM do you keep?
+    /// Lists the node's saved branches of a VM.
     Branches(Form<5>, VmId),
-    /// Which is the newest point of this replica that you have seen by this time?
+    /// Asks for the newest point of a replica that the node had seen by the given time.
     SeenBy(Form<5>, VmId, UnixMillis),
-    /// Write the disks of this branch of this VM into this folder.
+    /// Exports the disks of a VM's branch into the given folder.
     ExportBranch(Form<5>, VmId, PromotionId, String),
-    /// The disks of this branch of this VM are those with which this test or failover begins.
+    /// Makes a branch (first ID) the starting content of a test or failover (second ID).
     BeginFrom(Form<5>, VmId, PromotionId, PromotionId),
-    /// An operator wants these points of this VM removed.
+    /// Deletes recovery points of a VM at an operator's request.
     RemovePoints(Form<5>, VmId, Vec<PointName>),
-    /// How much room do your storage locations have?
+    /// Asks for the free space in the node's storage locations.
     Room(Form<5>),
-    /// Which steps do you have?
+    /// Lists the node's hook scripts.
     Steps(Form<5>),
-    /// Do this with a TCP connection to your copy of this VM in a drill.
+    /// Operates on a proxied TCP connection to the node's test copy of a VM in a drill.
     Connection(Form<5>, VmId, ConnectionVerb),
-    /// About the past of this VM.
+    /// A request about a VM's recovery points or rewind journal.
     Rewind(Form<5>, VmId, RewindRequest),
-    /// Which exports and seeds of this VM are under way with you?
+    /// Lists a VM's running export and seed operations on the node.
     Exports(Form<7>, VmId),
-    /// Stop them.
+    /// Stops a VM's running export and seed operations on the node.
     StopExports(Form<7>, VmId),
-    /// What would this VM take along to that site, and which room would you need for its leaving?
+    /// Asks how much data a VM would take to the given site, and how much local disk space the move needs.
     Departure(Form<7>, VmId, Fqdn),
-    /// Which room would you need if this VM came to you from that site?
+    /// Asks how much disk space the node would need to receive a VM from the given site.
     Arrival(Form<7>, VmLoad, Fqdn),
-    /// A person calls your run of this failed-over VM lost. Give the VM to this host; without one, only say whether you would.
+    /// Hands a failed-over VM that an operator declared lost on this node to another host. `None` is a dry run.
     GiveUpRun(Form<7>, VmId, Option<MemberId>),
-    /// Would this VM start on you?
+    /// Asks whether a VM would start on the node.
     Verdict(Form<7>, VmId, Freshness),
-    /// Could you write these disks of this VM in rounds, without a replica?
+    /// Asks whether the node could fail back these disks of a VM in rounds, without a replica.
     TakesRounds(Form<7>, VmId, Vec<DiskSpec>),
-    /// Have you stopped reading this VM, which is paused?
+    /// Asks whether the node has stopped reading a VM whose replication is paused.
     IsFree(Form<7>, VmId),
-    /// The same; and if so, drop its bitmaps.
+    /// Like `IsFree`, but also removes the VM's dirty bitmaps once reading has stopped.
     DropBitmaps(Form<7>, VmId),
-    /// What does this VM hold and write?
+    /// Asks for a VM's size and write volume.
     Usage(Form<7>, VmId),
-    /// Do you still have files of this test failover of this VM?
+    /// Asks whether the node still has files of a VM's test failover.
     HasTestFiles(Form<8>, VmId, PromotionId),
-    /// When did this VM last run on you?
+    /// Asks when a VM last ran on the node.
     LastRun(Form<8>, VmId),
-    /// Which of your other VMs use these images of this VM?
+    /// Asks which other VMs on the node use these images of a VM.
     ImageUsers(Form<8>, VmId, Vec<crate::internal::SharedFile>),
-    /// Refuse if damaged or full storage keeps this VM from making a recovery point.
+    /// Fails if damaged or full storage prevents a new recovery point of the VM.
     CheckStorage(Form<8>, VmId),
 }
 
-/// An export or a seed that is under way.
+/// The progress of a running export or seed operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportFigures {
-    /// The command that has begun it, such as `vm seed import`.
+    /// The command that started the operation, such as `vm seed import`.
     pub command: String,
-    /// The folder that it writes or reads.
+    /// The folder being written or read.
     pub folder: String,
-    /// When it began.
+    /// The start time.
     pub started_at: UnixMillis,
-    /// How far it has got in the disks.
+    /// The bytes processed so far.
     pub done_bytes: u64,
-    /// The sizes of the disks together; 0 until they are known.
+    /// The total size of the disks, or 0 until it is known.
     pub total_bytes: u64,
 }
 
-/// What is done with a TCP connection to a copy in a drill. Each has a number, and counts its bytes in both directions,
-/// so that a request that is lost or repeated never changes what is passed on.
+/// An operation on a proxied TCP connection to a VM in a drill. Requests carry a connection ID and a stream offset, so
+/// a lost or repeated request never corrupts the stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConnectionVerb {
-    /// Only finds out whether this port is open.
+    /// Only checks whether the port is open.
     Try(u16),
-    /// Opens one to this port.
+    /// Opens a connection to the port.
     Open(u16),
-    /// After so many bytes, it sends as many of these as the copy takes within a second. None end that direction.
+    /// `(connection, offset, data)`: sends as much as the VM accepts within a second. Empty data signals EOF.
     Send(u64, u64, Vec<u8>),
-    /// After so many bytes, it waits a second for more.
+    /// `(connection, offset)`: waits up to a second for more data.
     Receive(u64, u64),
-    /// Ends it.
+    /// Closes the connection.
     Close(u64),
 }
 
-/// What has come of a [`ConnectionVerb`].
+/// The result of a [`ConnectionVerb`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionNews {
-    /// The number of the connection.
+    /// The connection ID.
     pub connection: u64,
-    /// How many of the bytes were sent.
+    /// The number of bytes sent.
     pub sent: u64,
-    /// What was received.
+    /// The data received.
     pub received: Vec<u8>,
-    /// Whether the copy sends no more.
+    /// Whether the VM has closed its sending direction.
     pub has_ended: bool,
 }
 
-/// The room at one storage location of a node.
+/// The disk space at one storage location of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageRoom {
     /// The location.
@@ -249,20 +249,20 @@ pub struct StorageRoom {
     pub reserve: u64,
 }
 
-/// A branch that a node keeps.
+/// A saved branch (a diverged version of a VM) on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptBranch {
-    /// Its identity.
+    /// The branch's ID.
     pub id: PromotionId,
-    /// The point that its images are based on, if they are.
+    /// The recovery point that backs the branch's images, if any.
     pub point: Option<u64>,
-    /// Its images.
+    /// The branch's image files.
     pub files: Vec<String>,
-    /// When it is removed; `None` if only an operator does that.
+    /// When the branch is deleted, or `None` if only an operator deletes it.
     pub expires_at: Option<UnixMillis>,
 }
 
-/// Which file of a guest is wanted.
+/// A request to list or copy guest files from a recovery point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilesRequest {
     /// The replica.
@@ -273,125 +273,125 @@ pub struct FilesRequest {
     pub path: String,
     /// The file system that `path` begins at, if not the guest's root.
     pub file_system: Option<String>,
-    /// The folder of the holder to copy it into; `None` lists it.
+    /// The destination folder on the replica host, or `None` to only list `path`.
     pub folder: Option<String>,
 }
 
-/// What was found of a guest's file.
+/// The result of a `FilesRequest`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundFiles {
-    /// The listing, as `ls -l` writes it; for a copy, what to know of it.
+    /// The listing in `ls -l` format, or notes about a copy.
     pub lines: Vec<String>,
-    /// How many more lines there are.
+    /// The number of omitted lines.
     pub left_out: u64,
-    /// The copy, and its size in bytes.
+    /// The copy's path and its size in bytes.
     pub written: Option<(String, u64)>,
 }
 
-/// What one node sees of a VM in a run.
+/// The status of a VM in a run, as one node observes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signs {
-    /// What the node does for its failover: a word of `failover status`.
+    /// The node's current failover step, as shown by `failover status`.
     pub step: String,
-    /// Why that fails.
+    /// The error of the current step, if any.
     pub fault: Option<Refusal>,
-    /// Whether the VM runs there; `None` if the node does not know.
+    /// Whether the VM runs on the node, or `None` if unknown.
     pub running: Option<bool>,
-    /// Whether the other site has a point of it since this site became its primary.
+    /// Whether the other site has received a point since this site became the VM's primary.
     pub is_sent: bool,
-    /// How much of its own images is written; 100 once it can move.
+    /// The progress of writing the VM's original images. At 100, the VM can move into them.
     pub written_percent: Option<u8>,
-    /// Why it does not run from its own images.
+    /// Why the VM does not run from its original images.
     pub note: Option<String>,
-    /// The branch that keeps what its old copy wrote.
+    /// The branch that preserves the writes of the VM's old copy.
     pub branch: Option<PromotionId>,
-    /// What its guest says.
+    /// The result of probing the guest.
     pub guest: GuestSigns,
 }
 
 /// Whether a guest has booted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestSigns {
-    /// It has not been asked yet.
+    /// The guest has not been probed yet.
     #[default]
     Unknown,
-    /// The node has no way to ask it.
+    /// The node cannot probe the guest.
     Unaskable,
-    /// This has not answered yet, such as `port 443`.
+    /// The named probe target, such as `port 443`, has not responded yet.
     Silent(String),
-    /// This has answered.
+    /// The named probe target has responded.
     Answers(String),
 }
 
 impl GuestSigns {
-    /// What a TCP port of the guest shows.
+    /// Returns the result of probing a TCP port of the guest.
     pub fn of_port(port: u16, is_open: bool) -> Self {
         let what = format!("port {port}");
         if is_open { Self::Answers(what) } else { Self::Silent(what) }
     }
 }
 
-/// Some minutes of a VM's replication.
+/// A VM's replication statistics for an interval of a few minutes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
-    /// When they began.
+    /// The start of the interval.
     pub at: UnixMillis,
-    /// The greatest age of the newest point in them, in seconds.
+    /// The maximum age of the newest recovery point during the interval, in seconds.
     pub lag_seconds: u64,
-    /// The content that was transferred in them.
+    /// The disk content transferred during the interval.
     pub bytes: u64,
 }
 
-/// The answer to a [`MemberRequest`] that has more to say than "done".
+/// The response to a [`MemberRequest`] that returns data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MemberAnswer {
-    /// To Signs, in the order of the request.
+    /// The response to `Signs`, in the order of the request.
     Signs(Vec<Signs>),
-    /// To Screenshot; empty after its end.
+    /// The response to `Screenshot`. Empty at the end of the image.
     Bytes(Vec<u8>),
-    /// To History, oldest first.
+    /// The response to `History`, oldest first.
     History(Vec<Sample>),
-    /// To Guest.
+    /// The response to `Guest`.
     Guest(GuestSigns),
-    /// To Files.
+    /// The response to `Files`.
     Files(FoundFiles),
-    /// To Choose and SeenBy: the point's number.
+    /// The response to `Choose` and `SeenBy`: the point's number.
     Chosen(u64),
-    /// To OldImages, a sentence each; to ExportBranch, the files; to BeginFrom, none.
+    /// The response to `OldImages` (messages), `ExportBranch` (files) and `BeginFrom` (empty).
     Notes(Form<5>, Vec<String>),
-    /// To Former: where the points lie, and the points, oldest first.
+    /// The response to `Former`: the storage location, and the points, oldest first.
     Former(Form<5>, StorageName, Vec<Point>),
-    /// To Branches.
+    /// The response to `Branches`.
     Branches(Form<5>, Vec<KeptBranch>),
-    /// To RemovePoints: the bytes that have become free.
+    /// The response to `RemovePoints`: the bytes freed.
     Freed(Form<5>, u64),
-    /// To Room.
+    /// The response to `Room`.
     Room(Form<5>, Vec<StorageRoom>),
-    /// To Steps.
+    /// The response to `Steps`.
     Steps(Form<5>, Vec<StepFile>),
-    /// To Connection.
+    /// The response to `Connection`.
     Connection(Form<5>, ConnectionNews),
-    /// To Rewind.
+    /// The response to `Rewind`.
     Rewind(Form<5>, RewindAnswer),
-    /// To Exports and StopExports.
+    /// The response to `Exports` and `StopExports`.
     Exports(Form<7>, Vec<ExportFigures>),
-    /// To Departure.
+    /// The response to `Departure`.
     Departure(Form<7>, VmLoad, Vec<RoomNeed>),
-    /// To Arrival.
+    /// The response to `Arrival`.
     Arrival(Form<7>, Vec<RoomNeed>),
-    /// To Verdict.
+    /// The response to `Verdict`.
     Verdict(Form<7>, Box<Verdict>),
-    /// To Usage.
+    /// The response to `Usage`.
     Usage(Form<7>, VmUsage),
-    /// To HasTestFiles.
+    /// The response to `HasTestFiles`.
     HasTestFiles(Form<8>, bool),
-    /// To LastRun: whether it runs, and when its images were last written.
+    /// The response to `LastRun`: whether the VM is running, and when its images were last written.
     LastRun(Form<8>, bool, Option<UnixMillis>),
-    /// To ImageUsers: for each image, one such VM and its name.
+    /// The response to `ImageUsers`: for each image, the ID and name of a VM that uses it.
     ImageUsers(Form<8>, Vec<Option<(VmId, String)>>),
 }
 
-// The names under which these were released.
+// Aliases for backward compatibility with the released API.
 #[doc(hidden)]
 pub use self::{MemberAnswer as JobAnswer, MemberRequest as JobRequest};

@@ -1,19 +1,19 @@
-//! Bytes that replication takes.
+//! Byte counters for replication traffic.
 
 use serde::{Deserialize, Serialize};
 
-/// What was sent of a VM.
+/// The replication traffic of a VM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// Bytes of disk content, before compression; zeroes count for none.
+    /// Bytes of disk content before compression, excluding zeroes.
     pub sent_bytes: u64,
-    /// Bytes of all frames of its sessions, both ways: content, hashes, questions and answers. What QUIC adds to them is
-    /// not counted: about 3 %.
+    /// Bytes of all session frames in both directions, including hashes and control messages. Excludes QUIC's overhead
+    /// of about 3 %.
     pub wire_bytes: u64,
 }
 
 impl Traffic {
-    /// Both together.
+    /// Returns the sum of both counters.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self {
@@ -22,7 +22,7 @@ impl Traffic {
         }
     }
 
-    /// What of it came after `before`.
+    /// Returns the traffic since the earlier reading `before`.
     #[must_use]
     pub fn since(self, before: Self) -> Self {
         Self {

@@ -1,22 +1,22 @@
-//! What one adapter has in a network, and whether its parts fit together.
+//! The IP configuration of a network adapter, and its validation.
 
 use serde::{Deserialize, Serialize};
 
 use super::address::{Family, HostAddress, IpAddr, unusable};
 use crate::refusal::Refusal;
 
-/// What one adapter has, both families together.
+/// The IPv4 and IPv6 configuration of one adapter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Addresses {
-    /// Its addresses.
+    /// The IP addresses.
     #[serde(default)]
     pub addresses: Vec<HostAddress>,
-    /// Its default gateways.
+    /// The default gateways.
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
-    /// The name servers that it asks.
+    /// The DNS servers.
     #[serde(default)]
     pub dns: Vec<IpAddr>,
 }
@@ -32,23 +32,23 @@ pub enum AddressList {
     Dns,
 }
 
-/// What is wrong with [`Addresses`].
+/// A validation error in [`Addresses`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressFault {
-    /// Where.
+    /// The list that contains the invalid value.
     pub list: AddressList,
-    /// The family it is about.
+    /// The affected address family.
     pub family: Family,
-    /// Which value.
+    /// The invalid value.
     pub value: String,
-    /// Why it cannot be.
+    /// Why the value is invalid.
     pub why: String,
-    /// What would be right.
+    /// The suggested fix.
     pub remedy: String,
 }
 
 impl AddressFault {
-    /// As a refusal, in which the list has the name that the user gave it.
+    /// Converts this error into a `Refusal`. `field` is the list's name in the user's input.
     pub fn refusal(&self, field: &str) -> Refusal {
         let Self { value, why, remedy, .. } = self;
         let refusal = Refusal::invalid(field, value, remedy);
@@ -57,24 +57,24 @@ impl AddressFault {
 }
 
 impl Addresses {
-    /// The most addresses of one adapter and family: Hyper-V takes several only through WMI and names no bound.
+    /// The maximum number of addresses per adapter and family. Hyper-V (through WMI) documents no limit.
     pub const ADDRESSES_MAX: usize = 8;
-    /// The most gateways of one adapter and family: Hyper-V's five.
+    /// The maximum number of gateways per adapter and family, the same as in Hyper-V.
     pub const GATEWAYS_MAX: usize = 5;
-    /// The most name servers of one adapter and family: a resolver asks no more than three.
+    /// The maximum number of DNS servers per adapter and family. Resolvers use at most three.
     pub const DNS_MAX: usize = 3;
 
-    /// Whether there is nothing at all.
+    /// Returns true if all three lists are empty.
     pub fn is_empty(&self) -> bool {
         self.addresses.is_empty() && self.gateways.is_empty() && self.dns.is_empty()
     }
 
-    /// Whether an address of `family` is among them.
+    /// Returns true if the adapter has an address of `family`.
     pub fn has(&self, family: Family) -> bool {
         self.addresses.iter().any(|address| address.family() == family)
     }
 
-    /// The part of one family.
+    /// Returns only the entries of `family`.
     #[must_use]
     pub fn of(&self, family: Family) -> Self {
         let same = |address: &&IpAddr| Family::of(address) == family;
@@ -85,14 +85,14 @@ impl Addresses {
         }
     }
 
-    /// Adds what `other` has behind what is here.
+    /// Appends the entries of `other`.
     pub fn extend(&mut self, other: Self) {
         self.addresses.extend(other.addresses);
         self.gateways.extend(other.gateways);
         self.dns.extend(other.dns);
     }
 
-    /// Whether the parts fit together; the first that does not.
+    /// Checks that the addresses, gateways and DNS servers are consistent. Returns the first error.
     pub fn check(&self) -> Result<(), AddressFault> {
         Family::BOTH.into_iter().try_for_each(|family| self.of(family).check_family(family))
     }
@@ -158,7 +158,7 @@ impl Addresses {
         Ok(())
     }
 
-    /// Whether a gateway is on the link: in the subnet of an address, as a host of it, or link-local.
+    /// Returns true if `gateway` is link-local, or a valid host address in one of the adapter's subnets.
     fn reaches(&self, gateway: &IpAddr) -> bool {
         let link_local = matches!(gateway, IpAddr::V6(v6) if v6.is_unicast_link_local());
         let in_subnet = |address: &HostAddress| {

@@ -1,5 +1,5 @@
-//! Addresses of a VM's adapters and the subnets that they are in. Values of these types are always well formed by
-//! themselves; what must fit together (a gateway and its address) is checked by [`super::Addresses::check`].
+//! IP addresses and subnets of a VM's adapters. Each value is validated on creation. [`super::Addresses::check`] checks
+//! that values are consistent with each other, such as a gateway with its subnet.
 
 use std::fmt;
 pub use std::net::IpAddr;
@@ -24,15 +24,15 @@ pub enum Family {
 }
 
 impl Family {
-    /// Both.
+    /// Both families.
     pub const BOTH: [Self; 2] = [Self::Ipv4, Self::Ipv6];
 
-    /// The family of an address.
+    /// Returns the family of `address`.
     pub fn of(address: &IpAddr) -> Self {
         if address.is_ipv4() { Self::Ipv4 } else { Self::Ipv6 }
     }
 
-    /// Bits of an address.
+    /// Returns the address length in bits.
     pub fn bits(self) -> u8 {
         match self {
             Self::Ipv4 => 32,
@@ -50,7 +50,7 @@ impl fmt::Display for Family {
     }
 }
 
-/// The address as a number, highest bit first, in the lower bits.
+/// Converts an address to an integer. IPv4 uses the low 32 bits.
 fn number(address: &IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => u128::from(address.to_bits()),
@@ -60,13 +60,13 @@ fn number(address: &IpAddr) -> u128 {
 
 fn address(family: Family, number: u128) -> IpAddr {
     match family {
-        // A number of this family has no higher bits.
+        // The cast is lossless: an IPv4 value has only 32 bits.
         Family::Ipv4 => IpAddr::V4(Ipv4Addr::from_bits(number as u32)),
         Family::Ipv6 => IpAddr::V6(Ipv6Addr::from_bits(number)),
     }
 }
 
-/// The bits below a prefix of `length`.
+/// Returns the mask of the host bits for a prefix of `length` bits.
 fn host_mask(family: Family, length: u8) -> u128 {
     match family.bits().saturating_sub(length) {
         128 => u128::MAX,
@@ -74,7 +74,7 @@ fn host_mask(family: Family, length: u8) -> u128 {
     }
 }
 
-/// Why no adapter can have this address; `None` where one can.
+/// Returns why `address` cannot be assigned to an adapter, or `None` if it can.
 pub fn unusable(address: &IpAddr) -> Option<&'static str> {
     match address {
         address if address.is_unspecified() => Some("it is the unspecified address"),
@@ -96,7 +96,7 @@ pub struct HostAddress {
 }
 
 impl HostAddress {
-    /// Refused where no host can have the address under that mask.
+    /// Creates a host address. Fails if `ip` is not a valid host address for the prefix `length`.
     pub fn new(ip: IpAddr, length: u8) -> Result<Self, Refusal> {
         let text = format!("{ip}/{length}");
         let family = Family::of(&ip);
@@ -111,7 +111,7 @@ impl HostAddress {
             return refuse(why, "specify a valid unicast host address");
         }
         let (host, mask) = (number(&ip) & host_mask(family, length), host_mask(family, length));
-        // Point-to-point subnets of one bit have neither (RFC 3021, RFC 6164).
+        // Point-to-point subnets (/31, /127) have no network or broadcast address (RFC 3021, RFC 6164).
         if mask > 1 && host == 0 {
             return refuse("it is the subnet's own address", "give the address of a host in that subnet");
         }
@@ -121,22 +121,22 @@ impl HostAddress {
         Ok(Self { ip, length })
     }
 
-    /// The address.
+    /// Returns the IP address.
     pub fn ip(&self) -> IpAddr {
         self.ip
     }
 
-    /// Bits of its mask.
+    /// Returns the prefix length.
     pub fn length(&self) -> u8 {
         self.length
     }
 
-    /// Its family.
+    /// Returns the address family.
     pub fn family(&self) -> Family {
         Family::of(&self.ip)
     }
 
-    /// The subnet that it is in.
+    /// Returns the subnet that contains this address.
     pub fn subnet(&self) -> Subnet {
         let family = self.family();
         let network = number(&self.ip) & !host_mask(family, self.length);
@@ -150,7 +150,7 @@ impl fmt::Display for HostAddress {
     }
 }
 
-/// `address/bits`, or `address/255.255.255.0` for IPv4.
+/// Parses `address/bits`, or `address/255.255.255.0` for IPv4.
 fn split(field: &str, text: &str, example: &str) -> Result<(IpAddr, u8), Refusal> {
     let refuse = |remedy: &str| Refusal::invalid(field, text, remedy);
     let Some((address, mask)) = text.split_once('/') else {
@@ -185,7 +185,7 @@ pub struct Subnet {
 }
 
 impl Subnet {
-    /// Refused where the address has bits below the mask, or the subnet holds no hosts' addresses.
+    /// Creates a subnet. Fails if `network` has host bits set, or the range is not usable for hosts.
     pub fn new(network: IpAddr, length: u8) -> Result<Self, Refusal> {
         let family = Family::of(&network);
         let text = format!("{network}/{length}");
@@ -205,17 +205,17 @@ impl Subnet {
         }
     }
 
-    /// Its lowest address.
+    /// Returns the network address.
     pub fn network(&self) -> IpAddr {
         self.network
     }
 
-    /// Bits of its mask.
+    /// Returns the prefix length.
     pub fn length(&self) -> u8 {
         self.length
     }
 
-    /// Its family.
+    /// Returns the address family.
     pub fn family(&self) -> Family {
         Family::of(&self.network)
     }
@@ -225,18 +225,18 @@ impl Subnet {
         address(family, number(&self.network) | host_mask(family, self.length))
     }
 
-    /// Whether `address` is in it.
+    /// Returns true if `address` is in this subnet.
     pub fn contains(&self, address: &IpAddr) -> bool {
         let family = self.family();
         Family::of(address) == family && number(address) & !host_mask(family, self.length) == number(&self.network)
     }
 
-    /// Whether the two have an address in common: then one contains the other.
+    /// Returns true if the subnets overlap, which means that one contains the other.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.contains(&other.network) || other.contains(&self.network)
     }
 
-    /// The address in this subnet that has the host bits of `from`.
+    /// Returns the address in this subnet that has the host bits of `from`.
     pub fn with_host_of(&self, from: &IpAddr) -> IpAddr {
         let family = self.family();
         address(family, number(&self.network) | (number(from) & host_mask(family, self.length)))
@@ -257,7 +257,7 @@ impl FromStr for Subnet {
     }
 }
 
-/// Text for people, an address and a number on the wire.
+/// Implements serde as CIDR text for human-readable formats, and as address and prefix length otherwise.
 macro_rules! serialized {
     ($($kind:ident { $address:ident }),*) => {$(
         impl Serialize for $kind {

@@ -1,4 +1,4 @@
-//! What one primary may use of a cluster that others share: room, and networks.
+//! Per-primary limits in a shared replica cluster: a disk space quota and the allowed networks.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::Refusal;
 
-/// The least quota. A smaller number is one whose unit was forgotten.
+/// The minimum quota. A smaller value most likely lacks its unit.
 const QUOTA_LEAST: u64 = 1 << 20;
 
-/// The most networks of one entry, and the longest name: the table has a thousand entries.
+/// Limits on an entry's network count and name length, because the table can have a thousand entries.
 const NETWORKS_MAX: usize = 64;
 const NETWORK_NAME_MAX: usize = 64;
 
@@ -19,20 +19,20 @@ const QUOTA_FORM: &str = "give a size of at least 1M with its unit, such as 500G
 /// The limits of an authorization entry. They apply to each primary that it covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allowance {
-    /// Its room on each node.
+    /// The primary's disk space quota on each node.
     pub quota: Quota,
-    /// The networks for its VMs.
+    /// The networks that the primary's VMs may use.
     pub networks: Networks,
 }
 
-/// The most bytes that a primary's replicas may take on a node; `None` is no limit.
+/// The maximum bytes that a primary's replicas may use on a node, or `None` for no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub struct Quota(pub Option<u64>);
 
 impl Quota {
-    /// Refuses a quota in which nothing fits.
+    /// Fails if the quota is below 1 MiB.
     pub fn check(self) -> Result<(), Refusal> {
         match self.0 {
             Some(bytes) if bytes < QUOTA_LEAST => Err(Refusal::invalid("quota", &bytes.to_string(), QUOTA_FORM)),
@@ -54,7 +54,7 @@ impl FromStr for Quota {
     }
 }
 
-/// The bytes of a size in lower case. As for `truncate` and `dd`, `g` and `gib` count by 1024, and `gb` by 1000.
+/// Parses a lower-case size into bytes. As in `truncate` and `dd`, `g` and `gib` are binary units and `gb` is decimal.
 fn size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(|letter: char| letter.is_ascii_alphabetic()).unwrap_or(text.len()));
     let unit = match unit.as_bytes() {
@@ -75,19 +75,19 @@ fn size(text: &str) -> Option<u64> {
     (u128::from(scaled) * unit / divisor).try_into().ok()
 }
 
-/// The bridges and networks that a primary's VMs may join, by their names at this site; `None` is any.
+/// The local names of the bridges and networks that a primary's VMs may use, or `None` to allow all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub struct Networks(pub Option<BTreeSet<String>>);
 
 impl Networks {
-    /// Whether a VM may join the network `name`.
+    /// Returns true if a VM may use the network `name`.
     pub fn allows(&self, name: &str) -> bool {
         self.0.as_ref().is_none_or(|names| names.contains(name))
     }
 
-    /// Refuses too many names, or one that no network can have.
+    /// Fails if there are too many names, or a name is invalid.
     pub fn check(&self) -> Result<(), Refusal> {
         let Some(names) = &self.0 else { return Ok(()) };
         if names.len() > NETWORKS_MAX {
@@ -110,7 +110,7 @@ impl FromStr for Networks {
             "none" => return Ok(Self(Some(BTreeSet::new()))),
             _ => {}
         }
-        // The name of a libvirt network can have spaces, so they only separate if no comma does.
+        // libvirt network names can contain spaces, so only split on spaces if there is no comma.
         let separator = if text.contains(',') { ',' } else { ' ' };
         let names = text.split(separator).map(str::trim).filter(|name| !name.is_empty());
         let names: BTreeSet<String> = names.map(str::to_owned).collect();

@@ -1,4 +1,4 @@
-//! Who may replicate into this cluster, and who may join or pair with it.
+//! Authorization entries, which allow primaries to replicate to this cluster, and tickets for joining or pairing.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,55 +16,55 @@ pub struct AuthorizationEntry {
     pub trust_group: TrustGroup,
 }
 
-/// A change of an entry. What it does not name stays as the primary has it.
+/// A partial update of an authorization entry. Fields that are `None` keep the primary's current value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amendment {
-    /// Whether the paths, programs and devices in its VMs' definitions are used here.
+    /// Whether to honor the host paths, programs and devices in the primary's VM definitions.
     pub trusted: Option<bool>,
     /// The storage location.
     pub storage: Option<StorageName>,
     /// The trust group.
     pub trust_group: Option<TrustGroup>,
-    /// Its room on each node.
+    /// The primary's disk space quota on each node.
     pub quota: Option<Quota>,
-    /// The networks for its VMs.
+    /// The networks that the primary's VMs may use.
     pub networks: Option<Networks>,
 }
 
-/// What a ticket admits.
+/// The operation that a ticket permits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TicketKind {
     /// A node may join this cluster.
     Join {
-        /// As a witness.
+        /// Whether the node joins as a witness.
         witness: bool,
-        /// In place of the member of this name, which is removed.
+        /// The member that the node replaces, which is removed.
         replaces: Option<crate::id::NodeName>,
     },
     /// Another cluster may pair with this one.
     Pair,
-    /// The same, and that cluster may then replicate here.
+    /// Like `Pair`, but also authorizes the other cluster to replicate to this cluster.
     PairAndAuthorize(crate::level::Form<4>),
 }
 
 impl TicketKind {
-    /// Whether it is a pairing code.
+    /// Returns true for a pairing code.
     pub fn pairs(&self) -> bool {
         !matches!(self, Self::Join { .. })
     }
 }
 
-/// A join token or a pairing code as the cluster remembers it. Its secret proves possession and is never sent.
+/// The cluster's record of a join token or pairing code. A client proves that it knows the secret without sending it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ticket {
-    /// The public part.
+    /// The public ID.
     pub id: u64,
     /// The secret that the HMAC over the TLS exporter is keyed with.
     pub secret: [u8; 32],
-    /// What it admits.
+    /// The operation that the ticket permits.
     pub kind: TicketKind,
-    /// Past this time it admits nothing.
+    /// The expiry time.
     pub expires_at: UnixMillis,
-    /// The key that used it: that key alone may ask again, until the ticket expires.
+    /// The key that redeemed the ticket. Only this key may retry, until the ticket expires.
     pub used_by: Option<Fingerprint>,
 }

@@ -1,9 +1,9 @@
-//! How much of a line a sender may take, by the time of the week.
+//! Bandwidth limits for a sender, on a weekly schedule.
 //!
 //! ```text
 //! 5                                          always 5 Mbit/s
-//! 08:00-18:00=5, else=unlimited              by day
-//! mon-fri 08:00-18:00=5, sat=20, else=50     by weekday; a window may go over midnight
+//! 08:00-18:00=5, else=unlimited              by time of day
+//! mon-fri 08:00-18:00=5, sat=20, else=50     by weekday; a window may span midnight
 //! ```
 
 use std::fmt;
@@ -12,23 +12,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::refusal::Refusal;
 
-/// Windows of one calendar: a night, a day and a weekend need four.
+/// The maximum number of windows in a schedule. Separate limits for night, day and weekend need four.
 pub const WINDOWS_MAX: usize = 12;
 
-/// Characters of one calendar: as many as a setting may have.
+/// The maximum length of a schedule's text, the same as for any setting.
 pub const TEXT_MAX: usize = 256;
 
-/// The least: 0.1 Mbit/s, where one block of 4 KiB takes a third of a second.
+/// The minimum rate: 0.1 Mbit/s, at which a 4 KiB block takes a third of a second.
 const LEAST_KBIT: u32 = 100;
 
-/// The most: 100 Gbit/s.
+/// The maximum rate: 100 Gbit/s.
 const MOST_KBIT: u32 = 100_000_000;
 
 const DAY: u16 = 24 * 60;
 const WEEK: usize = 7 * DAY as usize;
 const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
-/// A number of kilobits a second, or no limit.
+/// A rate limit in kbit/s, or no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rate(Option<u32>);
 
@@ -36,12 +36,12 @@ impl Rate {
     /// No limit.
     pub const UNLIMITED: Self = Self(None);
 
-    /// Kilobits a second; `None` where there is no limit.
+    /// Returns the limit in kbit/s, or `None` if unlimited.
     pub const fn kbit(self) -> Option<u32> {
         self.0
     }
 
-    /// Bytes a second; `None` where there is no limit.
+    /// Returns the limit in bytes per second, or `None` if unlimited.
     pub fn bytes(self) -> Option<u64> {
         self.0.map(|kbit| u64::from(kbit) * 125)
     }
@@ -82,13 +82,12 @@ impl fmt::Display for Rate {
     }
 }
 
-/// A part of some days.
+/// A weekly recurring time window and its rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Window {
-    /// The first and the last day, Monday 0; the last may be before the first, over the week's end. `None` is every day.
+    /// The first and last day (Monday is 0), possibly wrapping past Sunday. `None` means every day.
     days: Option<(u8, u8)>,
-    /// Minutes of the day; the end is outside, and before the beginning where the window goes over midnight. `None` is the
-    /// whole day.
+    /// The start and exclusive end in minutes of the day, possibly wrapping past midnight. `None` means all day.
     hours: Option<(u16, u16)>,
     rate: Rate,
 }
@@ -110,7 +109,7 @@ impl Window {
         if third.is_some() { Err(FORM) } else { Ok(window) }
     }
 
-    /// The minutes of the week that it covers, counted from Monday's midnight.
+    /// Returns the minutes of the week that the window covers, counted from Monday 00:00.
     fn minutes(self) -> impl Iterator<Item = usize> {
         let (first, last) = self.days.unwrap_or((0, 6));
         let days = (last + 7 - first) % 7 + 1;
@@ -164,7 +163,7 @@ impl fmt::Display for Window {
     }
 }
 
-/// Limits by the time of the week, in UTC.
+/// A weekly schedule of bandwidth limits, in UTC.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
@@ -174,12 +173,12 @@ pub struct Bandwidth {
 }
 
 impl Bandwidth {
-    /// What `text` says; refused, with what would be right, where it is nonsense. The field is the caller's to name.
+    /// Parses a schedule. The error has a remedy and names the field `limit`, which the caller may replace.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
         Self::read(text).map_err(|why| Refusal::invalid("limit", text, why))
     }
 
-    /// What `text` says, or what would be right.
+    /// Parses a schedule. The error describes the expected format.
     pub fn read(text: &str) -> Result<Self, &'static str> {
         if text.len() > TEXT_MAX {
             return Err("a calendar has at most 256 characters");
@@ -216,7 +215,7 @@ impl Bandwidth {
         Ok(Self { windows, otherwise: otherwise.unwrap_or(Rate::UNLIMITED) })
     }
 
-    /// The limit at `now`, in milliseconds since 1970.
+    /// Returns the limit that applies at `now`.
     pub fn at(&self, now: crate::id::UnixMillis) -> Rate {
         let minutes = now.0 / 60_000;
         // 1970 began on a Thursday.
@@ -226,7 +225,7 @@ impl Bandwidth {
         window.map_or(self.otherwise, |window| window.rate)
     }
 
-    /// Whether it never limits anything.
+    /// Returns true if the schedule never imposes a limit.
     pub fn is_unlimited(&self) -> bool {
         self.otherwise.kbit().is_none() && self.windows.iter().all(|window| window.rate.kbit().is_none())
     }

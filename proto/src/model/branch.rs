@@ -1,48 +1,48 @@
-//! What comes after a failover: the return of a VM, and two branches of one VM.
+//! State after a failover: reversed replication, and split brain, in which two diverged *branches* of a VM exist.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Fqdn, UnixMillis};
 use crate::model::{PointName, PromotionId};
 
-/// A VM that ran in this cluster and is a replica here now: its holder is the node that has its disks, and takes them in
-/// before it receives anything.
+/// A reversal: a VM that used to run in this cluster is now replicated to it. The node with the VM's old disks becomes
+/// the replica host, and imports those disks before receiving changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Return {
-    /// The promotion that its primary runs under.
+    /// The promotion (failover) that the new primary runs under.
     pub id: PromotionId,
-    /// The content with which that began.
+    /// The recovery point that the promotion started from.
     pub point: PointName,
-    /// Whether the disks here are a branch of their own, which is kept: nothing was handed over.
+    /// Whether the local disks must be saved as a branch, because the VM was not handed over.
     pub branch: bool,
 }
 
-/// One side of a relationship, as its own cluster calls it.
+/// One side of a replication relationship, from this cluster's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Side {
-    /// This cluster's.
+    /// This cluster.
     Here,
-    /// The other cluster's.
+    /// The other cluster.
     There,
 }
 
-/// A branch of a VM of this cluster, which the replica's cluster runs without having been given the right.
+/// A split brain, seen from the primary: the replica cluster runs a branch of the VM without a handover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rival {
-    /// Its promotion.
+    /// The promotion (failover) that created the branch.
     pub id: PromotionId,
-    /// The promotion that it branched from, under which the VM runs here; `None` for the VM as it was first enabled.
+    /// The promotion that the VM runs under in this cluster, or `None` if it had never failed over before.
     pub parent: Option<PromotionId>,
-    /// The cluster that runs it.
+    /// The cluster that runs the branch.
     pub from: Fqdn,
-    /// The content with which it began.
+    /// The recovery point that the branch started from.
     pub point: PointName,
-    /// When this cluster learnt of it.
+    /// When this cluster learned of the branch.
     pub since: UnixMillis,
     /// Which branch is to be kept, once an operator has decided.
     pub keep: Option<Side>,
-    /// Whether the VM is off here for good, and the right to run it given up.
+    /// Whether this cluster has permanently stopped the VM and given up the right to run it.
     pub yielded: bool,
 }

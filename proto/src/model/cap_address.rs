@@ -1,4 +1,4 @@
-//! The address of a client access point: what moves from owner to owner, on which interface, and the port there.
+//! The floating IP address of a client access point (CAP), which moves with the cluster's owner (leader).
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use super::address::{Family, HostAddress, IpAddr};
 use crate::id::InterfaceName;
 use crate::refusal::Refusal;
 
-/// What every node must know to hold the CAP's address, fixed at `cluster init`.
+/// The CAP's addresses, interface and port, fixed at `cluster init`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Unchecked", into = "Unchecked")]
 pub struct CapAddress {
@@ -24,14 +24,14 @@ struct Unchecked {
     port: u16,
 }
 
-/// Where to give it, as refusals name it.
+/// The field name used in errors.
 const FIELD: &str = "cap_address";
 
 impl CapAddress {
-    /// Addresses of one CAP at most: one of each family.
+    /// The maximum number of addresses per CAP: one per family.
     pub const MAX: usize = 2;
 
-    /// Refused where a family comes twice, where there is no address, and where no client could reach one.
+    /// Fails if there is no address, a family has several, an address is link-local, or the port is 0.
     pub fn new(addresses: Vec<HostAddress>, interface: InterfaceName, port: u16) -> Result<Self, Refusal> {
         let all = || addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         if addresses.is_empty() {
@@ -57,27 +57,27 @@ impl CapAddress {
         Ok(Self { addresses, interface, port })
     }
 
-    /// The addresses, one of each family at most.
+    /// Returns the addresses, at most one per family.
     pub fn addresses(&self) -> &[HostAddress] {
         &self.addresses
     }
 
-    /// The interface that has it on every node whose file names no other one.
+    /// Returns the interface for the addresses. A node's configuration file can override it.
     pub fn interface(&self) -> &InterfaceName {
         &self.interface
     }
 
-    /// The control port at which the owner answers there.
+    /// Returns the control port that the owner serves at these addresses.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// What clients dial.
+    /// Returns the socket addresses that clients dial.
     pub fn sockets(&self) -> impl Iterator<Item = SocketAddr> + '_ {
         self.addresses.iter().map(|address| SocketAddr::new(address.ip(), self.port))
     }
 
-    /// Whether `ip` is one of them; IPv4 may be written as IPv6, as sockets of both families do.
+    /// Returns true if `ip` is an address of the CAP. Accepts the IPv4-mapped form that dual-stack sockets report.
     pub fn has(&self, ip: &IpAddr) -> bool {
         let ip = ip.to_canonical();
         self.addresses.iter().any(|address| address.ip() == ip)

@@ -1,6 +1,6 @@
-//! What the consensus log carries: proposals, and the answers that applying them gives.
+//! The commands in the consensus log, and the results of applying them.
 //!
-//! Every precondition is checked where the command is applied, so the answer is the same on every node.
+//! Preconditions are checked when a command is applied, so every node gets the same result.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,186 +21,185 @@ use crate::refusal::Refusal;
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The request this carries out, so that a repeated one gets the first one's answer.
+    /// The client's request ID, so that a retry gets the original result.
     pub request: Option<RequestId>,
-    /// The proposer's wall clock: the only time that applying may read.
+    /// The proposer's wall clock time. Applying a command must not read any other clock.
     pub at: UnixMillis,
-    /// The term of the owner that proposes it: refused once a newer claim is applied. `None` only where no owner is
-    /// needed ([`Command::Found`], [`Command::Claim`]).
+    /// The term of the proposing owner (leader). The proposal is rejected once a newer claim is applied. `None` only
+    /// for [`Command::Found`] and [`Command::Claim`], which need no owner.
     pub term: Option<Term>,
-    /// What to do.
+    /// The command to apply.
     pub command: Command,
 }
 
 /// A change of the committed state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// The first command of a cluster.
+    /// Initializes the cluster. Always the first command.
     Found(Box<Found>),
-    /// The leader `0` takes the CAP; the entry's position becomes the term.
+    /// Makes this member, the Raft leader, the owner of the CAP. The entry's position becomes the term.
     Claim(MemberId),
-    /// Nothing: proves that a write still commits and applies.
+    /// A no-op that checks that writes still commit and apply.
     Probe,
-    /// Keeps a join token or pairing code.
+    /// Stores a join token or pairing code.
     AddTicket(Ticket),
-    /// Forgets a ticket.
+    /// Deletes a ticket.
     RevokeTicket(u64),
-    /// Admits a node; the entry's position becomes its id. The same key asking again gets the same id.
+    /// Admits a node. The entry's position becomes its ID. A retry with the same key gets the same ID.
     Join {
-        /// The ticket it proved.
+        /// The ticket that the node presented.
         ticket: u64,
-        /// Its key.
+        /// The node's key.
         key: Fingerprint,
-        /// Its name.
+        /// The node's name.
         node: NodeName,
-        /// The name for its certificate.
+        /// The name for the node's certificate.
         fqdn: Fqdn,
-        /// Its control address.
+        /// The node's control address.
         control: SocketAddr,
-        /// Its data address.
+        /// The node's data address.
         data: SocketAddr,
     },
-    /// A member says where it now answers.
+    /// Updates a member's addresses.
     Readdress {
         /// The member.
         member: MemberId,
-        /// Its control address.
+        /// The new control address.
         control: SocketAddr,
-        /// Its data address.
+        /// The new data address.
         data: SocketAddr,
-        /// How else other sites reach it.
+        /// The external address for other sites.
         outside: Since<4, super::External>,
     },
-    /// Removes a member for good.
+    /// Removes a member permanently.
     Remove(MemberId),
-    /// Changes settings, all or none.
+    /// Changes settings atomically.
     Set {
         /// New values by key; `None` returns a setting to its default.
         changes: BTreeMap<String, Option<String>>,
-        /// The revision that the user saw; refused when settings have changed since.
+        /// The expected current revision. The command fails if the settings have changed since.
         expect: Option<Revision>,
-        /// Who asked, for the history.
+        /// Who made the change, for the settings history.
         by: String,
     },
-    /// Adds or replaces the entry with this pattern.
+    /// Adds or replaces an authorization entry.
     Authorize(AuthorizationEntry),
-    /// Removes an entry and stops the replication of the VMs that lived under it.
+    /// Removes an authorization entry, and stops replicating the VMs that it covered.
     Deauthorize(PrimaryPattern),
-    /// Pairs with a cluster. `ticket` is the code it proved here, `None` on the side that accepted.
+    /// Pairs with another cluster.
     Pair {
         /// The peer.
         peer: Box<Peer>,
-        /// The code and the key that used it.
+        /// The redeemed pairing code and the key that used it. `None` on the side that ran `peer accept`.
         ticket: Option<(u64, Fingerprint)>,
     },
-    /// A peer's member list; refused when older than the present one.
+    /// Updates a paired cluster's member list. Fails if the list is older than the current one.
     Relist(MemberList),
-    /// Forgets a peer.
+    /// Removes a paired cluster.
     Unpair(Fqdn),
-    /// Creates a replica, or answers where it is if this primary has it already. Authorization, storage and trust
-    /// group come from the table at apply; the given ones are ignored.
+    /// Creates a replica, or returns this primary's existing replica. The storage location and trust group come from
+    /// the authorization table when the command is applied.
     Place {
         /// The VM.
         vm: Box<VmSpec>,
-        /// The primary's CAP, as its certificate proved it.
+        /// The primary's CAP name, verified from its certificate.
         primary: Fqdn,
         /// The chosen node.
         holder: MemberId,
         /// The change set interval.
         frequency: Frequency,
-        /// Older points to keep.
+        /// The number of older recovery points to retain.
         recovery_points: u8,
-        /// The epoch of the holder that did not answer, where a primary asks again before anything was acknowledged:
-        /// the replica then moves to `holder`.
+        /// The epoch of an unreachable replica host that has acknowledged nothing. The replica then moves to `holder`.
         instead_of: Option<Epoch>,
-        /// The promotion under which the primary runs; `None` for a VM as it was first enabled.
+        /// The promotion (failover) that the primary runs under, or `None` if the VM has never failed over.
         lineage: Option<PromotionId>,
-        /// What the primary's images take of their disks, in bytes.
+        /// The allocated size of the primary's images in bytes.
         allocated: Since<2, Option<u64>>,
     },
-    /// The primary's disks or adapters changed.
+    /// Updates a replica after the primary's disks or adapters changed.
     Respecify {
-        /// The VM as it is now.
+        /// The VM's current specification.
         vm: Box<VmSpec>,
         /// The primary's CAP.
         primary: Fqdn,
     },
-    /// Has a node copy the replica to join the in-sync set (`Some`), or gives that up (`None`).
+    /// Assigns a node to copy the replica and join the in-sync set (`Some`), or cancels the copy (`None`).
     Copy {
         /// The replica.
         vm: VmId,
-        /// The epoch it was decided on.
+        /// The replica's expected epoch.
         epoch: Epoch,
         /// The node.
         to: Option<MemberId>,
     },
-    /// The node has every acknowledged byte: it joins the in-sync set. Only one that was assigned to copy the replica.
+    /// Adds the node assigned to copy the replica to the in-sync set, once it has all acknowledged data.
     Admit {
         /// The replica.
         vm: VmId,
-        /// The epoch it was decided on.
+        /// The replica's expected epoch.
         epoch: Epoch,
         /// The node.
         member: MemberId,
-        /// The entry that assigned it.
+        /// The log entry that assigned the copy.
         begun: Position,
     },
-    /// The node does not keep up, or is one too many: it leaves the in-sync set, or is not to join it.
+    /// Removes a lagging or surplus node from the in-sync set, or stops it from joining.
     Leave {
         /// The replica.
         vm: VmId,
-        /// The epoch it was decided on.
+        /// The replica's expected epoch.
         epoch: Epoch,
         /// The node.
         member: MemberId,
     },
-    /// The holder lists its first point: from now on the replica may not simply be placed elsewhere.
+    /// Records that the replica has its first point, after which `Place` can no longer move it.
     Acknowledged {
         /// The replica.
         vm: VmId,
         /// The epoch of the holder.
         epoch: Epoch,
     },
-    /// Starts (`Some`) or gives up (`None`) a hand-over. A member of the in-sync set holds the replica immediately; the
-    /// entry's position becomes the epoch then.
+    /// Starts (`Some`) or cancels (`None`) moving a replica to another node. An in-sync node takes over immediately,
+    /// and the entry's position becomes the epoch.
     Handover {
         /// The replica.
         vm: VmId,
-        /// The epoch it was decided on.
+        /// The replica's expected epoch.
         epoch: Epoch,
-        /// The new holder.
+        /// The new replica host.
         to: Option<MemberId>,
     },
-    /// Makes `to`, a member of the in-sync set, the holder; the entry's position becomes the epoch.
+    /// Makes the in-sync node `to` the replica host. The entry's position becomes the epoch.
     Assign {
         /// The replica.
         vm: VmId,
-        /// The epoch it was decided on.
+        /// The replica's expected epoch.
         epoch: Epoch,
-        /// The new holder.
+        /// The new replica host.
         to: MemberId,
     },
-    /// Starts to fill `to`, because no live member of the in-sync set is left; the entry's position becomes the epoch.
+    /// Rebuilds the replica on `to`, because no in-sync node is alive. The entry's position becomes the epoch.
     Seed {
         /// The replica.
         vm: VmId,
-        /// The epoch it was decided on.
+        /// The replica's expected epoch.
         epoch: Epoch,
-        /// The node to fill.
+        /// The node to rebuild the replica on.
         to: MemberId,
     },
-    /// The seeding node has its first complete point: it becomes the holder and the only member of the in-sync set.
+    /// Records the seeding node's first complete point, making it the replica host and the only in-sync node.
     Seeded {
         /// The replica.
         vm: VmId,
         /// The epoch of the seeding.
         epoch: Epoch,
     },
-    /// Removes a replica at its primary's request, or at this side's (`primary` is `None`).
+    /// Removes a replica.
     RemoveReplica {
         /// The replica.
         vm: VmId,
-        /// The primary's CAP, where the primary asks.
+        /// The primary's CAP name if the primary requested the removal, or `None` for a local request.
         primary: Option<Fqdn>,
     },
     /// Enables replication of a VM of this cluster.
@@ -211,45 +210,45 @@ pub enum Command {
         to: Fqdn,
         /// The change set interval.
         frequency: Frequency,
-        /// Older points to keep.
+        /// The number of older recovery points to retain.
         recovery_points: u8,
-        /// When the first copy begins; immediately where none is given.
+        /// When to start the initial replication, or `None` to start immediately.
         starts_at: Option<UnixMillis>,
-        /// What its sender may take of the line at most.
+        /// The sender's bandwidth limit.
         limit: Option<Bandwidth>,
-        /// Disks of the VM that are not replicated; `vm` is without them.
+        /// The disks excluded from replication, which `vm` omits.
         excluded: Vec<DiskTarget>,
-        /// The formats of its images.
+        /// The formats of the VM's images.
         formats: Since<2, BTreeMap<DiskTarget, DiskFormat>>,
     },
-    /// Disables it.
+    /// Disables the replication of a VM.
     Disable(VmId),
-    /// The sender saw the VM's disks or adapters change.
+    /// Updates a primary after its sender saw the VM's disks or adapters change.
     Reshape(Box<VmSpec>),
-    /// A node on which the VM now is claims to send it. Where the present sender has neither released it nor is
-    /// `down`, the claimer is noted as a rival.
+    /// Claims the sender role for the node that now has the VM. If the current sender has not released the role and is
+    /// not `down`, the claimant is recorded as a rival.
     ClaimSender {
         /// The VM.
         vm: VmId,
-        /// The claimer.
+        /// The claiming node.
         member: MemberId,
-        /// The sender epoch that the claimer saw.
+        /// The expected current sender epoch.
         epoch: SenderEpoch,
-        /// Whether the owner holds the present sender for down, and the VM runs at the claimer.
+        /// Whether the owner considers the current sender down, and the VM runs on the claiming node.
         down: bool,
     },
-    /// The VM is no longer on this node: gives up the role, or the rivalry.
+    /// Gives up a node's sender role or rival claim, because the VM has left that node.
     ReleaseSender {
         /// The VM.
         vm: VmId,
         /// The node.
         member: MemberId,
     },
-    /// Pauses the replication of a VM at this side, whichever it is.
+    /// Pauses a VM's replication, whether this cluster is its primary or its replica side.
     Pause(VmId),
-    /// Goes on with it; a first copy that was to begin later begins.
+    /// Resumes a VM's replication, or starts a scheduled initial replication early.
     Resume(VmId),
-    /// The sender is to compare both sides before it sends anything more.
+    /// Makes the sender resync the VM before sending more changes.
     Resync(VmId),
     /// A step of a failover.
     Failover {
@@ -258,160 +257,160 @@ pub enum Command {
         /// The step.
         step: Box<FailoverStep>,
     },
-    /// Changes what adapters have after a failover.
+    /// Changes the IP addresses that adapters get after a failover.
     Network(Box<NetworkChange>),
-    /// Changes how a primary of this cluster is replicated; what is not given stays as it is.
+    /// Changes the replication options of a VM of this cluster. Fields that are `None` are unchanged.
     Adjust {
         /// The VM.
         vm: VmId,
         /// The change set interval.
         frequency: Option<Frequency>,
-        /// Older points to keep.
+        /// The number of older recovery points to retain.
         recovery_points: Option<u8>,
-        /// What its sender may take of the line; one that never limits anything takes the limit away.
+        /// The sender's bandwidth limit. An unlimited schedule removes the limit.
         limit: Option<Bandwidth>,
     },
-    /// The owner `0` gives the CAP up: nothing is carried out until another node claims it.
+    /// Releases this member's ownership of the CAP. No command is executed until another node claims it.
     Yield(MemberId),
-    /// A node is drained: it gets nothing new and what it holds is moved away; or it is drained no more.
+    /// Starts or stops draining a node. A drained node gets no new replicas, and its replicas are moved away.
     Drain {
         /// The node.
         member: MemberId,
-        /// Whether it is drained.
+        /// True to drain the node.
         on: bool,
     },
-    /// How far each member's log has come, as the owner knows it: what a node whose data folder is rolled back is sent
-    /// by the others. It also proves that a write still commits and applies.
+    /// Records each member's log progress, so that a node can detect a rollback of its data directory. Also checks that
+    /// writes still commit and apply.
     Mark(BTreeMap<MemberId, LogMark>),
-    /// A new CA begins to take the present one's place; both count until [`Command::RetireCa`].
+    /// Starts a CA rotation. Both CAs are trusted until [`Command::RetireCa`].
     RotateCa(Box<Succession>),
-    /// A member has a certificate of the CA `ca`, and its key where it may issue.
+    /// Records that a member has a certificate from `ca`, and also the CA's key if the member may issue.
     Renewed {
         /// The member.
         member: MemberId,
         /// The new CA.
         ca: Fingerprint,
     },
-    /// A peer has committed the CA `ca` of this cluster.
+    /// Records that a paired cluster has committed this cluster's new CA.
     Followed {
         /// The peer.
         cap: Fqdn,
         /// The new CA.
         ca: Fingerprint,
     },
-    /// The CA `ca` alone counts from now on.
+    /// Completes a CA rotation: only `ca` is trusted from now on.
     RetireCa {
         /// The new CA.
         ca: Fingerprint,
-        /// Whether an operator gives up those that have not followed.
+        /// Whether the operator forces this although some nodes or peers have not switched.
         give_up: bool,
     },
-    /// The CAs of a peer, as it has sent them.
+    /// Updates the CAs of a paired cluster.
     Follow {
         /// The peer.
         cap: Fqdn,
-        /// Its CAs.
+        /// The CAs that the peer sent.
         line: Box<CaLine>,
     },
-    /// The cluster that kept the replica of a VM whose replication was ended here has ended its half, or never will.
+    /// Records that the replica cluster has ended its side of a disabled replication, or never will.
     HalfEnded {
         /// The VM.
         vm: VmId,
         /// The other cluster.
         cap: Fqdn,
-        /// Where it was ended here: a later end is reported separately.
+        /// The log position at which replication was disabled here. A later disable is tracked separately.
         at: Position,
     },
-    /// Every member speaks this level: the cluster does so from now on, and what needs it may be committed.
+    /// Raises the cluster's level once all members support it, so that newer formats may be committed.
     Raise(Form<2>, Level),
-    /// Another cluster becomes the primary of a replica, whose holder and points stay.
+    /// Makes another cluster the primary of a replica. The replica keeps its host and its points.
     TakeOver {
-        /// It needs this level.
+        /// The level marker.
         form: Form<2>,
         /// The VM.
         vm: Box<VmSpec>,
-        /// The new primary's CAP, as its certificate proved it.
+        /// The new primary's CAP name, verified from its certificate.
         primary: Fqdn,
         /// The change set interval.
         frequency: Frequency,
-        /// Older points to keep: no fewer than now.
+        /// The number of older recovery points to retain. Never lowers the current number.
         recovery_points: u8,
-        /// The promotion under which the primary runs; `None` for a VM as it was first enabled.
+        /// The promotion (failover) that the primary runs under, or `None` if the VM has never failed over.
         lineage: Option<PromotionId>,
-        /// The newest point of the primary that is replaced, which is to stay.
+        /// The replaced primary's newest point, which is retained.
         retains: Since<4, Option<u64>>,
     },
-    /// The formats of images for which none is committed yet, as the VM's sender has them.
+    /// Records the image formats that a VM's sender reports, for disks without a committed format.
     RecordFormats {
-        /// It needs this level.
+        /// The level marker.
         form: Form<2>,
         /// The VM.
         vm: VmId,
-        /// By disk. What is committed already stays.
+        /// The format of each disk. Formats that are already committed are unchanged.
         formats: BTreeMap<DiskTarget, DiskFormat>,
     },
-    /// What the files of a replica take at its holder: another node needs as much room to copy it.
+    /// Records a replica's size on its host, which is the disk space that another copy needs.
     Measured {
-        /// It needs this level.
+        /// The level marker.
         form: Form<2>,
         /// The replica.
         vm: VmId,
         /// The epoch of the holder.
         epoch: Epoch,
-        /// Bytes of the file system.
+        /// The disk space used.
         bytes: u64,
     },
-    /// Operators were notified of these conditions.
+    /// Records the conditions that operators were notified of.
     Notified(Form<3>, super::notified::Notified),
-    /// Changes an authorization entry, which is added if there is none.
+    /// Updates an authorization entry, creating it if necessary.
     Amend(Form<4>, PrimaryPattern, Box<super::Amendment>),
-    /// Retains the definition that a VM had here, if this cluster is its home.
+    /// Saves a VM's original definition, if this cluster is the VM's home.
     RetainDefinition {
-        /// It needs this level.
+        /// The level marker.
         form: Form<4>,
         /// The VM.
         vm: VmId,
-        /// What it was.
+        /// The definition to save.
         definition: Box<super::HomeDefinition>,
     },
     /// Changes the plan, a run or the kept points of the site.
     Site(Form<4>, Box<super::SiteChange>),
 }
 
-/// What a command gave.
+/// The result of a successful command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Done, at the entry's position.
+    /// The command was applied and returns no data.
     Done,
     /// The CAP is claimed.
     Claimed {
-        /// Under this term.
+        /// The new owner's term.
         term: Term,
-        /// Whether its last owner had given it up, or there was none: no other node still holds anything of it.
+        /// Whether there was no previous owner or it yielded, so no other node still holds the CAP's resources.
         vacant: bool,
     },
-    /// Admitted under this id.
+    /// The node was admitted with this ID.
     Joined(MemberId),
     /// The settings are at this revision.
     Set(Revision),
-    /// The VMs whose replication this stopped.
+    /// The VMs whose replication the command stopped.
     Stopped(Vec<VmId>),
-    /// The replica as it is now; `created` says whether this command created or re-placed it.
+    /// The replica is placed.
     Placed {
-        /// The replica.
+        /// The replica's current record.
         replica: Box<Replica>,
-        /// Whether it is new.
+        /// Whether this command created or moved the replica.
         created: bool,
     },
     /// The replica's epoch after the command.
     Epoch(Epoch),
     /// The VM's sender epoch after the command.
     SenderEpoch(SenderEpoch),
-    /// What became of a hand-over.
+    /// The state of a VM's handover.
     HandOff(HandOff),
-    /// What this cluster has committed about the right to run a VM.
+    /// This cluster's committed record of the right to run a VM.
     Right(Right),
 }
 
-/// The answer of a command: the same on every node, and remembered for its request.
+/// The result of a command. It is the same on every node, and is cached for retries of the request.
 pub type Answer = Result<Outcome, Refusal>;

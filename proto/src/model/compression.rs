@@ -1,10 +1,10 @@
-//! Whether what travels is made smaller.
+//! The compression setting for replication traffic.
 
 /// Whether senders compress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
-    /// Where a sample gets smaller.
+    /// Compress if a sample of the data shrinks.
     Auto,
-    /// Never.
+    /// Never compress.
     Off,
 }

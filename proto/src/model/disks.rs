@@ -1,24 +1,24 @@
-//! Which disk is which. A name such as `vdb` does not tell: a disk can get another name, and another disk can get its name.
+//! Stable disk identities. A target name such as `vdb` is not enough, because disks can be renamed and names reused.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DiskTarget, Position};
 
-/// The identity of a disk, at the site that has its points.
+/// A disk's identity, assigned by the site that stores its recovery points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskId {
-    /// The entry by which that site has first seen the disk.
+    /// The log entry that first recorded the disk.
     pub first_seen: Position,
-    /// Its place among the disks of that entry.
+    /// The disk's index within that log entry.
     pub place: u16,
 }
 
-/// A hash of the path and the size of an image. A new disk often gets the path of one that was deleted.
+/// A hash of an image's path and size. The size is included because new disks often reuse a deleted disk's path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageName(pub [u8; 8]);
 
 impl ImageName {
-    /// That of the image at `path`, whose disk has `bytes`.
+    /// Computes the hash for the image at `path` with a virtual size of `bytes`.
     pub fn of(path: &std::path::Path, bytes: u64) -> Self {
         let mut name = [0; 8];
         blake3::Hasher::new()
@@ -30,72 +30,72 @@ impl ImageName {
     }
 }
 
-/// What is seen of a disk when a point is made.
+/// The observed properties of a disk when a recovery point is taken.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenDisk {
-    /// Its name in the VM.
+    /// The disk's name in the VM.
     pub target: DiskTarget,
-    /// Its image, if the point's sender has one.
+    /// The disk's image, if the sender has one.
     pub image: Option<ImageName>,
-    /// Whether it has a good part of the data that the point before has under this name.
+    /// Whether the disk shares substantial data with the same-named disk of the previous point.
     pub keeps_data: bool,
 }
 
-/// A disk of some points.
+/// An identified disk in a range of recovery points.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownDisk {
-    /// Its identity.
+    /// The disk's identity.
     pub id: DiskId,
-    /// Its name in these points.
+    /// The disk's name in those points.
     pub target: DiskTarget,
-    /// Its image when it was last seen.
+    /// The disk's last known image.
     pub image: Option<ImageName>,
 }
 
 /// A disk of an older point that the newest point still has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SameDisk {
-    /// Its name in the older point.
+    /// The disk's name in the older point.
     pub then: DiskTarget,
-    /// Its name in the newest.
+    /// The disk's name in the newest point.
     pub now: DiskTarget,
-    /// The image that the newest was read from, if that is known.
+    /// The image that the newest point was read from, if known.
     pub image: Option<ImageName>,
     /// How the older content differs from the newest. `None` if that takes too long to find out.
     pub overlap: Option<Overlap>,
 }
 
-/// How one content of a disk compares with another that it is to replace.
+/// A comparison of new disk content with the content that it would replace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overlap {
-    /// The data that both have.
+    /// The amount of identical data.
     pub kept_bytes: u64,
-    /// What differs, at most.
+    /// An upper bound on the amount of differing data.
     pub differing_bytes: u64,
-    /// The part of that where the other has only zeroes, so that a thin image grows.
+    /// The differing bytes that replace zeroes, and thus make a thin image grow.
     pub new_bytes: u64,
 }
 
 impl Overlap {
-    /// The data that a disk must keep while `differing_bytes` change, to count as the same disk in another image. Two
-    /// different disks have next to nothing in common.
+    /// Returns the minimum identical data for two images that differ in `differing_bytes` to count as the same disk.
+    /// Unrelated disks have almost nothing in common.
     pub fn least_kept(differing_bytes: u64) -> u64 {
         differing_bytes.div_ceil(16)
     }
 
-    /// Whether both look like contents of one disk.
+    /// Returns true if the two contents appear to be versions of the same disk.
     pub fn keeps_data(&self) -> bool {
         self.kept_bytes >= Self::least_kept(self.differing_bytes)
     }
 }
 
-/// The point that a site has made of the disks of a VM that has left it.
+/// A recovery point that a site imported from the old disks of a VM that has moved away.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakenIn {
-    /// Its number.
+    /// The point's number.
     pub point: u64,
-    /// Whether the VM goes on from another content.
+    /// Whether the VM continued from different content, so it does not descend from this point.
     pub is_abandoned: bool,
-    /// Its disks, compared with the point that the VM has started from here.
+    /// The point's disks, compared with the point that the VM had started from at this site.
     pub disks: Vec<SeenDisk>,
 }

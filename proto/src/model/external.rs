@@ -1,4 +1,4 @@
-//! How other sites reach a node if its listed address does not lead there.
+//! External addresses, at which other sites reach a node that is behind NAT or a firewall.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::refusal::Refusal;
 
-/// The longest host name: the largest member list must fit a control frame.
+/// The maximum length of a host name, chosen so that the largest member list fits a control frame.
 pub const HOST_MAX: usize = 64;
 
 /// An IP address or a DNS name, with a port.
@@ -21,23 +21,23 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// The name, or the IP address as text.
+    /// Returns the DNS name, or the IP address as text.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// The port.
+    /// Returns the port.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The same host with another port.
+    /// Returns the same host with a different port.
     #[must_use]
     pub fn at(&self, port: u16) -> Self {
         Self { host: self.host.clone(), port }
     }
 
-    /// The socket address, unless the host is a name.
+    /// Returns the socket address, or `None` if the host is a DNS name.
     pub fn address(&self) -> Option<SocketAddr> {
         self.host.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, self.port))
     }
@@ -74,7 +74,7 @@ impl FromStr for HostPort {
     }
 }
 
-/// Labels of letters, digits and inner hyphens (RFC 1123). A last one of digits would be a mistyped IP address.
+/// Returns true for a valid RFC 1123 host name. A numeric last label is rejected as a mistyped IP address.
 fn is_name(host: &str) -> bool {
     let is_label = |label: &str| {
         let is_plain = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
@@ -107,19 +107,19 @@ impl From<HostPort> for String {
     }
 }
 
-/// What other sites dial besides a node's listed addresses. Members never do.
+/// Additional addresses at which other sites dial a node. Members of its own cluster never use them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct External {
-    /// Its control endpoint behind a router; data is at the next port.
+    /// The public address of the control endpoint. The data endpoint is at the next port.
     pub address: Option<HostPort>,
-    /// The TCP port that carries both, at the same host.
+    /// The TCP fallback port for both endpoints, on the same host.
     pub tcp_port: Option<u16>,
-    /// Whether an operator of the dialling site gave the address, not the node itself.
+    /// Whether the address was set by an operator of the dialling site instead of announced by the node.
     pub is_given: bool,
 }
 
 impl External {
-    /// Whether there is nothing to dial.
+    /// Returns true if no external address is set.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

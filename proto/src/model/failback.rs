@@ -1,4 +1,5 @@
-//! A failback in rounds: what the site that runs the VM commits, and what its home commits.
+//! The committed steps of a failback, at the recovery site and at the VM's home site. Each *round* of a failback writes
+//! one recovery point into the VM's disks at the home site.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,30 +7,30 @@ use super::{PointName, PromotionId, VmSpec};
 use crate::id::{MemberId, UnixMillis};
 use crate::refusal::Refusal;
 
-/// The point that one round brings home.
+/// The recovery point that one failback round transfers to the home site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Round {
     /// The point.
     pub point: PointName,
-    /// Its instant.
+    /// The point's capture time.
     pub taken_at: UnixMillis,
 }
 
-/// What a VM's disks at its home hold.
+/// The state of a VM's disks at its home site during a failback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HomeContent {
-    /// What they held when the failback began.
+    /// The disks are unchanged since the failback started.
     Old,
-    /// Some of this round. Their host has all of it in a log, and completes it alone.
+    /// The round is fully logged on the host, which can finish writing it without the other site.
     Logged(Round),
-    /// This round.
+    /// The round is fully written.
     Written(Round),
-    /// Some of a round whose rest only the other site has.
+    /// A round is partially written, and only the other site has the rest.
     Torn,
 }
 
 impl HomeContent {
-    /// The round that the disks hold, or will hold without the other site.
+    /// Returns the round that the disks contain, or can complete without the other site.
     pub fn round(self) -> Option<Round> {
         match self {
             Self::Logged(round) | Self::Written(round) => Some(round),
@@ -37,41 +38,41 @@ impl HomeContent {
         }
     }
 
-    /// Whether a VM could start from the disks as they are.
+    /// Returns true if the disks are consistent, so the VM could start from them.
     pub fn is_whole(self) -> bool {
         matches!(self, Self::Old | Self::Written(_))
     }
 }
 
-/// A step of one VM.
+/// A committed step of one VM's failback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum FailbackStep {
-    /// Where it runs: home fetches this point next.
+    /// At the recovery site: offers the point that the home site fetches next.
     Offer {
         /// The token of the site run.
         token: PromotionId,
         /// The point.
         point: PointName,
-        /// Whether the VM is off and barred, and the point has all that it wrote.
+        /// Whether the VM is off and blocked from starting, and the point has all its writes.
         is_last: bool,
     },
-    /// Where it runs: home is about to overwrite its old copy, which this branch keeps.
+    /// At the recovery site: the home site is about to overwrite its old copy, which is saved in this branch.
     Overwrite(PromotionId),
-    /// At home: a step of the host that has its disks.
+    /// At the home site: a step by the host that has the VM's disks.
     Home(MemberId, HomeStep),
 }
 
-/// What the host at a VM's home commits.
+/// A failback step that is committed by the VM's host at the home site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum HomeStep {
-    /// The disks hold this from now on.
+    /// Records the new state of the disks.
     Holds(HomeContent),
     /// The host begins to replace the VM's definition.
     Define,
-    /// The VM is an ordinary one again. It had this description at the other site, if a round was written.
+    /// Returns the VM to normal operation. Has its specification from the recovery site, if a round was written.
     Arrive(Option<Box<VmSpec>>),
-    /// It does not start for this reason, is barred, and has never run.
+    /// The VM failed to start with this error. It never ran and is now blocked from starting.
     Refuse(Box<Refusal>),
 }

@@ -1,4 +1,5 @@
-//! What a guest has said of its network at its home. These are a guest's words: only a rule of a site makes use of them.
+//! The network configuration that a guest reports at its home site. It is untrusted, and only used as input to a site's
+//! subnet mapping rules.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,43 +9,43 @@ use super::{Addresses, Family};
 /// How a guest can be given other addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Readdressing {
-    /// Its agent runs programs, or may do so.
+    /// The guest agent can run programs, or is not known to refuse.
     ByAgent,
-    /// Its agent cannot, but it has a seed for cloud-init.
+    /// The guest agent cannot be used, but the VM has a cloud-init seed.
     BySeed,
-    /// Its agent refuses to run programs.
+    /// The guest agent refuses to run programs.
     NoExec,
-    /// No agent answers.
+    /// No guest agent responds.
     NoAgent,
 }
 
-/// What a guest has on one adapter.
+/// A guest's IP configuration on one adapter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestAdapter {
-    /// Its hardware address, in lower case.
+    /// The MAC address, in lower case.
     pub mac: String,
-    /// What is configured in the guest.
+    /// The static configuration.
     pub fixed: Addresses,
-    /// What a DHCP server has given it.
+    /// The configuration obtained by DHCP.
     pub leased: Addresses,
 }
 
-/// What a guest has, and how that can be changed.
+/// A guest's network configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestNetwork {
-    /// How it can be changed.
+    /// How the guest's addresses can be changed.
     pub readdressing: Readdressing,
     /// The adapters that have addresses.
     pub adapters: Vec<GuestAdapter>,
 }
 
 impl GuestNetwork {
-    /// The adapter with this hardware address.
+    /// Returns the adapter with the given MAC address.
     pub fn adapter(&self, mac: &str) -> Option<&GuestAdapter> {
         self.adapters.iter().find(|adapter| adapter.mac.eq_ignore_ascii_case(mac))
     }
 
-    /// The same within the bounds of the committed state, and without parts that do not fit together.
+    /// Truncates the report to the limits of the committed state, and drops inconsistent entries.
     #[must_use]
     pub fn bounded(mut self) -> Self {
         self.adapters.truncate(16);
@@ -57,7 +58,7 @@ impl GuestNetwork {
     }
 }
 
-/// As much of `all` as passes [`Addresses::check`].
+/// Returns the entries of `all` that together pass [`Addresses::check`].
 fn fitting(all: &Addresses) -> Addresses {
     fn take<T: Copy>(kept: &mut Addresses, values: &[T], list: fn(&mut Addresses) -> &mut Vec<T>) {
         for value in values.iter().take(2 * Addresses::ADDRESSES_MAX) {

@@ -1,4 +1,5 @@
-//! A VM's history at this site, and keeping a suspect site away from what was recovered from it.
+//! Committed changes to a VM's lineage at this site: rewinds, changes of home, restarts while failed over, and the
+//! dates and labels of points. Also protects a recovered VM from a *suspect* (possibly compromised) site.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,149 +8,150 @@ use crate::level::Form;
 use crate::model::{FailoverStep, Loss, PointName, PromotionId, Return, SeenDisk, TakenIn, VmSpec};
 use crate::refusal::Refusal;
 
-/// A step of one VM that agents know since level 5.
+/// A state change for one VM. Requires level 5.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum HistoryStep {
     /// An unplanned failover, after which the VM's own site is suspect.
     Recover(Box<FailoverStep>),
-    /// A step that the other site asks for. It is refused if that site is suspect and the step would end the VM here.
+    /// A step requested by the other site. Rejected if that site is suspect and the step would stop the VM here.
     Obey(Box<FailoverStep>),
-    /// The other site refuses to drop this branch, so the choice between the branches is open again.
+    /// Reopens a split-brain decision, because the other site refuses to abandon this branch.
     Reopen(PromotionId),
-    /// A test begins while the VM itself is at this site.
+    /// Starts a test failover of a VM that currently runs at this site.
     Test {
-        /// Its identity.
+        /// The test's ID.
         id: PromotionId,
-        /// The content.
+        /// The recovery point to start from.
         point: PointName,
         /// The node that has the point.
         node: MemberId,
     },
-    /// The VM that is at this site stops, what it wrote is kept, and it starts again from an older point.
+    /// Stops a VM at this site, saves its writes, and restarts it from an older point.
     Rewind(Box<Rewind>),
-    /// The VM that is at this site replicates to this site from now on, and keeps its home. A failover becomes final.
+    /// Replicates a VM to the given site from now on, without changing its home. Makes a failover final.
     Redirect(Fqdn),
-    /// The same, and that site is its home from now on.
+    /// Like `Redirect`, but also makes the given site the VM's home.
     Rehome(Fqdn),
-    /// This site is the home of the VM that has come here.
+    /// Makes this site the home of a VM that has moved here.
     Adopt,
-    /// The VM becomes a replica of the site that runs it, although no node has its old copy any more.
+    /// Reverses replication to this site, although no node has the VM's old copy any more.
     ReturnEmpty {
-        /// What it comes back from.
+        /// The failover that is being reversed.
         back: Return,
         /// The promotion's parent.
         parent: Option<PromotionId>,
-        /// The site that runs it, as its certificate proved it.
+        /// The site that runs the VM, verified from its certificate.
         from: Fqdn,
-        /// The node that gets the first copy.
+        /// The node that receives the initial replication.
         holder: MemberId,
     },
-    /// The VM that was failed over to its home is off for a failback, and this point has all that it wrote. It goes on
-    /// from there, in its own images.
+    /// Moves a VM that was failed over to its home site back into its original images. The VM is off, and this point
+    /// has all its writes.
     MoveIn(PointName),
-    /// [`FailoverStep::Returned`] for this failover, with what the holder has found of the old disks.
+    /// Like [`FailoverStep::Returned`], with the point that the replica host imported from the old disks.
     TakenIn(Form<6>, PromotionId, TakenIn),
     /// A step of the VM while it is failed over to this site.
     Stay(Form<6>, StayStep),
-    /// [`FailoverStep::Depart`], although the other site may lack the memory.
+    /// Like [`FailoverStep::Depart`], but proceeds even if the other site lacks the memory.
     DepartOvercommitted(Form<7>, PromotionId),
-    /// A step of its failback in rounds.
+    /// A step of the VM's failback.
     Failback(Form<7>, super::FailbackStep),
 }
 
-/// A step of a VM that is failed over to this site: its own points, and its restart on another host.
+/// A state change for a VM that is failed over to this site. Here, a *run* is the VM's time on one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum StayStep {
-    /// The replica goes on from an earlier point, which is listed once more under a new number.
+    /// Continues the replica from an earlier point, which is listed again under a new number.
     Fork {
-        /// The assignment of the holder that has chosen the number.
+        /// The epoch of the replica host that chose the number.
         epoch: Epoch,
         /// The run whose points follow. `None` after a cancel: the primary's points follow again.
         run: Option<PromotionId>,
         /// The earlier point.
         from: PointName,
-        /// Its new number.
+        /// The point's new number.
         number: u64,
     },
-    /// One of the VM's own points has these disks.
+    /// Records the disks of a point taken from the failed-over VM.
     Disks {
-        /// Its number.
+        /// The point's number.
         point: u64,
         /// The disks.
         seen: Vec<SeenDisk>,
     },
-    /// The VM is to shut down, and to start on another host without loss.
+    /// Requests a lossless restart of the VM on another host.
     PlanRestart {
-        /// The run that it will be there.
+        /// The ID of the new run.
         id: PromotionId,
-        /// That host.
+        /// The destination host.
         to: MemberId,
     },
-    /// That plan is given up.
+    /// Cancels a planned restart.
     RecallRestart(PromotionId),
-    /// The VM and its replica belong to another host from now on. Unless that was planned, the former host is lost.
+    /// Moves the VM and its replica to another host. Unless the restart was planned, the previous host is lost.
     Restart {
-        /// The assignment that this was decided on.
+        /// The replica's expected epoch.
         epoch: Epoch,
         /// The new run.
         id: PromotionId,
-        /// The host, which has a copy.
+        /// The destination host, which has a copy of the replica.
         to: MemberId,
     },
-    /// That host has found the VM's newest point.
+    /// Records the newest point on the destination host, which the new run starts from.
     RestartFrom(PromotionId, PointName),
-    /// A change that is refused unless this run is still the VM's present one.
+    /// Applies a change, provided that the given run is still current.
     Change(Form<7>, PromotionId, StayChange),
-    /// The host of this name has stopped what it had of the VM in this run, which has ended.
+    /// Records that the named host has stopped its instance of the VM from an ended run.
     Vacated(Form<7>, PromotionId, NodeName),
 }
 
-/// What becomes of a failed-over VM during one run.
+/// A change to a failed-over VM during its run on one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum StayChange {
-    /// It has this description now, without the disks that are not sent.
+    /// Updates the VM's specification, which omits the disks that are not replicated.
     Describe(Box<VmSpec>),
-    /// Whether it is off on purpose.
+    /// Records whether the VM is intentionally off.
     StayOff(bool),
-    /// It is off, and its points have all that it wrote: this planned restart takes place, unless it was called off.
+    /// Carries out a planned restart unless it was cancelled. The VM is off, and its points have all its writes.
     HandOver(PromotionId),
-    /// Its host cannot start it for this reason, has barred it, and has seen that it never ran. It returns to where it was.
+    /// Returns the VM to its previous location, because its host failed to start it with this error. The host has
+    /// blocked the VM from starting and verified that it never ran.
     GiveBack(Box<Refusal>),
 }
 
-/// What a site still has of a VM that has left it by a failover, and that it keeps no replica of.
+/// The stale copy of a VM that a failover left at a site, which has not become a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OldCopy {
     /// The site.
     pub site: Fqdn,
     /// The failover.
     pub back: Return,
-    /// What that descends from.
+    /// The failover's parent promotion.
     pub parent: Option<PromotionId>,
 }
 
-/// Where a VM has come from. The site of its replica knows that too, since it may have to run the VM next.
+/// A VM's origin. It is shared with the replica site, which may have to run the VM next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Provenance {
     /// The VM.
     pub vm: VmId,
-    /// Its home, unless that is the site that runs it.
+    /// The VM's home site, or `None` if the VM runs there.
     pub home: Option<Fqdn>,
-    /// Its old copies that have not given way yet.
+    /// The VM's old copies that are not yet resolved.
     pub old_copies: Vec<OldCopy>,
 }
 
-/// A failover of a VM that is at this site already.
+/// A failover to an older point, for a VM that is already at this site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rewind {
     /// The new promotion.
     pub id: PromotionId,
-    /// The content that it begins with.
+    /// The recovery point to start from.
     pub point: PointName,
-    /// What that gives up.
+    /// The data lost by starting from that point.
     pub loss: Loss,
     /// The node that has both the VM and the point.
     pub node: MemberId,
@@ -159,47 +161,47 @@ pub struct Rewind {
     pub trust_group: TrustGroup,
 }
 
-/// When points of one replica have arrived, by the clock of its holder.
+/// An update to the arrival times of a replica's points, by the replica host's clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dating {
     /// The replica.
     pub vm: VmId,
     /// The holder's epoch.
     pub epoch: Epoch,
-    /// Points that have no date yet, each with its arrival.
+    /// The points that have no date yet, each with its arrival time.
     pub add: Vec<(PointName, UnixMillis)>,
     /// The numbers of dated points that are no longer listed.
     pub drop: Vec<u64>,
 }
 
-/// What keeps a point for a time, beside all others.
+/// A label that retains a recovery point until a given time, in addition to normal retention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Label {
     /// The point.
     pub point: PointName,
-    /// What a person has called it: data only.
+    /// The operator's description, for display only.
     pub text: String,
-    /// When it goes.
+    /// The expiry time.
     pub until: UnixMillis,
-    /// Whether it has what a restore has overwritten.
+    /// Whether this is an undo point, holding the state that a restore overwrote.
     pub undoes: bool,
 }
 
 impl Label {
-    /// For how many days a point stays unless another time is asked for.
+    /// The default retention in days.
     pub const DAYS: u64 = 7;
-    /// The most days.
+    /// The maximum retention in days.
     pub const DAYS_MAX: u64 = 90;
-    /// The text for the point whose content a restore writes in place.
+    /// The label for the target point of an in-place restore.
     pub const IN_PLACE: &str = "the target of a restore in place";
     const TEXT_MAX: usize = 100;
 
-    /// Refuses a `text` that is not one short line, and too many `seconds`.
+    /// Fails if `text` is not a single short line, or `seconds` exceeds the maximum retention.
     pub fn check(text: &str, seconds: u64) -> Result<(), Refusal> {
         if text.chars().count() > Self::TEXT_MAX || text.contains(char::is_control) {
             return Err(Refusal::invalid("label", text, "give one line of at most 100 characters"));
         }
-        // Whole days, since the clocks of two sites differ.
+        // Compare whole days, to tolerate clock skew between sites.
         match seconds / 86_400 {
             days if days > Self::DAYS_MAX => {
                 Err(Refusal::invalid("keep", &format!("{days}d"), "specify a retention of at most 90d"))

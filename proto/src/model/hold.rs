@@ -1,90 +1,90 @@
-//! Why a point stays.
+//! Holds: the reasons why a recovery point is retained.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::UnixMillis;
 
-/// One reason for which a point stays.
+/// One reason why a recovery point is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     /// The reason.
     pub reason: HoldReason,
-    /// When it ends at the latest, if it has a date.
+    /// The latest time at which the hold ends, if any.
     pub until: Option<UnixMillis>,
 }
 
-/// What keeps a point.
+/// The reason why a recovery point is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum HoldReason {
-    /// It is the newest.
+    /// The point is the newest.
     Newest,
-    /// It is one of those that `--recovery-points` counts.
+    /// The point is within the `--recovery-points` count.
     RecoveryPoint,
-    /// An export, a copy or a VM reads it.
+    /// An export, a copy or a VM is reading the point.
     Read,
-    /// A failover or a test has chosen it, and is about to begin.
+    /// A failover or test is about to start from the point.
     Chosen,
-    /// A test runs from it.
+    /// A test failover runs from the point.
     Test,
-    /// A failover runs from it.
+    /// A failed-over VM runs from the point.
     Failover,
-    /// A run will start a VM from it.
+    /// A site run will start a VM from the point.
     Run,
-    /// A command has asked for it in the last minutes.
+    /// A command requested the point in the last few minutes.
     Asked,
-    /// The setting `keep_days` keeps it.
+    /// The `keep_days` setting retains the point.
     Kept,
-    /// `point create` has made it.
+    /// The point was taken by `point create`.
     Label,
-    /// It undoes a restore.
+    /// The point can undo a restore.
     Undo,
-    /// It is the last one of a primary that another has replaced.
+    /// The point is the last from a replaced primary.
     Replaced,
-    /// A branch is based on it.
+    /// A branch is based on the point.
     Branch,
-    /// A part of the trail begins with it.
+    /// A segment of the rewind journal starts at the point.
     Trail,
-    /// Its replica has ended, so no newer point displaces it.
+    /// Replication has ended, so no newer point displaces this point.
     Former,
-    /// It is from before a failover that is not completed.
+    /// The point predates a failover that is not completed.
     BeforeFailover,
-    /// The points of a failed-over VM descend from it.
+    /// The points of a failed-over VM descend from this point.
     Start,
-    /// A VM has made it in a failover that was cancelled.
+    /// The point was taken during a failover that was cancelled.
     Cancelled,
 }
 
 impl HoldReason {
-    /// Whether the point's files must stay as they are, so that newer points wait for it.
+    /// Returns true if the point's files must not change, which also delays merging newer points.
     pub fn is_use(self) -> bool {
         matches!(self, Self::Read | Self::Chosen | Self::Test | Self::Failover | Self::Run)
     }
 
-    /// Whether the point belongs to another time of the VM than the newest, so that it displaces no recovery point.
+    /// Returns true if the point is from another timeline than the newest, so it displaces no recovery point.
     pub fn is_apart(self) -> bool {
         matches!(self, Self::BeforeFailover | Self::Start | Self::Cancelled)
     }
 
-    /// This reason, without a date.
+    /// Returns a hold for this reason without an expiry time.
     pub fn undated(self) -> Hold {
         Hold { reason: self, until: None }
     }
 
-    /// This reason, until `time`.
+    /// Returns a hold for this reason that ends at `time`.
     pub fn until(self, time: UnixMillis) -> Hold {
         Hold { reason: self, until: Some(time) }
     }
 }
 
-/// Why one point stays, and whose it is.
+/// The holds and lineage of one recovery point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldPoint {
-    /// Its number.
+    /// The point's number.
     pub point: u64,
-    /// Whether a failover has left it behind, so that the VM does not descend from it.
+    /// Whether a failover abandoned the point, so that the VM does not descend from it.
     pub is_abandoned: bool,
     /// The reasons.
     pub holds: Vec<Hold>,

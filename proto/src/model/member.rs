@@ -15,35 +15,35 @@ use crate::level::{Level, Since};
 /// One agent of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its identity for as long as the cluster exists.
+    /// The member's permanent ID.
     pub id: MemberId,
-    /// Its name, unique in the cluster.
+    /// The member's name, unique in the cluster.
     pub node: NodeName,
-    /// The name in its certificate.
+    /// The name in the member's certificate.
     pub fqdn: Fqdn,
-    /// Its key.
+    /// The fingerprint of the member's key.
     pub key: Fingerprint,
-    /// Where its control endpoint answers.
+    /// The address of the control endpoint.
     pub control: SocketAddr,
-    /// Where its data endpoint answers.
+    /// The address of the data endpoint.
     pub data: SocketAddr,
-    /// Whether it votes and stores the log only.
+    /// Whether the member is a witness, which only votes and stores the log.
     pub witness: bool,
-    /// How else other sites reach it.
+    /// The external address for other sites.
     pub outside: Since<4, External>,
 }
 
-/// How far one node's log has come at least: never backwards, as long as its disk keeps what it has taken.
+/// A lower bound on a node's Raft progress. It never decreases unless the node's disk loses data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogMark {
-    /// The term of the newest vote that it has followed or given.
+    /// The term of the newest vote that the node has granted or accepted.
     pub vote: u64,
-    /// The index of an entry that it has, with all before it; 0 where it has none.
+    /// The index up to which the node has all log entries, or 0 if it has none.
     pub index: u64,
 }
 
 impl LogMark {
-    /// The higher of both, number by number: neither ever falls.
+    /// Returns the field-wise maximum of both marks.
     pub fn highest(self, other: Self) -> Self {
         Self { vote: self.vote.max(other.vote), index: self.index.max(other.index) }
     }
@@ -55,7 +55,7 @@ impl std::fmt::Display for LogMark {
     }
 }
 
-/// Who belongs to a cluster, as of one entry of its log: the authority on which certificates count.
+/// A cluster's members as of one log entry. This list determines which certificates are accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
     /// The cluster's client access point.
@@ -64,14 +64,14 @@ pub struct MemberList {
     pub position: Position,
     /// Every member, by id.
     pub members: Vec<Member>,
-    /// Where the CAP's own address is dialled, whichever node owns it; empty if it has none.
+    /// The CAP's floating addresses, if any, which lead to the current owner.
     pub cap_addresses: Vec<SocketAddr>,
-    /// What the cluster speaks: the lowest level of its members, as it has committed it.
+    /// The cluster's committed level: the lowest level among its members.
     pub level: Since<2, Level>,
 }
 
 impl MemberList {
-    /// The same as a cluster of `level` can commit it.
+    /// Downgrades the list so that a cluster at `level` can commit it.
     #[must_use]
     pub fn known_at(mut self, level: Level) -> Self {
         self.level.0 = self.level.0.min(level);
@@ -81,39 +81,39 @@ impl MemberList {
         self
     }
 
-    /// Every address at which a client of the CAP may ask: the CAP's own, which lead to the owner, then each member's.
+    /// Returns the addresses that a client may dial: the CAP's floating addresses, then each member's control address.
     pub fn dialled(&self) -> impl Iterator<Item = SocketAddr> + '_ {
         self.cap_addresses.iter().copied().chain(self.members.iter().map(|member| member.control))
     }
 
-    /// The member with this key, if the list has one.
+    /// Returns the member with this key.
     pub fn by_key(&self, key: &Fingerprint) -> Option<&Member> {
         self.members.iter().find(|member| member.key == *key)
     }
 
-    /// The member with this id, if the list has one.
+    /// Returns the member with this ID.
     pub fn by_id(&self, id: MemberId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
     }
 }
 
-/// Another cluster, trusted under exactly one CAP name and one CA.
+/// A paired cluster, identified by its CAP name and its founding CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Its display name.
+    /// The cluster's display name.
     pub cluster: ClusterName,
-    /// The CA that it was founded with, DER: it distinguishes the cluster from any other of the same name, for good.
+    /// The cluster's founding CA (DER), which permanently distinguishes it from other clusters of the same name.
     pub ca: Vec<u8>,
-    /// The CAs that its node certificates may be signed by, and how they followed each other.
+    /// The cluster's current and previous CAs.
     pub line: CaLine,
-    /// Its members, as last sent by one of them.
+    /// The most recently received member list.
     pub list: MemberList,
     /// When the list was last confirmed.
     pub confirmed_at: UnixMillis,
 }
 
 impl Peer {
-    /// The same as a cluster of `level` can commit it.
+    /// Downgrades the record so that a cluster at `level` can commit it.
     #[must_use]
     pub fn known_at(mut self, level: Level) -> Self {
         self.list = self.list.known_at(level);
@@ -121,48 +121,47 @@ impl Peer {
     }
 }
 
-/// The clocks of consensus, fixed at `cluster init` for as long as the cluster exists: a lease is only safe if all
-/// agree.
+/// The consensus timing. It is fixed at `cluster init`, because leases are only safe if all nodes agree on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
     /// Milliseconds between a leader's heartbeats.
     pub heartbeat_ms: u64,
     /// The shortest election timeout in milliseconds.
     pub election_min_ms: u64,
-    /// The longest election timeout in milliseconds, which is also the lease L.
+    /// The longest election timeout in milliseconds, which is also the lease duration.
     pub election_max_ms: u64,
 }
 
 impl Timing {
-    /// Heartbeat 500 ms, election 1-2 s, L = 2 s: ten times the worst p99 of a sync that was measured on a busy disk.
-    /// `docs/timing.md` has what other leases were measured to do.
+    /// A 500 ms heartbeat, a 1-2 s election timeout and a 2 s lease: ten times the worst p99 sync latency measured on a
+    /// busy disk. `docs/timing.md` has measurements for other leases.
     pub const STANDARD: Self = Self::of_lease(2000);
 
-    /// The clocks that go with a lease of so many milliseconds.
+    /// Derives the timing from a lease duration in milliseconds.
     pub const fn of_lease(lease_ms: u64) -> Self {
         Self { heartbeat_ms: lease_ms / 4, election_min_ms: lease_ms / 2, election_max_ms: lease_ms }
     }
 
-    /// The lease L.
+    /// Returns the lease duration.
     pub const fn lease(&self) -> Duration {
         Duration::from_millis(self.election_max_ms)
     }
 }
 
-/// What `cluster init` records.
+/// The founding record of a cluster, written by `cluster init`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
     /// The cluster's display name.
     pub cluster: ClusterName,
-    /// The name of its client access point.
+    /// The name of the cluster's client access point.
     pub cap: Fqdn,
     /// A random number that distinguishes this cluster from any other of the same name.
     pub cluster_id: u128,
-    /// The certificate of the CA that it was founded with, DER. Others may have followed it.
+    /// The certificate of the founding CA (DER), which may since have been rotated.
     pub ca: Vec<u8>,
-    /// Its consensus clocks.
+    /// The consensus timing.
     pub timing: Timing,
-    /// The CAP's own address, where it has one.
+    /// The CAP's floating address, if any.
     pub cap_address: Option<CapAddress>,
     /// The first member, whose id is [`Found::FOUNDER`].
     pub founder: Member,

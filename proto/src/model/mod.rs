@@ -1,6 +1,6 @@
-//! The types of the committed state, as they are in the log, in snapshots and in messages.
+//! The types of the committed state, as used in the log, in snapshots and in messages.
 //!
-//! These types are formats: a changed field changes old bytes, so the golden files of `proto/tests/golden` hold them.
+//! Changing a field changes the stored format. The golden files in `proto/tests/golden` guard against that.
 
 mod adapter_addresses;
 mod address;

@@ -1,26 +1,26 @@
-//! Failover addresses, as a cluster's log has them: what a VM has where this cluster brings it up.
+//! The committed IP addresses that VMs get when they fail over to this cluster.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Fqdn, VmId};
 use crate::model::{Addresses, Family, IpAddr, Subnet};
 
-/// Addresses of VMs that come from a peer: an address in `from` there becomes the one with the same host bits in `to`.
+/// A subnet mapping rule for a peer's VMs: an address in `from` maps to the address with the same host bits in `to`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NetworkRule {
     /// The peer's CAP.
     pub peer: Fqdn,
-    /// The subnet there.
+    /// The subnet at the peer's site.
     pub from: Subnet,
-    /// The subnet here, of the same length.
+    /// The subnet at this site, with the same prefix length.
     pub to: Subnet,
 }
 
-/// What a rule gives the guests in place of their own gateways and name servers.
+/// The gateways and DNS servers that a subnet mapping rule substitutes for the guests' own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleServers {
-    /// Each is for the guests in whose subnet it is.
+    /// The gateways. Each applies to the guests in its subnet.
     pub gateways: Vec<IpAddr>,
     /// The name servers.
     pub dns: Vec<IpAddr>,
@@ -29,16 +29,16 @@ pub struct RuleServers {
 /// A change of failover addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NetworkChange {
-    /// Gives an adapter its failover addresses; families that are not among them stay as they are.
+    /// Sets an adapter's failover addresses. Families without a new address are unchanged.
     Set {
         /// The VM.
         vm: VmId,
         /// The adapter, by name or hardware address.
         adapter: String,
-        /// What it has after a failover.
+        /// The adapter's IP configuration after a failover.
         addresses: Addresses,
     },
-    /// Takes the failover addresses of some families away from an adapter.
+    /// Removes an adapter's failover addresses of the given families.
     Clear {
         /// The VM.
         vm: VmId,
@@ -47,13 +47,13 @@ pub enum NetworkChange {
         /// The families.
         families: Vec<Family>,
     },
-    /// Adds a rule.
+    /// Adds a subnet mapping rule.
     AddRule(NetworkRule),
-    /// Removes the rule of a peer and subnet there.
+    /// Removes a subnet mapping rule.
     RemoveRule {
         /// The peer's CAP.
         peer: Fqdn,
-        /// The subnet there.
+        /// The subnet at the peer's site.
         from: Subnet,
     },
 }

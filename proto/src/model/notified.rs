@@ -1,4 +1,4 @@
-//! What a cluster has notified its operators of. It is committed, so that the next owner of the CAP does not repeat it.
+//! The record of sent alerts. It is committed so that the next owner (leader) does not send them again.
 
 use std::collections::BTreeMap;
 
@@ -6,22 +6,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::UnixMillis;
 
-/// The conditions that people know to be open.
+/// The open alert conditions that operators have been notified of.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notified {
     /// When the last notice was sent.
     pub at: UnixMillis,
-    /// How many notices in a row had nothing new.
+    /// The number of consecutive notifications without a new condition.
     pub reminders: u8,
-    /// Each condition by its name, and when it began.
+    /// The start time of each condition, by name.
     pub conditions: BTreeMap<String, UnixMillis>,
 }
 
 impl Notified {
-    /// The most conditions, and the most bytes of a name: all of them fit into one entry of the log.
+    /// The limit on both the number of conditions and the length of a name, so that the record fits one log entry.
     pub const MAX: usize = 128;
 
-    /// Whether it is within those bounds.
+    /// Returns true if the number of conditions and their names are within `MAX`.
     pub fn fits(&self) -> bool {
         self.conditions.len() <= Self::MAX && self.conditions.keys().all(|name| name.len() <= Self::MAX)
     }

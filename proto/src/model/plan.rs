@@ -1,4 +1,4 @@
-//! What both sites know of a VM before the night: when it starts, what it needs, and when it was last seen to boot.
+//! The recovery plan that both sites share before a disaster: each VM's boot order, resources and last drill.
 
 use std::net::Ipv4Addr;
 
@@ -8,12 +8,12 @@ use crate::id::{Fqdn, Root, UnixMillis};
 use crate::model::{Frequency, VmSpec};
 use crate::refusal::Refusal;
 
-/// When a VM starts, and what shows that it is ready.
+/// A VM's boot order and readiness check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Boot {
     /// 1 starts first, 9 last.
     pub order: u8,
-    /// The TCP port that it opens once it is ready.
+    /// The TCP port that the guest opens once it is ready.
     pub port: Option<u16>,
 }
 
@@ -24,7 +24,7 @@ impl Default for Boot {
 }
 
 impl Boot {
-    /// Refuses an order or a port that does not exist.
+    /// Fails if the order or the port is out of range.
     pub fn check(self) -> Result<(), Refusal> {
         if !(1..=9).contains(&self.order) {
             return Err(Refusal::invalid("order", &self.order.to_string(), "use 1 (starts first) to 9 (starts last)"));
@@ -36,32 +36,32 @@ impl Boot {
     }
 }
 
-/// What the node that sends a VM has seen of it.
+/// A VM's resources and state, as observed by its sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
-    /// Its memory in bytes; 0 if that is not known.
+    /// The memory size in bytes, or 0 if unknown.
     pub memory: u64,
-    /// Its virtual processors.
+    /// The number of virtual CPUs.
     pub processors: u32,
-    /// Its adapters.
+    /// The network adapters.
     pub adapters: Vec<Attachment>,
-    /// Since when it is off; `None` while it runs.
+    /// Since when the VM has been off, or `None` while it runs.
     pub off_since: Option<UnixMillis>,
 }
 
-/// The place of an adapter in the networks of its site.
+/// The network that an adapter is attached to at the VM's site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
-    /// Its hardware address, in lower case.
+    /// The MAC address, in lower case.
     pub mac: String,
-    /// The bridge or network, with its VLAN. It is only compared with others.
+    /// The bridge or network, with its VLAN. Only compared for equality.
     pub network: String,
-    /// The guest's addresses there.
+    /// The guest's addresses on this network.
     pub addresses: Vec<Ipv4Addr>,
 }
 
 impl Profile {
-    /// The profile within the bounds of the committed state: another site may have sent it.
+    /// Truncates the profile, which may come from another site, to the limits of the committed state.
     #[must_use]
     pub fn bounded(mut self) -> Self {
         self.adapters.truncate(16);
@@ -74,48 +74,48 @@ impl Profile {
     }
 }
 
-/// Cuts `text` to at most `bytes`.
+/// Truncates `text` to at most `bytes`, at a character boundary.
 pub(super) fn shorten(text: &mut String, bytes: usize) {
     let end = (0..=bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end));
     text.truncate(end.unwrap_or_default());
 }
 
-/// A VM in the plan of its site.
+/// A VM's entry in its site's recovery plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmPlan {
-    /// What an operator has said.
+    /// The operator's boot settings.
     pub boot: Boot,
-    /// What was seen.
+    /// The VM's observed properties.
     pub profile: Profile,
 }
 
 /// The last drill in which a VM booted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proven {
-    /// When it was ready.
+    /// When the guest became ready.
     pub at: UnixMillis,
-    /// How long after its start that was, in milliseconds.
+    /// The time from start to readiness, in milliseconds.
     pub after_ms: u64,
 }
 
-/// The rule that every VM of a cluster is replicated, also new ones.
+/// A policy that replicates every VM of a cluster, including new VMs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Protection {
-    /// The other site.
+    /// The destination site.
     pub to: Fqdn,
     /// The change set interval.
     pub frequency: Frequency,
-    /// Older points to keep.
+    /// The number of older recovery points to retain.
     pub recovery_points: u8,
 }
 
 /// A recovery point that only the replica's site can remove.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptPoint {
-    /// Its content.
+    /// The point's root hash.
     pub root: Root,
-    /// When the replica's site had it, by that site's clock.
+    /// The arrival time, by the replica site's clock.
     pub at: UnixMillis,
-    /// The VM as it was described then: a primary can change the replica's description.
+    /// The VM's specification at that time, saved because the primary can change the current specification.
     pub vm: VmSpec,
 }

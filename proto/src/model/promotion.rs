@@ -1,9 +1,10 @@
-//! Failover as it is committed: which copy of a VM may run, and under which promotion.
+//! The committed state of failovers. A *promotion* is one failover of one VM at the replica cluster. A *departure* is
+//! the primary's side of a planned failover.
 //!
-//! The right to run a VM is in at most one cluster's committed state. The primary's cluster gives it up with
-//! [`FailoverStep::Release`], after which only the replica's cluster can take it ([`FailoverStep::Take`]) or decline it for
-//! good ([`FailoverStep::Decline`]); what was declined can never be taken. An unplanned failover takes nothing: it makes
-//! another branch of the VM.
+//! At most one cluster has the right to run a VM. The primary gives up the right with [`FailoverStep::Release`]. The
+//! replica cluster then either takes it ([`FailoverStep::Take`]) or declines it irrevocably
+//! ([`FailoverStep::Decline`]). An unplanned failover does not take the right: it creates a *branch*, a diverged
+//! version of the VM.
 
 use std::fmt;
 
@@ -14,7 +15,7 @@ use crate::level::Since;
 use crate::model::{Return, Right, Rival, Side};
 use crate::refusal::Refusal;
 
-/// One failover: random, so that two that were made apart are never taken for one.
+/// The ID of a failover. It is random, so that IDs created independently never collide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PromotionId(pub u128);
@@ -35,130 +36,130 @@ impl std::str::FromStr for PromotionId {
     }
 }
 
-/// A recovery point by its number and content.
+/// Identifies a recovery point by its sequence number and root hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PointName {
-    /// Its sequence number.
+    /// The sequence number.
     pub sequence: u64,
-    /// The content root over all disks.
+    /// The root hash over all disks.
     pub root: Root,
 }
 
-/// Why a replica became the VM.
+/// Whether a failover was planned or unplanned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FailoverKind {
     /// The primary handed over its right to run.
     Planned,
-    /// The primary was not asked: a branch.
+    /// The primary was not involved, so the failover creates a branch.
     Unplanned,
 }
 
-/// How far a promotion is.
+/// The state of a failover at the replica site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PromotionState {
-    /// The VM may run at the holder, and may be taken back.
+    /// The VM may run on the replica host, and the failover can still be cancelled.
     Running,
-    /// It is being taken back: the holder stops the VM and discards what it wrote.
+    /// The failover is being cancelled: the replica host stops the VM and saves its writes as an expiring branch.
     Withdrawing,
-    /// It is final.
+    /// The failover is final.
     Completed,
-    /// The replication is to go the other way: the other cluster is asked to keep a replica.
+    /// Replication is being reversed: the other cluster is asked to keep a replica.
     Reversing,
-    /// Another branch of the VM is kept: the holder stops this one and keeps what it wrote under its name.
+    /// Another branch of the VM was chosen: the replica host stops the VM and saves its writes as a branch.
     Abandoning,
 }
 
 impl PromotionState {
-    /// Whether the VM is not to run any more.
+    /// Returns true if the VM must no longer run under this failover.
     pub fn is_over(self) -> bool {
         matches!(self, Self::Withdrawing | Self::Abandoning)
     }
 }
 
-/// A replica that is failed over, in the replica's cluster. While it stands, the replica stays at its holder.
+/// The replica cluster's record of a failover. While the record exists, the replica remains on the VM's host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
-    /// Its identity.
+    /// The failover's ID.
     pub id: PromotionId,
-    /// The promotion under which the primary ran; `None` for the VM as it was first enabled.
+    /// The promotion that the primary ran under, or `None` if the VM had never failed over before.
     pub parent: Option<PromotionId>,
-    /// Planned or not.
+    /// Whether the failover was planned.
     pub kind: FailoverKind,
-    /// The content that it began with.
+    /// The recovery point that the VM started from.
     pub point: PointName,
-    /// The node that runs it.
+    /// The node that runs the VM.
     pub holder: MemberId,
-    /// The primary's release that it took; `None` where nothing was released.
+    /// The order of the departure whose right was taken, or `None` if the primary released nothing.
     pub order: Option<Position>,
-    /// How far it is.
+    /// The current state.
     pub state: PromotionState,
-    /// When it began.
+    /// The start time.
     pub started_at: UnixMillis,
-    /// What is known to be lost by it.
+    /// The known data loss.
     pub loss: Loss,
 }
 
-/// What a failover gives up.
+/// The data loss of a failover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
     /// The age of the chosen point when the failover began, in milliseconds.
     pub millis: u64,
-    /// Bytes of changes in newer points; what the primary never sent cannot be known.
+    /// The size of the changes in newer points. Excludes writes that the primary never sent, which are unknown.
     pub bytes: u64,
 }
 
-/// What a failover gives up if the primary's site died when it fell silent, and so has written nothing since.
+/// The data loss of a failover, assuming that the primary site stopped writing when it became unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LossIfDied {
-    /// When it fell silent, by a clock of the replica's cluster.
+    /// When the primary became unreachable, by the replica cluster's clock.
     pub at: UnixMillis,
-    /// The age of the chosen point then, in milliseconds.
+    /// The age of the chosen point at that time, in milliseconds.
     pub millis: u64,
 }
 
-/// A test failover: a copy of the VM from a point, beside the replication that goes on.
+/// A test failover: a copy of the VM that runs from a recovery point while replication continues.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TestRun {
-    /// Its identity; the UUID of the VM that runs is made of it.
+    /// The test's ID, from which the test VM's UUID is derived.
     pub id: PromotionId,
-    /// The content that it began with.
+    /// The recovery point that the test started from.
     pub point: PointName,
-    /// The node that runs it.
+    /// The node that runs the test VM.
     pub node: MemberId,
-    /// When it began.
+    /// The start time.
     pub started_at: UnixMillis,
 }
 
-/// A planned failover in the primary's cluster.
+/// The primary cluster's record of a planned failover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departure {
-    /// Its identity, and that of the promotion that it becomes.
+    /// The ID, shared with the resulting promotion at the replica cluster.
     pub id: PromotionId,
-    /// Where it was committed: orders the departures of a VM.
+    /// The log position of the commit, which orders a VM's departures.
     pub order: Position,
-    /// How far it is.
+    /// The current state.
     pub state: DepartureState,
-    /// When it began.
+    /// The start time.
     pub started_at: UnixMillis,
 }
 
-/// How far a planned failover is, as the primary's cluster knows it.
+/// The state of a planned failover at the primary cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DepartureState {
-    /// The VM is kept off and its last change set is sent. The right to run is still here.
+    /// The VM is kept off while its last change set is sent. The primary still has the right to run it.
     Preparing,
-    /// The right to run is given up at this content; no node here may start the VM.
+    /// The right to run was released at this point. No node of the primary may start the VM.
     Released(PointName),
-    /// As before, and an operator wants it back: the other side is asked to decline.
+    /// The right was released, but an operator cancelled: the replica cluster is asked to decline it.
     Recalling(PointName),
-    /// The other side has taken it.
+    /// The replica cluster has taken the right to run.
     Departed(PointName),
 }
 
 impl DepartureState {
-    /// The content at which the right to run was given up, if it was.
+    /// Returns the recovery point at which the right to run was released, if any.
     pub fn released(&self) -> Option<PointName> {
         match self {
             Self::Preparing => None,
@@ -167,198 +168,197 @@ impl DepartureState {
     }
 }
 
-/// A step of a failover, each a command of one cluster's log.
+/// A step of a failover, committed in the log of either the primary or the replica cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailoverStep {
-    /// R: a test begins.
+    /// Replica side: starts a test failover.
     Test {
-        /// The epoch that it was decided on.
+        /// The replica's expected epoch.
         epoch: Epoch,
-        /// Its identity.
+        /// The test's ID.
         id: PromotionId,
-        /// The content.
+        /// The recovery point to start from.
         point: PointName,
     },
-    /// R: the test is over; its node stops and removes it.
+    /// Replica side: ends a test failover. Its node stops and removes the test VM.
     EndTest {
-        /// Its identity.
+        /// The test's ID.
         id: PromotionId,
     },
-    /// R: the replica becomes the VM, without asking the primary.
+    /// Replica side: starts an unplanned failover, without involving the primary.
     Promote {
-        /// The epoch that it was decided on.
+        /// The replica's expected epoch.
         epoch: Epoch,
         /// The new promotion.
         id: PromotionId,
-        /// The content.
+        /// The recovery point to start from.
         point: PointName,
-        /// What that gives up.
+        /// The data lost by starting from that point.
         loss: Loss,
-        /// What it gives up if the primary's site is dead; `None` if that site was not known to be silent.
+        /// The data loss if the primary site is dead. `None` unless that site is known to be unreachable.
         if_died: Since<4, Option<LossIfDied>>,
     },
-    /// R: the holder asks whether it may start the VM now.
+    /// Replica side: checks that the replica host may start the VM now.
     Start {
         /// The promotion.
         id: PromotionId,
     },
-    /// R: the failover is final.
+    /// Replica side: makes the failover final.
     Complete {
         /// The promotion.
         id: PromotionId,
     },
-    /// R: the failover is to be taken back.
+    /// Replica side: starts cancelling the failover.
     Withdraw {
         /// The promotion.
         id: PromotionId,
     },
-    /// R: the holder has stopped the VM and discarded its run.
+    /// Replica side: finishes the cancellation, after the host has stopped the VM and ended its run.
     Withdrawn {
         /// The promotion.
         id: PromotionId,
     },
-    /// P: a planned failover begins.
+    /// Primary side: starts a planned failover.
     Depart {
-        /// Its identity.
+        /// The new departure's ID.
         id: PromotionId,
     },
-    /// P: the VM is off and its last change set acknowledged; from here on it may not run here.
+    /// Primary side: releases the right to run the VM, which is off and whose last change set is acknowledged.
     Release {
         /// The departure.
         id: PromotionId,
-        /// The last acknowledged content.
+        /// The last acknowledged recovery point.
         point: PointName,
     },
-    /// P: an operator wants it back.
+    /// Primary side: an operator cancels the planned failover.
     Recall {
         /// The departure.
         id: PromotionId,
     },
-    /// P: the other side has taken it.
+    /// Primary side: records that the replica cluster has taken the right to run.
     Departed {
         /// The departure.
         id: PromotionId,
     },
-    /// P: it was not released yet, or the other side has declined: the right to run is here.
+    /// Primary side: keeps the right to run, because it was not yet released or was declined.
     Reinstate {
         /// The departure.
         id: PromotionId,
     },
-    /// R: takes the right to run that the primary's cluster released.
+    /// Replica side: takes the right to run that the primary released.
     Take {
-        /// The epoch that it was decided on.
+        /// The replica's expected epoch.
         epoch: Epoch,
         /// The promotion.
         id: PromotionId,
         /// The departure's order.
         order: Position,
-        /// The primary's cluster, as its certificate proved it.
+        /// The primary cluster, verified from its certificate.
         from: Fqdn,
-        /// The content.
+        /// The recovery point to start from.
         point: PointName,
     },
-    /// R: never takes it.
+    /// Replica side: irrevocably declines the released right to run.
     Decline {
         /// The promotion.
         id: PromotionId,
         /// The departure's order.
         order: Position,
-        /// The primary's cluster, as its certificate proved it.
+        /// The primary cluster, verified from its certificate.
         from: Fqdn,
     },
-    /// R: the replication is to go the other way.
+    /// Replica side: starts reversing the replication.
     Reverse {
         /// The promotion.
         id: PromotionId,
     },
-    /// R: the other cluster keeps a replica now; the VM is this cluster's.
+    /// Replica side: finishes the reversal. This cluster is now the primary, and the other cluster has the replica.
     Reversed {
         /// The promotion.
         id: PromotionId,
     },
-    /// R: the replication is over for good; the VM is this cluster's own.
+    /// Replica side: ends replication permanently. The VM now belongs to this cluster.
     Detach {
         /// The promotion.
         id: PromotionId,
     },
-    /// P: its VM becomes a replica of the cluster that runs it.
+    /// Primary side: turns the local VM into a replica for the cluster that now runs it.
     Return {
-        /// What it comes back from.
+        /// The failover that is being reversed.
         back: Return,
         /// The promotion's parent.
         parent: Option<PromotionId>,
-        /// The cluster that runs it, as its certificate proved it.
+        /// The cluster that runs the VM, verified from its certificate.
         from: Fqdn,
     },
-    /// P: the holder has made a point of the disks that the VM had here.
+    /// Primary side: records that the VM's old disks were imported as a recovery point.
     Returned {
         /// The promotion that the VM runs under.
         id: PromotionId,
     },
-    /// P: the replica's cluster runs a branch.
+    /// Primary side: records a split brain, in which the replica cluster runs a branch.
     Branch(Box<Rival>),
-    /// P: an operator has decided which branch is kept.
+    /// Primary side: records which branch the operator chose to keep.
     Resolve {
         /// The other branch.
         id: PromotionId,
-        /// The one to keep.
+        /// The side whose branch is kept.
         keep: Side,
     },
-    /// P: the VM is off here for good, for the other branch.
+    /// Primary side: records that the VM is permanently off here, in favor of the other branch.
     Yielded {
         /// The other branch.
         id: PromotionId,
     },
-    /// P: the other branch is over.
+    /// Primary side: records that the other branch has ended.
     Merged {
         /// The other branch.
         id: PromotionId,
     },
-    /// R: its branch is dropped.
+    /// Replica side: abandons this cluster's branch.
     Abandon {
         /// The promotion.
         id: PromotionId,
-        /// Whether the other cluster has decided so.
+        /// Whether the other cluster made the decision.
         decided_there: bool,
     },
-    /// The other cluster of the VM has begun its next incarnation and asks where the right to run is: nothing is taken
-    /// any more that it released before.
+    /// Reports on the right to run to a cluster that went through `cluster recover`, and voids its earlier releases.
     Account {
-        /// Where its present incarnation begins.
+        /// The start of the recovered cluster's current incarnation.
         before: Position,
-        /// The cluster, as its certificate proved it.
+        /// The recovered cluster, verified from its certificate.
         from: Fqdn,
-        /// Whether an operator has decided there that it has the right: what was taken is a branch then.
+        /// Whether that cluster's operator claimed the right, which turns a failover here into a branch.
         contested: bool,
     },
-    /// This cluster has begun its next incarnation, and the other one has answered where the right to run is.
+    /// After `cluster recover`: records the other cluster's report on who has the right to run.
     Learn {
-        /// Its answer.
+        /// The other cluster's report.
         right: Right,
     },
-    /// This cluster has begun its next incarnation, and an operator decides where the right to run is.
+    /// After `cluster recover`: records an operator's decision on who has the right to run.
     Decide {
-        /// The cluster that has it.
+        /// The cluster that gets the right.
         keep: Side,
-        /// What the other cluster has answered; `Unknown` where it has not.
+        /// The other cluster's report, or `Unknown` if there is none.
         right: Right,
-        /// What the VM begins with where this cluster takes a right that is released, and the epoch that was decided on.
+        /// The expected epoch and the starting point, if this cluster takes a released right.
         begin: Option<(Epoch, PointName)>,
     },
-    /// R: the node that runs it is gone for good, as an operator has confirmed: the failover is over without it.
+    /// Replica side: ends the failover after an operator confirmed that its node is permanently lost.
     GiveUp {
         /// The promotion.
         id: PromotionId,
     },
 }
 
-/// What became of a hand-over at the replica's cluster.
+/// The state of a VM's handover at the replica cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HandOff {
-    /// It has the right to run.
+    /// The replica cluster has taken the right to run.
     Taken,
-    /// It will never take this one.
+    /// The replica cluster has irrevocably declined this handover.
     Declined,
-    /// It has neither taken nor declined it.
+    /// The replica cluster has not decided yet.
     Open,
 }

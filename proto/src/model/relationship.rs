@@ -1,4 +1,5 @@
-//! One VM's replication, as each side's committed state has it: [`Primary`] in P, [`Replica`] in R.
+//! The committed records of a VM's replication: [`Primary`] in the sending cluster and [`Replica`] in the receiving
+//! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use crate::level::{self, Level, Since};
 use crate::model::{Bandwidth, VmSpec};
 use crate::refusal::Refusal;
 
-/// How often a change set is due. It is encoded as its seconds.
+/// The interval between change sets, encoded in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(with = "u32", extend("enum" = [5, 15, 30, 300, 900])))]
 pub enum Frequency {
@@ -28,7 +29,7 @@ pub enum Frequency {
 }
 
 impl Frequency {
-    /// The level that knows it.
+    /// Returns the level that introduced this interval.
     pub fn level(self) -> Level {
         match self {
             Self::HalfMinute | Self::FiveMinutes | Self::QuarterHour => Level::FIRST,
@@ -81,12 +82,12 @@ impl From<Frequency> for u32 {
     }
 }
 
-/// Why a relationship transfers nothing, though it was not removed.
+/// The reason why a replication is stopped, although it still exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stop {
-    /// The authorization entry it lived under is gone.
+    /// The authorization entry that allowed the replication was removed.
     AuthorizationRemoved,
-    /// The peer cluster is gone.
+    /// The paired cluster was removed.
     PeerRemoved,
 }
 
@@ -95,9 +96,9 @@ pub enum Stop {
 pub struct Handover {
     /// The node that will hold the replica.
     pub to: MemberId,
-    /// When it was asked for.
+    /// The time of the request.
     pub since: UnixMillis,
-    /// The entry that began it: what is admitted to the in-sync set names it.
+    /// The log entry that started the hand-over. `Command::Admit` must name it.
     pub begun: Position,
 }
 
@@ -106,8 +107,8 @@ pub struct Handover {
 pub struct Joiner {
     /// The node.
     pub member: MemberId,
-    /// The entry that began it: the admission names it, so that a late answer does not admit a node that has begun
-    /// again meanwhile.
+    /// The log entry that started the copy. `Command::Admit` must name it, so a stale command cannot admit a node that
+    /// has restarted its copy.
     pub begun: Position,
 }
 
@@ -120,51 +121,51 @@ pub struct Replica {
     pub primary: Fqdn,
     /// Data is accepted only from primaries whose entry has this trust group.
     pub trust_group: TrustGroup,
-    /// Where its files are, on whichever node holds it.
+    /// The storage location of the replica's files on every node.
     pub storage: StorageName,
     /// The change set interval that the primary chose.
     pub frequency: Frequency,
-    /// Older points kept beside the newest, 0-24.
+    /// The number of points retained in addition to the newest, 0-24.
     pub recovery_points: u8,
-    /// The node that receives it.
+    /// The replica host, which receives the change sets.
     pub holder: MemberId,
     /// The nodes that have every acknowledged byte, the holder included once it has a complete point.
     pub in_sync: BTreeSet<MemberId>,
-    /// Where the holder was assigned: data for another epoch is refused.
+    /// The log position at which the holder was assigned. Data for any other epoch is rejected.
     pub epoch: Epoch,
-    /// The node that is being filled because no live member of the in-sync set was left.
+    /// The node on which the replica is being rebuilt, because no in-sync node was alive.
     pub seeding: Option<MemberId>,
     /// Whether any point was ever acknowledged.
     pub acknowledged: bool,
-    /// A hand-over under way.
+    /// The hand-over in progress, if any.
     pub handover: Option<Handover>,
-    /// The node that is to become another copy, while it copies. None during a hand-over or a seeding.
+    /// The node that is making an additional copy. `None` during a hand-over or seeding.
     pub joiner: Option<Joiner>,
-    /// Why it is stopped, if it is.
+    /// Why replication is stopped, if it is.
     pub stopped: Option<Stop>,
-    /// When it was created.
+    /// The creation time.
     pub created_at: UnixMillis,
-    /// Since when an operator has it paused: nothing new is taken, everything else goes on.
+    /// When an operator paused replication. A pause only stops new change sets from being accepted.
     pub paused: Option<UnixMillis>,
-    /// When its last test failover began.
+    /// The start time of the last test failover.
     pub tested_at: Option<UnixMillis>,
-    /// What it takes of a file system: what its primary's images held when it was placed, and from the first point on what
-    /// its holder has measured. `None` where neither has said it.
+    /// The replica's disk usage: first the primary's estimate, then, from the first point on, the holder's measurement.
+    /// `None` if neither was reported.
     pub allocated: Since<2, Option<u64>>,
 }
 
 impl Replica {
-    /// The node that primaries should send to: the seeding node where there is one, else the holder.
+    /// Returns the node that the primary should send to: the seeding node if there is one, or else the holder.
     pub fn receiver(&self) -> MemberId {
         self.seeding.unwrap_or(self.holder)
     }
 
-    /// Whether `member` receives the replica or has every acknowledged byte of it.
+    /// Returns true if `member` receives the replica or is in its in-sync set.
     pub fn is_kept_at(&self, member: MemberId) -> bool {
         self.receiver() == member || self.in_sync.contains(&member)
     }
 
-    /// Where `member` was assigned to copy the replica, to hold it or to join the in-sync set; `None` where it was not.
+    /// Returns the log position at which `member` was assigned to copy the replica, as a joiner or for a hand-over.
     pub fn copying_since(&self, member: MemberId) -> Option<Position> {
         let joining = self.joiner.filter(|joiner| joiner.member == member).map(|joiner| joiner.begun);
         let taking = self.handover.as_ref().filter(|handover| handover.to == member).map(|handover| handover.begun);
@@ -177,33 +178,33 @@ impl Replica {
 pub struct Primary {
     /// The VM.
     pub vm: VmSpec,
-    /// The CAP (or FQDN) that it replicates to.
+    /// The destination's CAP name (or FQDN).
     pub to: Fqdn,
     /// The change set interval.
     pub frequency: Frequency,
-    /// Older points kept beside the newest, 0-24.
+    /// The number of points retained in addition to the newest, 0-24.
     pub recovery_points: u8,
     /// The node that sends, once one has claimed the role.
     pub sender: Option<MemberId>,
-    /// Where that node claimed it: the holder refuses lower ones.
+    /// The log position of the sender's claim. The replica host rejects lower epochs.
     pub sender_epoch: SenderEpoch,
-    /// Nodes that claim to run the VM while another has not released it: nothing is sent while there is one.
+    /// Nodes that claim the VM although the sender has not released it. Nothing is sent while any rival exists.
     pub rivals: BTreeSet<MemberId>,
-    /// Why it is stopped, if it is.
+    /// Why replication is stopped, if it is.
     pub stopped: Option<Stop>,
     /// When replication was enabled.
     pub created_at: UnixMillis,
-    /// Since when an operator has it paused: no change set is made, the VM runs on.
+    /// When an operator paused replication. The VM keeps running, but no change sets are captured.
     pub paused: Option<UnixMillis>,
-    /// Where an operator last asked to compare both sides: a sender that has not done so since then does it first.
+    /// The log position of the last resync request. The sender must carry it out before sending more changes.
     pub resync: Option<Position>,
-    /// When the first copy begins, where it was not to begin immediately.
+    /// The scheduled start of the initial replication, if it was deferred.
     pub starts_at: Option<UnixMillis>,
-    /// What its sender may take of the line at most.
+    /// The sender's bandwidth limit.
     pub limit: Option<Bandwidth>,
-    /// Disks of the VM that are not replicated: they are in no form at the replica. `vm` is without them.
+    /// The disks excluded from replication. Both `vm` and the replica omit them.
     pub excluded: Vec<DiskTarget>,
-    /// The formats of its images when each disk was first replicated. A node that gets the VM later reads them by this:
-    /// what an image begins with, its guest may have written.
+    /// Each image's format when its disk was first replicated. Later senders use this instead of probing the image
+    /// header, which a guest can forge.
     pub formats: Since<2, BTreeMap<DiskTarget, DiskFormat>>,
 }

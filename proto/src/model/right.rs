@@ -1,60 +1,59 @@
-//! The right to run a VM after `cluster recover`: what a cluster that began its next incarnation does not know of
-//! itself, and what the other one has committed.
+//! Determines which cluster has the right to run a VM after `cluster recover`, which may have lost recent commits.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Position, UnixMillis};
 use crate::model::{PointName, PromotionId, Side};
 
-/// That a cluster does not know whether it has the right to run a VM: what it committed last may be lost.
+/// Records that this cluster does not know whether it may run a VM, because its last commits may be lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnknownRight {
-    /// Since when, by the clock of the node that recovered.
+    /// The time of the recovery, by the recovering node's clock.
     pub since: UnixMillis,
-    /// Whether the node that ran it here is among those that were given up: it may run there still.
+    /// Whether the VM's node was dropped in the recovery, so the VM may still be running on it.
     pub lost_run: bool,
-    /// Which cluster has it by an operator's decision, until the other one has answered.
+    /// The cluster that an operator gave the right to, pending the other cluster's response.
     pub decided: Option<Side>,
 }
 
-/// What a cluster has committed about a VM that it shares with the one that asks.
+/// A cluster's report on the right to run a VM that it shares with the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Right {
-    /// The VM is its own, and it has not given the right to run up.
+    /// The responder is the primary and has not released the right.
     Kept {
-        /// The entry of its log as of which that holds: whatever it had given up before is void.
+        /// The responder's log position for this report. Any earlier release is void.
         at: Position,
     },
-    /// The VM is its own, and it has given the right up.
+    /// The responder is the primary and has released the right.
     Released {
         /// The departure.
         id: PromotionId,
-        /// Its order.
+        /// The departure's order.
         order: Position,
-        /// The content at which it was given up.
+        /// The recovery point at which the right was released.
         point: PointName,
     },
-    /// It keeps a replica, has not taken the right, and takes none any more that was given up before the caller's
-    /// present incarnation.
+    /// The responder has a replica and has not taken the right. It will reject releases from the caller's earlier
+    /// incarnations.
     NotTaken,
-    /// It keeps a replica and has taken the right.
+    /// The responder has a replica and has taken the right.
     Taken {
-        /// The promotion, and the departure that it took.
+        /// The shared ID of the promotion and the departure.
         id: PromotionId,
         /// The departure's order.
         order: Position,
-        /// The content with which it began.
+        /// The recovery point that the VM started from.
         point: PointName,
     },
-    /// It runs a branch, without having been given the right.
+    /// The responder runs a branch without having the right.
     Branch {
         /// The promotion.
         id: PromotionId,
-        /// The one that it branched from.
+        /// The parent promotion.
         parent: Option<PromotionId>,
-        /// The content with which it began.
+        /// The recovery point that the branch started from.
         point: PointName,
     },
-    /// It does not know either, or does not know the VM.
+    /// The responder does not know who has the right, or does not know the VM.
     Unknown,
 }

@@ -1,4 +1,5 @@
-//! A site run: one committed goal for many VMs, which the owner carries out by the steps that single VMs have.
+//! Site runs. A *run* is a committed operation on many VMs, such as a failover or a drill, which the owner (leader)
+//! executes as steps for the individual VMs.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +13,7 @@ use crate::model::{
 };
 use crate::refusal::Refusal;
 
-/// What a run is for.
+/// The kind of operation that a site run performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -26,9 +27,9 @@ pub enum Goal {
     Failback,
     /// Copies of the VMs start on a test network.
     Drill,
-    /// One VM gets an older state in its own images, at its own site.
+    /// One VM's images are restored to an older state, at its own site.
     Restore,
-    /// A restore of a VM that has come to this site: it starts again from a point that this site has.
+    /// A VM that has moved to this site restarts from a point stored at this site.
     #[cfg_attr(feature = "schema", schemars(skip))]
     Rewind,
 }
@@ -46,7 +47,7 @@ impl Serialize for Goal {
 }
 
 impl Goal {
-    /// It as a noun.
+    /// Returns the goal's name, such as `failover`.
     pub fn word(self) -> &'static str {
         match self {
             Self::Failover => "failover",
@@ -57,105 +58,105 @@ impl Goal {
         }
     }
 
-    /// Whether it is one of the two ways of `vm restore`.
+    /// Returns true for both goals that `vm restore` uses.
     pub fn is_restore(self) -> bool {
         matches!(self, Self::Restore | Self::Rewind)
     }
 
-    /// Whether both sites take part, each with a run of its own.
+    /// Returns true if both sites take part, each with its own half of the run.
     pub fn has_two_halves(self) -> bool {
         matches!(self, Self::Move | Self::Failback)
     }
 }
 
-/// How far a VM is in a run. It only moves forward, and each goal skips some steps.
+/// A VM's step in a run. Steps only advance, and each goal skips some of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum RunStep {
-    /// It waits for its turn.
+    /// The VM is waiting for its turn.
     #[default]
     Waiting,
-    /// It gets a replica at the site that it will move to.
+    /// The VM is being replicated to its destination site.
     Protecting,
-    /// That site writes the differences into the VM's own images.
+    /// The destination site is writing the changes into the VM's original images.
     Writing,
-    /// It can move.
+    /// The VM is ready to move.
     Prepared,
-    /// It shuts down, and its last changes are sent.
+    /// The VM is shutting down, and its last changes are being sent.
     Stopping,
-    /// It is off, and the other site has all that it wrote.
+    /// The VM is off, and the other site has all its writes.
     Stopped,
-    /// The right to run it goes to the other site; in a restore, its images are written.
+    /// The VM is being handed over to the other site. In a restore, its images are being written.
     Released,
-    /// It is being started.
+    /// The VM is being started.
     Starting,
-    /// It runs, and has not answered yet.
+    /// The VM is running, but its guest has not responded yet.
     Booting,
-    /// It has answered, or is not waited for any more.
+    /// The guest has responded, or the run has stopped waiting for it.
     Booted,
-    /// It is protected again; in a drill, its point is read back.
+    /// Replication is being re-established. In a drill, the recovery point is being verified.
     Finishing,
-    /// It has reached the goal.
+    /// The VM has reached the run's goal.
     Done,
-    /// It has not.
+    /// The VM failed to reach the run's goal.
     Failed,
     /// The run was cancelled.
     Cancelled,
-    /// It takes no part.
+    /// The VM is excluded from the run.
     LeftOut,
 }
 
 impl RunStep {
-    /// Whether the run does nothing more for the VM, unless it is cancelled.
+    /// Returns true for a final step. Only cancelling the run can still affect the VM.
     pub fn is_over(self) -> bool {
         self >= Self::Done
     }
 }
 
-/// What a run knows of one VM so far.
+/// The progress of one VM in a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// How far it is.
+    /// The current step.
     pub step: RunStep,
-    /// Since when.
+    /// When the current step started.
     pub since: UnixMillis,
     /// How much of a long step is done.
     pub percent: Option<u8>,
-    /// Whether it moves without being started, because it was off.
+    /// Whether the VM moves without being started, because it was off.
     pub stays_off: bool,
-    /// The node that starts it.
+    /// The node that starts the VM.
     pub node: Option<NodeName>,
-    /// The point that it starts from.
+    /// The recovery point that the VM starts from.
     pub point: Option<PointName>,
-    /// The instant of that point.
+    /// The capture time of `point`.
     pub taken_at: Option<UnixMillis>,
-    /// Its failover or test.
+    /// The ID of the VM's failover or test.
     pub failover: Option<PromotionId>,
-    /// When it was seen to run.
+    /// When the VM was first seen running.
     pub started_at: Option<UnixMillis>,
-    /// When it answered, and how.
+    /// When the guest responded, and to which probe.
     pub proof: Option<(UnixMillis, String)>,
-    /// When its point had been read back, and how many milliseconds that took.
+    /// When the point was verified, and the duration in milliseconds.
     pub verified: Option<(UnixMillis, u64)>,
-    /// What is not as it should be, although the VM has reached the goal.
+    /// A warning about a VM that has nevertheless reached the goal.
     pub note: Option<String>,
-    /// The branch that keeps what its old copy wrote.
+    /// The branch that preserves the writes of the VM's old copy.
     pub branch: Option<PromotionId>,
-    /// What holds it up, and since when.
+    /// The error that currently blocks the VM, and when it first occurred.
     pub obstacle: Option<(Refusal, UnixMillis)>,
-    /// Why it has failed, or is left out.
+    /// Why the VM failed or was excluded.
     pub fault: Option<Refusal>,
 }
 
 impl Progress {
-    /// The same at the next `step`.
+    /// Returns a copy advanced to `step`, with the percentage and obstacle cleared.
     #[must_use]
     pub fn at(&self, step: RunStep, now: UnixMillis) -> Self {
         Self { step, since: now, percent: None, obstacle: None, ..self.clone() }
     }
 
-    /// The same with texts of at most `bytes` each: guests and other sites write some of them.
+    /// Truncates each text to `bytes`, because some texts come from guests or other sites.
     #[must_use]
     pub fn bounded(mut self, bytes: usize) -> Self {
         let proof = self.proof.as_mut().map(|(_, proof)| proof);
@@ -178,103 +179,105 @@ fn shorten_refusal(refusal: &mut Refusal, bytes: usize) {
 pub struct RunVm {
     /// The VM.
     pub vm: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: VmName,
-    /// Its order and port when the run began.
+    /// The VM's boot settings at the start of the run.
     pub boot: Boot,
-    /// How far it is.
+    /// The VM's progress.
     pub progress: Progress,
 }
 
-/// What an operator has asked of a run.
+/// The operator's options for a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunOptions {
     /// Each VM starts from its newest point before this time.
     pub before: Option<UnixMillis>,
     /// The VMs move at this time.
     pub start_at: Option<UnixMillis>,
-    /// VMs start although they may run at their own site. Since level 7, a restore may write in place.
+    /// Start VMs even if they may still run at their own site. Since level 7, also lets a restore write in place.
     pub force: bool,
-    /// No point is read back before its VM starts, nor after a drill.
+    /// Skip verifying recovery points, both before a start and after a drill.
     pub skip_verify: bool,
-    /// The VMs of a drill keep running. Since level 7, those of a move keep their points at the new site.
+    /// Leave a drill's VMs running. Since level 7, also retains a move's recovery points at the new site.
     pub keep: bool,
 }
 
-/// A run, or this site's half of one.
+/// The record of a site run, or of this site's half if both sites take part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteRun {
-    /// Random, and the same in both halves.
+    /// A random ID that both halves share.
     pub token: PromotionId,
-    /// What it is for.
+    /// The kind of operation.
     pub goal: Goal,
     /// The other site.
     pub peer: Fqdn,
     /// Whether the VMs start at this site.
     pub arrives: bool,
-    /// Who began it.
+    /// Who started the run.
     pub by: String,
-    /// What was asked.
+    /// The operator's options.
     pub options: RunOptions,
-    /// When it began.
+    /// The start time.
     pub begun_at: UnixMillis,
-    /// When it ended.
+    /// The end time.
     pub ended_at: Option<UnixMillis>,
-    /// Whether it is taken back.
+    /// Whether the run was cancelled.
     pub cancelled: bool,
-    /// Why it was taken back, if no person did that.
+    /// The error that cancelled the run, unless an operator did.
     pub fault: Option<Refusal>,
-    /// Its VMs in boot order.
+    /// The run's VMs, in boot order.
     pub vms: Vec<RunVm>,
-    /// What `doctor` found after its end: the name of each finding, and its message.
+    /// The findings of `doctor` after the run, each as name and message.
     pub findings: Option<Vec<(String, String)>>,
 }
 
 impl SiteRun {
-    /// The most VMs of a run below level 5, where it travels in one control frame.
+    /// The maximum number of VMs per run below level 5, where a run must fit one control frame.
     pub const VMS_MAX: usize = 200;
-    /// The most VMs of a run from level 5 on.
+    /// The maximum number of VMs per run since level 5.
     pub const VMS_MAX_SINCE_5: usize = 2_000;
 
-    /// The most bytes of a text in it.
+    /// The maximum length of each text in a run, in bytes.
     pub const TEXT_MAX: usize = 500;
 
-    /// The most VMs of a run at `level`.
+    /// Returns the maximum number of VMs per run at `level`.
     pub fn vms_max(level: Level) -> usize {
         if level >= feature::LARGE_RUNS { Self::VMS_MAX_SINCE_5 } else { Self::VMS_MAX }
     }
 
-    /// The row of a VM.
+    /// Returns the row of `vm`.
     pub fn row(&self, vm: VmId) -> Option<&RunVm> {
         self.vms.iter().find(|row| row.vm == vm)
     }
 
-    /// The rows that take part.
+    /// Returns the rows of the VMs that are not excluded.
     pub fn taking_part(&self) -> impl Iterator<Item = &RunVm> + Clone {
         self.vms.iter().filter(|row| row.progress.step != RunStep::LeftOut)
     }
 
-    /// Whether it is a failback without another half: VMs that were failed over to their home are yet to get their images.
+    /// Returns true for a local failback, in which VMs failed over to their home site have yet to move into their
+    /// original images.
     pub fn moves_in(&self) -> bool {
         self.vms.iter().any(|row| self.is_moving_in(row))
     }
 
-    /// Whether `row` is one of those VMs.
+    /// Returns true if this row's VM has yet to move into its original images in a local failback.
     pub fn is_moving_in(&self, RunVm { progress, .. }: &RunVm) -> bool {
         self.goal == Goal::Failback && self.arrives && progress.failover.is_some() && progress.step < RunStep::Released
     }
 
-    /// Whether the plan of a failback brings the VM of `row` home in rounds. Its row then names the point of its failover.
+    /// Returns true if this row's VM is planned to fail back in rounds. The plan marks this by setting the row's point
+    /// to the failover's point.
     pub fn plans_rounds(&self, RunVm { progress, .. }: &RunVm) -> bool {
         self.goal == Goal::Failback && progress.step == RunStep::Waiting && progress.point.is_some()
     }
 
-    /// Whether a VM or the run itself has failed.
+    /// Returns true if a VM or the run itself has failed.
     pub fn has_failed(&self) -> bool {
         self.fault.is_some() || self.taking_part().any(|row| row.progress.fault.is_some())
     }
 
-    /// The same within one frame: the more VMs have something to say, the shorter their texts are.
+    /// Drops the findings and truncates the texts so that the run fits one frame. More texts mean a shorter limit.
     #[must_use]
     pub fn bounded(mut self) -> Self {
         let texts = |Progress { proof, note, obstacle, fault, .. }: &Progress| {
@@ -291,118 +294,118 @@ impl SiteRun {
     }
 }
 
-/// A change of what a cluster has committed about its site as a whole.
+/// A change to the committed site-wide state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum SiteChange {
-    /// Sets or ends the rule that every VM is replicated.
+    /// Sets or removes the policy of replicating every VM.
     Protect(Option<Protection>),
-    /// The rule leaves this VM alone until its replication is enabled.
+    /// Exempts a VM from the protection policy until its replication is enabled.
     Exempt(VmId),
-    /// Sets a VM's order and port.
+    /// Sets a VM's boot order and readiness port.
     Boot(VmId, Boot),
-    /// The sender has seen a VM so.
+    /// Records a VM's properties as observed by its sender.
     Profile(VmId, Profile),
-    /// A peer's plans for VMs whose replicas are here.
+    /// Records a peer's recovery plans for the VMs replicated to this site.
     Plans(Fqdn, Vec<(VmId, VmPlan)>),
-    /// A peer's VMs that have no replica.
+    /// Records a peer's VMs that have no replica.
     Unprotected(Fqdn, Vec<VmName>),
-    /// When VMs of this cluster last booted in a drill of this peer.
+    /// Records when this cluster's VMs last booted in a peer's drill.
     Proofs(Fqdn, Vec<(VmId, Proven)>),
     /// Begins a run, and gives it the next number.
     Begin(Box<SiteRun>),
-    /// Moves one VM of a run on, together with a step of its failover.
+    /// Advances one VM of a run, atomically with a step of its failover.
     Advance {
         /// The run's number.
         run: u64,
         /// The VM.
         vm: VmId,
-        /// The step that this was decided on: a late proposal of an earlier owner finds another one.
+        /// The VM's expected current step, which fences off late proposals from an earlier owner.
         from: RunStep,
-        /// What holds afterwards.
+        /// The VM's new progress.
         progress: Box<Progress>,
-        /// What is done for it.
+        /// The failover step to apply, if any.
         step: Option<Box<FailoverStep>>,
     },
-    /// All VMs of this run are off and sent: their nodes may release them.
+    /// Allows the nodes to hand over a run's VMs, once all are off and fully replicated.
     Release(u64),
-    /// Takes a run back, with the reason if no person wants that.
+    /// Cancels a run. Has the error, unless an operator cancelled.
     Cancel(u64, Option<Refusal>),
     /// Ends a run.
     End(u64),
-    /// What `doctor` has found after a run.
+    /// Records the findings of `doctor` after a run.
     Findings(u64, Vec<(String, String)>),
-    /// The holder has this point now.
+    /// Records the arrival of a recovery point at the replica host.
     Arrived {
         /// The replica.
         vm: VmId,
         /// The holder's epoch.
         epoch: Epoch,
-        /// Its newest point.
+        /// The replica's newest point.
         point: PointName,
-        /// Whether it becomes a kept point.
+        /// Whether to retain the point as a kept (daily or weekly) point.
         keep: bool,
-        /// The kept points that go.
+        /// The kept points to release.
         drop: Vec<u64>,
     },
-    /// By this failover a VM has come home to these excluded disks. They stay excluded, whatever stood in for them.
+    /// Excludes these disks again after the given failover brought the VM home, whatever substitutes it had meanwhile.
     ExcludedAgain(Form<5>, VmId, PromotionId, Vec<DiskTarget>),
-    /// This node dates points of the replicas that it holds.
+    /// Records the arrival times of points on the given replica host.
     Dated(Form<5>, MemberId, Vec<Dating>),
-    /// A step of one VM.
+    /// Applies a lineage change to one VM.
     History(Form<5>, VmId, HistoryStep),
-    /// A VM that waits in this run goes back to an older point, and has this progress afterwards.
+    /// Rewinds a waiting VM of a run to an older point, and sets its progress.
     GoBack(Form<5>, u64, VmId, Box<Progress>, Box<Rewind>),
-    /// Some rows of a run that is too large for one entry, how many come before them, and how many there are. The run
-    /// begins with its last row.
+    /// A chunk of a run too large for one entry, with its row offset and the total row count. The last chunk starts the
+    /// run.
     BeginPart(Form<5>, Box<SiteRun>, u32, u32),
-    /// Of the replicated VMs of this site, which may be the own one, exactly these are gone.
+    /// Replaces the set of replicated VMs that no longer exist at the given site, which may be this site.
     Gone(Form<5>, Fqdn, Vec<VmId>),
-    /// Whether this VM is forgotten by its host whenever it stops.
+    /// Records whether a VM is transient, so that its host forgets it when it stops.
     Transient(Form<5>, VmId, bool),
-    /// So many VMs of this peer have no replica, and are not exempt.
+    /// Records how many of a peer's VMs have no replica and are not exempt.
     Unexempt(Form<5>, Fqdn, u32),
-    /// Where these VMs of this peer have come from.
+    /// Records the origins of a peer's VMs.
     Provenances(Form<5>, Fqdn, Vec<Provenance>),
-    /// Whether this VM cannot be sent until a person mends it.
+    /// Records whether a VM's replication is stuck until an operator fixes it.
     Stuck(Form<5>, VmId, bool),
-    /// This node is about to write these volumes of a VM that has left by this failover; none ends that.
+    /// Blocks the volumes that a node is about to write for a VM that left in this failover. An empty list unblocks.
     Bar(Form<5>, MemberId, VmId, PromotionId, Vec<LaunchImage>),
-    /// This node keeps its VMs from starting with these volumes of that VM, or says why it cannot.
+    /// Confirms that a node blocks its VMs from starting with these volumes, or reports why it cannot.
     Barred(Form<5>, MemberId, VmId, Vec<LaunchImage>, Option<Refusal>),
-    /// The guests of these VMs of this site, which may be the own one, have said so.
+    /// Records the guest network configurations of VMs of the given site, which may be this site.
     GuestNetworks(Form<5>, Fqdn, Vec<(VmId, GuestNetwork)>),
-    /// Adds a rule of subnets that names gateways or name servers.
+    /// Adds a subnet mapping rule with gateways or DNS servers.
     AddRule(Form<5>, NetworkRule, RuleServers),
-    /// The steps of this run have run at this moment.
+    /// Records the results of a run's hook scripts for one event.
     Steps(Form<5>, u64, Moment, Vec<StepOutcome>),
-    /// A point of this replica gets a label.
+    /// Labels a point of a replica.
     Label(Form<5>, VmId, Label),
-    /// An operator has removed these points of this VM.
+    /// Removes the labels of points that an operator has deleted.
     Unlabel(Form<5>, VmId, Vec<PointName>),
-    /// This node moves the restore of this number on, from this step.
+    /// Advances a restore. Holds the executing node, the run's number, the expected step and the new progress.
     Restored(Form<5>, MemberId, u64, RunStep, Box<Progress>),
-    /// From the point of this number on, this replica has these disks.
+    /// Records a replica's disks from the given point number on.
     Disks(Form<6>, VmId, u64, Vec<SeenDisk>),
-    /// This node is about to shut this VM down for this move or restore, so the VM is owed a start.
+    /// Records a pending start for a VM that a node is about to shut down for a move or restore.
     Owe(Form<6>, MemberId, VmId, PromotionId),
-    /// The start that this move or restore has owed this VM is owed no more.
+    /// Clears the pending start that a move or restore recorded for a VM.
     Settle(Form<6>, VmId, PromotionId),
-    /// The half written images of this VM are whole again, or an operator gives them up.
+    /// Unblocks a VM whose partially written images are consistent again, or were given up by an operator.
     Unbar(Form<6>, VmId),
-    /// Whether this peer has rules of subnets for the VMs of this site.
+    /// Records whether a peer has subnet mapping rules for this site's VMs.
     HasRules(Form<6>, Fqdn, bool),
-    /// This run may write piece by piece what it cannot log whole.
+    /// Allows a run to write changes in place, in batches, if they are too large to log first.
     InPlace(Form<7>, u64),
-    /// The replication of this VM is paused for so many milliseconds.
+    /// Pauses a VM's replication for the given number of milliseconds.
     PauseFor(Form<7>, VmId, u64),
-    /// The time of this VM's pause is over.
+    /// Ends a VM's timed pause after it has expired.
     EndPause(Form<7>, VmId),
-    /// The home of this failed-over VM took it over at this time, or no longer claims it. It applies to this run of the VM.
+    /// Records when the home site took over this run of a failed-over VM. `None` withdraws the claim.
     TakenOver(Form<8>, VmId, PromotionId, Option<UnixMillis>),
-    /// An operator allows this for the return of a VM to this site, its home.
+    /// Records an operator's consent for a VM's failback to this site.
     Allow(Form<8>, VmId, crate::internal::Consent),
-    /// As `BeginPart`, with the options of the run.
+    /// Like `BeginPart`, with the options of the run.
     BeginWith(Form<8>, Box<SiteRun>, u32, u32, crate::internal::RunChoices),
     /// A step of a restore or of a failback, at the site of the replica.
     Recovery(Form<8>, VmId, crate::internal::RecoveryStep),

@@ -1,4 +1,4 @@
-//! The operator's own programs in a site run: when they run, and what has come of them.
+//! Hook scripts ("steps") in a site run: the events that trigger them, and their results.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,19 +6,19 @@ use crate::codes;
 use crate::id::VmId;
 use crate::refusal::{Class, Refusal, quoted};
 
-/// When steps run.
+/// An event that triggers the hook scripts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Moment {
     /// The run has begun.
     Begin,
-    /// This VM has come up.
+    /// The VM is ready.
     VmReady(VmId),
-    /// The run has nothing else to do.
+    /// The run is about to end.
     End,
 }
 
 impl Moment {
-    /// The first argument of a step.
+    /// Returns the event's name, which is a hook script's first argument.
     pub fn word(self) -> &'static str {
         match self {
             Self::Begin => "begin",
@@ -28,23 +28,23 @@ impl Moment {
     }
 }
 
-/// What has come of one step at one moment.
+/// The result of one invocation of a hook script.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepOutcome {
-    /// The name of its file.
+    /// The script's file name.
     pub name: String,
-    /// Its exit code; `None` if it was not run or was ended, which the last line of `output` explains.
+    /// The exit code. `None` if the script did not run or was killed, as the last line of `output` explains.
     pub code: Option<i32>,
-    /// How long it has taken.
+    /// The duration in milliseconds.
     pub millis: u64,
-    /// The end of what it has printed.
+    /// The tail of the script's output.
     pub output: String,
 }
 
 impl StepOutcome {
-    /// The most steps of a node.
+    /// The maximum number of hook scripts per node.
     pub const STEPS_MAX: usize = 32;
-    /// The bytes that are kept of the output of all steps of one moment.
+    /// The total bytes of output retained from all scripts for one event.
     pub const OUTPUT_MAX: usize = 4_000;
     /// The code of [`StepOutcome::fault`].
     pub const FAILED: &str = codes::STEP_FAILED;
@@ -55,7 +55,7 @@ impl StepOutcome {
         self.output.drain(..cut.unwrap_or_default());
     }
 
-    /// What a run says of it, if it has failed at `moment`.
+    /// Returns the error to report in the run if the script failed at `moment`.
     pub fn fault(&self, moment: Moment) -> Option<Refusal> {
         let how = match self.code {
             Some(0) => return None,
@@ -70,13 +70,13 @@ impl StepOutcome {
     }
 }
 
-/// A program in a node's folder of steps.
+/// A hook script in a node's `steps.d` directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepFile {
-    /// Its name.
+    /// The file name.
     pub name: String,
-    /// The hash of its content.
+    /// The hash of the file's content.
     pub hash: [u8; 32],
-    /// Why it cannot be run.
+    /// Why the script cannot be run.
     pub fault: Option<Refusal>,
 }

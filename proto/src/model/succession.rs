@@ -1,60 +1,60 @@
-//! The CAs of a cluster, as they followed each other.
+//! The rotation history of a cluster's CAs.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::Position;
 use crate::planted::{self, Bug};
 
-/// A CA that follows another one of the same cluster, which vouches for it.
+/// A successor CA, with the previous CA's signed endorsement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Succession {
-    /// The certificate of the CA that follows, DER.
+    /// The successor's certificate (DER).
     pub ca: Vec<u8>,
-    /// The certificate, DER, in which the CA before it says so: see [`crate::succession`].
+    /// The certificate (DER) in which the previous CA names the successor: see [`crate::succession`].
     pub warrant: Vec<u8>,
 }
 
-/// The CAs of a cluster: which are trusted, and which one vouched for each.
+/// The chain of a cluster's CAs, each endorsed by its predecessor.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaLine {
-    /// The oldest one that is kept, DER; it may be retired.
+    /// The oldest retained CA (DER), which may be retired.
     pub first: Vec<u8>,
-    /// Those that followed it, oldest first; [`crate::succession::CHAIN_MAX`] at most.
+    /// The successors, oldest first. At most [`crate::succession::CHAIN_MAX`].
     pub after: Vec<Succession>,
-    /// Whether the last one is still taking the place of the one before it, so that both count. Else the last one alone does.
+    /// Whether a rotation is in progress. If so, the last two CAs are trusted; otherwise only the last.
     pub rotating: bool,
-    /// The entry of the cluster's own log that last changed this.
+    /// The position of the last change, in the log of the CAs' cluster.
     pub changed: Position,
 }
 
 impl CaLine {
-    /// The line of a cluster that has had one CA.
+    /// Creates the chain of a cluster that has never rotated its CA.
     pub const fn of(ca: Vec<u8>) -> Self {
         Self { first: ca, after: Vec::new(), rotating: false, changed: Position::new(0, 0) }
     }
 
-    /// Every CA that is kept, oldest first.
+    /// Returns all retained CAs, oldest first.
     pub fn all(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
         std::iter::once(self.first.as_slice()).chain(self.after.iter().map(|step| step.ca.as_slice()))
     }
 
-    /// The newest one: it issues.
+    /// Returns the newest CA, which issues new certificates.
     pub fn newest(&self) -> &[u8] {
         self.after.last().map_or(&self.first, |step| &step.ca)
     }
 
-    /// The one that counted before the rotation that is under way; else the newest.
+    /// Returns the outgoing CA during a rotation, or else the newest CA.
     pub fn present(&self) -> &[u8] {
         let skipped = usize::from(self.rotating);
         self.all().rev().nth(skipped).unwrap_or(&self.first)
     }
 
-    /// The one that takes the present one's place, while it does.
+    /// Returns the incoming CA during a rotation.
     pub fn next(&self) -> Option<&Succession> {
         self.after.last().filter(|_| self.rotating)
     }
 
-    /// Those that count, oldest first.
+    /// Returns the trusted CAs, oldest first.
     pub fn trusted(&self) -> Vec<Vec<u8>> {
         let both = self.rotating || planted::is(Bug::RetiredCaCounts);
         let mut trusted: Vec<Vec<u8>> = self.all().rev().take(1 + usize::from(both)).map(<[u8]>::to_vec).collect();

@@ -1,4 +1,4 @@
-//! A virtual machine as both clusters describe it.
+//! The specification of a VM, shared by the primary and replica clusters.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,13 +9,13 @@ use crate::model::Addresses;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DiskSpec {
-    /// Its place in the VM.
+    /// The disk's name in the VM, such as `vda`.
     pub target: DiskTarget,
-    /// Its size as the guest sees it, in bytes.
+    /// The virtual size in bytes.
     pub bytes: u64,
 }
 
-/// How an adapter is emulated: failover addresses need a synthetic one (Hyper-V page, section 4).
+/// How an adapter is emulated. As in Hyper-V, failover addresses require a synthetic adapter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
@@ -30,36 +30,36 @@ pub enum AdapterKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Adapter {
-    /// Its name, unique in the VM.
+    /// The adapter's name, unique in the VM.
     pub name: String,
-    /// How it is emulated.
+    /// The type of emulation.
     pub kind: AdapterKind,
-    /// Its hardware address, `52:54:00:aa:bb:01`.
+    /// The MAC address, such as `52:54:00:aa:bb:01`.
     pub mac: String,
-    /// What the guest has there, as the VM's file says; empty where it does not.
+    /// The guest's IP configuration according to the VM's file, or empty if the file has none.
     #[serde(default)]
     pub network: Addresses,
 }
 
-/// What the replica's cluster must know to register a VM.
+/// The description of a VM that the replica cluster needs to register it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmSpec {
-    /// Its identity.
+    /// The VM's UUID.
     pub id: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: VmName,
-    /// Its disks, ordered by target.
+    /// The disks, ordered by target.
     pub disks: Vec<DiskSpec>,
-    /// Its adapters.
+    /// The network adapters.
     pub adapters: Vec<Adapter>,
-    /// What its VM service runs for it, where that is known: what a failover starts.
+    /// The command that runs the VM, if known. A failover uses it to start the VM.
     #[serde(default)]
     pub launch: Launch,
 }
 
 impl VmSpec {
-    /// The VM without these disks and their images.
+    /// Returns the specification without the `excluded` disks and their images.
     #[must_use]
     pub fn without(mut self, excluded: &[DiskTarget]) -> Self {
         self.disks.retain(|disk| !excluded.contains(&disk.target));
@@ -68,35 +68,35 @@ impl VmSpec {
     }
 }
 
-/// What runs a VM: the command of its primary's VM service, which a failover starts over the replica's disks.
+/// The command that the primary's VM service runs for a VM. A failover runs it with the replica's disks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Launch {
-    /// The program and its arguments; empty where nothing is known.
+    /// The program and its arguments, or empty if unknown.
     pub command: Vec<String>,
-    /// The images that it uses, ordered by target.
+    /// The images that the command uses, ordered by target.
     pub images: Vec<LaunchImage>,
 }
 
-/// A disk's image as a command names it.
+/// A disk image that a launch command refers to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LaunchImage {
     /// The disk.
     pub target: DiskTarget,
-    /// Its path, word for word as in the VM's file: replaced in the command by the path of the failover's image.
+    /// The path exactly as in the VM's file. A failover replaces it in the command with the path of its own image.
     pub path: String,
-    /// Whether the command expects the disk byte for byte; else qcow2.
+    /// Whether the command expects a raw image instead of qcow2.
     pub raw: bool,
 }
 
 impl Launch {
-    /// The most bytes of a command and its paths that travel with a VM: a description stays within its frame.
+    /// The maximum total size of the command and image paths, so that a VM's specification fits a frame.
     pub const BYTES_MAX: usize = 8 << 10;
-    /// The most parts of a command that travels.
+    /// The maximum number of elements in the command.
     pub const PARTS_MAX: usize = 256;
 
-    /// Whether it is small enough to travel.
+    /// Returns true if the command is within the size limits for replication.
     pub fn fits(&self) -> bool {
         let bytes = self.command.iter().map(String::len).sum::<usize>()
             + self.images.iter().map(|image| image.path.len()).sum::<usize>();
