@@ -18,7 +18,7 @@ use crate::cluster::membership::enrolment;
 use crate::codes;
 #[doc(inline)]
 pub use crate::node::storage::Storage;
-use crate::send::room::clear_spools;
+use crate::send::spool::disk_space::clear_spools;
 
 /// The outside of one agent.
 #[derive(Clone)]

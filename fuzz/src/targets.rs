@@ -14,10 +14,8 @@ use std::sync::OnceLock;
 use landfall_agent::cap_address::frame::claimant;
 use landfall_agent::gossip::sieve::Sieve;
 use landfall_agent::gossip::wire::{ChitchatId, Message};
-use landfall_agent::send::record::Record;
-use landfall_proto::codec;
+use landfall_agent::send::spool::record::Record;
 use landfall_proto::endpoint::framing;
-use landfall_proto::frame;
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, StorageName, VmId};
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest};
@@ -30,6 +28,7 @@ use landfall_proto::model::{
     Answer, Bandwidth, Command, Found, HostAddress, MemberList, Peer, Primary, Proposal, Replica, Subnet,
 };
 use landfall_proto::seam::Time;
+use landfall_proto::{codec, frame};
 use landfall_replica::folder::Manifest;
 use landfall_replica::image::{ChangeSetReader, HashIndex, Readable, Source, inspect};
 use landfall_store::State;

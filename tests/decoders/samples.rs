@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_agent::cap_address::frame;
 use landfall_agent::gossip::wire::{ChitchatId, Message, News, NodeDigest, Step, Value};
-use landfall_agent::send::record::Record;
+use landfall_agent::send::spool::record::Record;
 use landfall_proto::codec;
 use landfall_proto::endpoint::{Role, framing};
 use landfall_proto::id::{Fingerprint, Position, RequestId, SenderEpoch, UnixMillis, VmId};

@@ -9,54 +9,16 @@
 //! slices (`slices`), so that a migration never waits for a copy. The index follows a VM that migrates (`borrow`). Once a week the cycles also
 //! read the disks, a slice each, to check the tracking (`check`).
 
-pub(crate) mod left_out;
-pub mod limits;
-pub mod reshape;
+pub(crate) mod schedule;
 pub mod seed;
 pub mod senders;
-pub mod tally;
-pub mod transfers;
-pub mod unfollowed;
+pub mod source;
+pub mod spool;
+pub mod statistics;
+pub mod transport;
 
-mod ahead;
-mod application;
-mod asking;
-mod backlog;
-mod borrow;
-mod busy;
-pub mod capture;
-mod check;
-mod clock;
-mod direct;
-mod flight;
-mod folder;
-mod hold;
-mod identity;
-mod live_disks;
-mod live_rounds;
-mod locating;
 mod moved;
-pub(crate) mod on_demand;
-mod other_hosts;
-pub(crate) mod outdated;
-pub(crate) mod own;
-mod parcel;
-pub mod places;
-mod prepare;
-mod progress;
-pub mod reading_order;
-pub mod record;
-mod roles;
-pub mod room;
-mod rounds;
-mod scanning;
-pub mod session;
-mod slices;
-mod sources;
 mod state;
-mod survey;
-mod untracking;
-pub mod written;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -84,16 +46,16 @@ use crate::decide::send::patience::lasting;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
-use crate::send::capture::SenderFolder;
-use crate::send::flight::Sent;
-use crate::send::limits::Pace;
 use crate::send::moved::unless_moved;
-use crate::send::places::Places;
-use crate::send::record::Record;
-use crate::send::session::{Meter, Session, SessionError};
+use crate::send::schedule::attempt::Sent;
+use crate::send::spool::folder::SenderFolder;
+use crate::send::spool::record::Record;
 use crate::send::state::{SenderState, load};
-use crate::send::tally::Tally;
-use crate::send::transfers::Transfers;
+use crate::send::statistics::tally::Tally;
+use crate::send::transport::bandwidth::Pace;
+use crate::send::transport::session::{Meter, Session, SessionError};
+use crate::send::transport::session_slots::Places;
+use crate::send::transport::transfer_slots::Transfers;
 
 /// Extents between the reader of a spool or disk and its session, 2 MiB at most: the network has a window of its own.
 const EXTENTS_AHEAD: usize = 4;
@@ -120,7 +82,7 @@ pub struct Sender {
     /// Notified when the next change set is wanted immediately.
     pub hurry: Arc<Notify>,
     /// Requests for a point of this moment.
-    pub demands: tokio::sync::mpsc::Receiver<on_demand::Demand>,
+    pub demands: tokio::sync::mpsc::Receiver<schedule::demand::Demand>,
     /// The session slots at other nodes.
     pub places: Places,
     /// How many senders of this node may transfer at the same time.
@@ -128,7 +90,7 @@ pub struct Sender {
     /// How many of them may make first copies at the same time.
     pub copies: Transfers,
     /// Whose disks are compared next.
-    pub reading_order: reading_order::ReadingOrder,
+    pub reading_order: source::disk::reading_order::ReadingOrder,
     /// Its bandwidth limits.
     pub pace: Pace,
     /// Ends a wait when its cause is gone.
@@ -228,10 +190,10 @@ impl Sender {
 
             let is_early = self.node.outside.clock.now().since(progressed) < self.quiet_while_busy();
             if self.show_wait(&error, is_early) {
-                sleep(busy::PAUSE).await;
+                sleep(source::disk::busy_wait::PAUSE).await;
                 continue;
             }
-            let held = hold::is_held(&error);
+            let held = schedule::holds::is_held(&error);
             failures += 1;
             if !held {
                 self.tally.failed(error.is_of_network());

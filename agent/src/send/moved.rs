@@ -3,7 +3,7 @@
 use landfall_proto::message::broker::Location;
 use tokio::sync::watch;
 
-use crate::send::session::SessionError;
+use crate::send::transport::session::SessionError;
 
 /// Does `work` with the node at `at`, and cancels it as soon as the replica is reported to have moved. Otherwise a dead
 /// node would block the work until its connection times out.

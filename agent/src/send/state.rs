@@ -13,19 +13,20 @@ use landfall_vm::service::Frozen;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::backlog::{Backlog, Portion};
-use super::capture::{SenderFolder, discard};
-use super::direct::Offered;
-use super::identity::Announcement;
-use super::outdated::Outdated;
-use super::progress::Progress;
-use super::record::Record;
-use super::session::{Session, SessionError};
+use super::source::disk::direct_reads::Offered;
+use super::source::instant::capture::discard;
+use super::source::instant::disk_identity::Announcement;
+use super::source::instant::outdated_disks::Outdated;
+use super::spool::backlog::{Backlog, Portion};
+use super::spool::folder::SenderFolder;
+use super::spool::record::Record;
+use super::statistics::progress::Progress;
+use super::transport::session::{Session, SessionError};
 use crate::decide::send::application::History;
 use crate::decide::send::patience::Patience;
 use crate::decide::send::rounds::Rounds;
 use crate::decide::send::sharing::Sharing;
-use crate::send::parcel::Packaging;
+use crate::send::transport::frames::Packaging;
 
 #[derive(Default)]
 pub(super) struct SenderState {

@@ -1,7 +1,7 @@
 //! A disk that is too large, or has another size than its replica.
 //!
 //! One that has grown is followed automatically: its replica is made larger as soon as both clusters have committed
-//! that (`send/reshape.rs`), and until then there is nothing for anybody to do. One that shrank is a mistake more
+//! that (`send/senders/disk_layout.rs`), and until then there is nothing for anybody to do. One that shrank is a mistake more
 //! often than not, and what is beyond its new end would be lost: an operator decides.
 
 use landfall_proto::feature;

@@ -23,8 +23,8 @@ use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::{peers, question, vm_locations};
-use crate::send::left_out;
-use crate::send::record::Record;
+use crate::send::source::left_out;
+use crate::send::spool::record::Record;
 
 /// How often the VM service's list and the sender's figures are polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -21,7 +21,7 @@ use super::writing::run_ended;
 use crate::codes;
 use crate::failover::Failover;
 use crate::node::rewind::DEADLINE;
-use crate::send::limits::Pace;
+use crate::send::transport::bandwidth::Pace;
 
 /// How long the holder may take for one answer.
 const STALL: Duration = Duration::from_secs(300);

@@ -24,7 +24,7 @@ use crate::failover::Failover;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::inventory::files::allocated;
 use crate::replica_host::replicas::inventory::stored::size_of;
-use crate::send::room::index_form;
+use crate::send::spool::disk_space::index_form;
 
 /// The spool with which a sender gets on, if both sites know parts.
 const SPOOL_LEAST: u64 = 16 << 20;

@@ -36,8 +36,8 @@ use crate::node::{assignment, peers, vm_locations};
 use crate::replica_host::replicas::inventory::files::allocated;
 use crate::replica_host::replicas::points::disk_identity::seen_disks;
 use crate::replica_host::transfer::former::fetch_kept_points;
-use crate::send::capture::image_of;
-use crate::send::record::Record;
+use crate::send::source::instant::capture::image_of;
+use crate::send::spool::record::Record;
 
 impl Failover {
     /// Every part may be done again: until the folder is set aside its disks are read, afterwards they are a point.

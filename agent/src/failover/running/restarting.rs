@@ -23,7 +23,7 @@ use crate::failover::Failover;
 use crate::failover::own_disks::pending_starts;
 use crate::node::vm_locations;
 use crate::replica_host::receive::live::LiveRounds;
-use crate::send::on_demand::Taken;
+use crate::send::schedule::demand::Taken;
 
 /// A VM service may notice a guest's last writes only after its stop. Then another point is taken.
 const LAST_POINT_TRIES: u32 = 3;

@@ -22,7 +22,7 @@ use crate::decide::site::run::node_of;
 use crate::failover::test_vm;
 use crate::node::watched::BootingGuest;
 use crate::node::{Node, vm_locations};
-use crate::send::left_out;
+use crate::send::source::left_out;
 use crate::site::minutes;
 use crate::vms::context::AgentContext;
 

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_api::shapes::vm::{PassedOver, RecoveryPoints, VmEnable};
+use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
-use landfall_proto::feature;
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::broker::Location;
@@ -12,16 +13,14 @@ use landfall_proto::message::control::LocalImage;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{HeldPoint, HoldReason, VmSpec};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::folder::manifest::RECOVERY_POINTS_MAX;
 use tokio::time::Instant;
 
 use crate::codes;
 use crate::node::{peers, question};
-use crate::send::reshape::check_limits;
+use crate::send::senders::disk_layout::check_limits;
 use crate::vms::context::AgentContext;
-use landfall_api::shapes::vm::{PassedOver, RecoveryPoints, VmEnable};
-use landfall_api::shapes::wait::WaitSeconds;
 
 /// How long the replica's cluster may take.
 const PLACE_DEADLINE: Duration = Duration::from_secs(20);

@@ -17,7 +17,7 @@ use crate::codes;
 use crate::decide::failover::{admission, obstacles, paused};
 use crate::failover::admission::{Start, peer};
 use crate::node::{Node, notes, question, vm_locations};
-use crate::send::left_out;
+use crate::send::source::left_out;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use crate::vms::status::notes::ending_snapshots;

@@ -39,7 +39,7 @@ use crate::decide::site::run::last_step;
 use crate::decide::site::run::restoring::RestoreStep;
 use crate::failover::Failover;
 use crate::node::rewind::{self, Made};
-use crate::send::on_demand::Taken;
+use crate::send::schedule::demand::Taken;
 
 /// A restore as it was committed when a step began.
 pub(in crate::failover) struct Restore {

@@ -9,7 +9,7 @@ use super::images::Prepared;
 use crate::codes;
 use crate::decide::replica_host::dating::name_of;
 use crate::failover::Failover;
-use crate::send::on_demand::Taken;
+use crate::send::schedule::demand::Taken;
 
 impl Failover {
     pub(super) async fn prepare_older(&self, restore: &Restore) -> Result<(), Refusal> {

@@ -25,7 +25,7 @@ use crate::failover::own_disks::survey::{Objections, Request};
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
 use crate::node::rewind;
-use crate::send::record::{PointContent, Record};
+use crate::send::spool::record::{PointContent, Record};
 
 /// How long a plan waits for a point that has the VM's present disks.
 pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(30);

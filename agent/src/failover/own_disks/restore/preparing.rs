@@ -27,7 +27,7 @@ use crate::failover::own_disks::damage::refuse_discarding_overlay;
 use crate::failover::own_disks::survey::Objections;
 use crate::node::blocking::blocking;
 use crate::node::rewind::Made;
-use crate::send::on_demand::Taken;
+use crate::send::schedule::demand::Taken;
 
 /// For how long the speed of an upload is measured. A point that takes longer is reported as pending.
 const SAMPLE: Duration = Duration::from_secs(5);

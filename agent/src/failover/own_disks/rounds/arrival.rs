@@ -28,8 +28,8 @@ use crate::failover::running::{ending, giving_back, network};
 use crate::node::blocking::blocking;
 use crate::node::half_written::{folder_of, is_half_written};
 use crate::node::vm_locations;
-use crate::send::own;
-use crate::send::record::PointContent;
+use crate::send::senders::failed_over;
+use crate::send::spool::record::PointContent;
 
 /// The file with what is decided of the adapters.
 const NETWORK: &str = "network";
@@ -168,7 +168,7 @@ impl Failover {
             self.release_images(vm).await?;
             // Without this the first cycle reads the disks whole.
             if let Some(root) = known
-                && let Err(refusal) = own::track_as(&self.node, vm, root, || true).await
+                && let Err(refusal) = failed_over::track_as(&self.node, vm, root, || true).await
             {
                 tracing::info!(%vm, %refusal, "could not start change tracking after the failback; the first replication cycle will read \
                      the VM's disks in full");

@@ -1,0 +1,5 @@
+//! DESCRIBE
+
+pub(super) mod attempt;
+pub(crate) mod demand;
+pub(super) mod holds;

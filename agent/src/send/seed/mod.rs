@@ -1,0 +1,246 @@
+//! Seeds: the disks of a VM at one instant as files, to be carried to the node that receives its replica.
+//!
+//! ```text
+//!   DIR/vda.raw      the disk byte for byte, sparse where it is zero
+//!   DIR/seed         what they are: written last, so that a folder without it is no seed
+//! ```
+//!
+//! What is imported is no recovery point: the first session compares it, and sends what differs.
+
+mod export;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::hex::RootHex;
+use landfall_proto::id::{DiskTarget, Root, UnixMillis, VmId};
+use landfall_proto::model::DiskSpec;
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::local::Local;
+use landfall_replica::image::durable::fault;
+use landfall_replica::image::{Readable, Source};
+use landfall_vm::service::{Image, ImageFormat};
+use serde::{Deserialize, Serialize};
+
+use crate::codes;
+use crate::node::Node;
+use crate::node::blocking::blocking;
+use crate::node::exports::{self, Export};
+use crate::replica_host::replicas::Replicas;
+
+/// The file that describes a seed.
+const NOTE: &str = "seed";
+const TITLE: &str = "landfall-seed 1 ";
+/// The longest note that is read: 128 disks take a tenth of it.
+const NOTE_MAX: u64 = 1 << 20;
+
+/// The description of a seed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Seed {
+    /// The VM.
+    pub vm: VmId,
+    /// Its name: data only.
+    pub name: String,
+    /// The instant, by the clock of the node that wrote it.
+    pub taken_at: UnixMillis,
+    /// Its disks.
+    pub disks: Vec<SeedDisk>,
+}
+
+/// One disk of a seed, in the file `<target>.raw`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SeedDisk {
+    /// The disk.
+    pub target: DiskTarget,
+    /// Its size in bytes.
+    pub bytes: u64,
+    /// The BLAKE3 hash of the file.
+    pub root: RootHex,
+}
+
+impl Seed {
+    /// The disks in the form that agents exchange.
+    pub fn files(&self) -> Vec<(String, u64, Root)> {
+        self.disks.iter().map(|disk| (disk.target.to_string(), disk.bytes, disk.root.0)).collect()
+    }
+
+    fn encode(&self) -> Result<Vec<u8>, Refusal> {
+        let failed = |error: serde_json::Error| Refusal::new(Class::Failed, codes::BAD_SEED, error.to_string());
+        let body = serde_json::to_string_pretty(self).map_err(failed)?;
+        Ok(format!("{TITLE}{}\n{body}\n", blake3::hash(body.as_bytes()).to_hex()).into_bytes())
+    }
+
+    fn load(folder: &Path) -> Result<Self, Refusal> {
+        let path = folder.join(NOTE);
+        let length = match fs::metadata(&path) {
+            Ok(meta) => meta.len(),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Err(bad(folder, "contains no seed")),
+            Err(error) => return Err(fault("check", &path, &error)),
+        };
+        if length > NOTE_MAX {
+            return Err(bad(folder, "contains a seed whose metadata file is too large"));
+        }
+        let text = fs::read_to_string(&path).map_err(|error| fault("read", &path, &error))?;
+        let (title, body) = text.split_once('\n').ok_or_else(|| bad(folder, "contains damaged seed metadata"))?;
+        let check = title
+            .strip_prefix(TITLE)
+            .ok_or_else(|| bad(folder, "contains a seed from an incompatible version of Landfall"))?;
+        let body = body.trim_end_matches('\n');
+        if check != blake3::hash(body.as_bytes()).to_hex().as_str() {
+            return Err(bad(folder, "contains damaged seed metadata (checksum does not match)"));
+        }
+        serde_json::from_str(body).map_err(|error| bad(folder, &format!("contains damaged seed metadata: {error}")))
+    }
+}
+
+fn bad(folder: &Path, why: &str) -> Refusal {
+    let message = format!("{} {why}", quoted(&folder.to_string_lossy()));
+    Refusal::new(Class::Refused, codes::BAD_SEED, message)
+        .field("dir")
+        .remedy("specify a complete copy of the directory that `landfall vm seed export` wrote at the primary site")
+}
+
+fn image_path(folder: &Path, target: &DiskTarget) -> PathBuf {
+    folder.join(format!("{target}.raw"))
+}
+
+/// Writes a seed of a VM of this node, or takes one for a replica that this node receives.
+pub async fn here(node: &Node, replicas: &Replicas, vm: VmId, folder: PathBuf, import: bool) -> Result<Seed, Refusal> {
+    let to = folder.clone();
+    let done = match import {
+        true => exports::run(node, vm, "vm seed import", &folder, |export| take(node, replicas, vm, to, export)).await,
+        false => exports::run(node, vm, "vm seed export", &folder, |export| export::write(node, vm, to, export)).await,
+    };
+    let seed = done?;
+    let what = if import { "was imported and will be resynced with the VM's disks" } else { "was exported" };
+    let message = format!("a seed of {} {what}", seed.name);
+    let kind = if import { "seed_imported" } else { "seed_exported" };
+    node.events.record(Happening::info(kind, message).vm(vm).node(&node.name));
+    Ok(seed)
+}
+
+async fn take(
+    node: &Node,
+    replicas: &Replicas,
+    vm: VmId,
+    folder: PathBuf,
+    export: Arc<Export>,
+) -> Result<Seed, Refusal> {
+    let state = node.state();
+    let replica = state.replicas.get(&vm).filter(|replica| replica.receiver() == node.me).ok_or_else(|| {
+        Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("{} is not the replica host of VM {vm}", node.name))
+            .field("vm")
+    })?;
+    let store = replicas.store(replica).await?;
+    let wanted = replica.vm.disks.clone();
+    let clock = Arc::clone(&node.outside.clock);
+    let mut store = store.lock_owned().await;
+    blocking(move || {
+        store.check_unseeded()?;
+        let seed = Seed::load(&folder)?;
+        let images = checked(&seed, vm, &wanted, &folder)?;
+        let sources = images.iter().map(Source::open).collect::<Result<Vec<_>, _>>()?;
+        let disks: Vec<(Local<'_>, Root)> = wanted
+            .iter()
+            .zip(&sources)
+            .zip(&seed.disks)
+            .map(|((spec, source), disk)| ((spec.clone(), source as &dyn Readable), disk.root.0))
+            .collect();
+        export.begin(wanted.iter().map(|disk| disk.bytes).sum(), store.folder())?;
+        store.take_seed(&disks, clock.as_ref(), &mut |bytes| export.reach(bytes))?;
+        Ok(seed)
+    })
+    .await
+}
+
+/// The images of a seed, if it belongs to `vm` and fits its disks.
+fn checked(seed: &Seed, vm: VmId, wanted: &[DiskSpec], folder: &Path) -> Result<Vec<Image>, Refusal> {
+    if seed.vm != vm {
+        let message = format!("the seed is a copy of {} ({}), not of VM {vm}", quoted(&seed.name), seed.vm);
+        return Err(Refusal::new(Class::Refused, codes::OTHER_VM, message)
+            .field("dir")
+            .remedy("specify the directory that contains this VM's seed"));
+    }
+    let shown = |disks: &mut dyn Iterator<Item = (&DiskTarget, u64)>| -> String {
+        disks.map(|(target, bytes)| format!("{target} with {bytes} bytes")).collect::<Vec<_>>().join(", ")
+    };
+    let theirs = seed.disks.iter().map(|disk| (&disk.target, disk.bytes));
+    let ours = wanted.iter().map(|disk| (&disk.target, disk.bytes));
+    if !theirs.clone().eq(ours.clone()) {
+        let message = format!(
+            "the seed's disks ({}) do not match the VM's disks ({})",
+            shown(&mut theirs.into_iter()),
+            shown(&mut ours.into_iter())
+        );
+        return Err(Refusal::new(Class::Refused, codes::OTHER_DISKS, message)
+            .field("dir")
+            .remedy("write a new seed with `landfall vm seed export`"));
+    }
+    let image = |disk: &SeedDisk| {
+        let path = image_path(folder, &disk.target);
+        let found = match fs::metadata(&path) {
+            Ok(meta) => meta.len(),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                return Err(bad(folder, &format!("has no file {}.raw", disk.target)));
+            }
+            Err(error) => return Err(fault("check", &path, &error)),
+        };
+        if found != disk.bytes {
+            let why = format!("has {}.raw with {found} bytes instead of {}", disk.target, disk.bytes);
+            return Err(bad(folder, &why));
+        }
+        Ok(Image { target: disk.target.clone(), path, format: ImageFormat::Raw, bytes: disk.bytes })
+    };
+    seed.disks.iter().map(image).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seed() -> Seed {
+        let root = Root([7; 32]).into();
+        let disks = vec![SeedDisk { target: "vda".parse().unwrap(), bytes: 4096, root }];
+        Seed { vm: VmId(uuid::Uuid::from_u128(7)), name: "web".to_owned(), taken_at: UnixMillis(5), disks }
+    }
+
+    #[test]
+    fn a_note_reads_back_and_any_damage_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        assert_eq!(Seed::load(folder.path()).unwrap_err().code, "bad_seed");
+        let good = seed().encode().unwrap();
+        let path = folder.path().join(NOTE);
+        fs::write(&path, &good).unwrap();
+        assert_eq!(Seed::load(folder.path()).unwrap(), seed());
+        for at in 0..good.len() - 1 {
+            let mut damaged = good.clone();
+            damaged[at] ^= 1;
+            fs::write(&path, &damaged).unwrap();
+            assert!(Seed::load(folder.path()).is_err(), "byte {at}");
+        }
+    }
+
+    #[test]
+    fn a_seed_that_does_not_fit_is_refused_with_what_is_wrong() {
+        let folder = tempfile::tempdir().unwrap();
+        let (seed, file) = (seed(), folder.path().join("vda.raw"));
+        let wanted = [DiskSpec { target: "vda".parse().unwrap(), bytes: 4096 }];
+        let code = |vm: u128, wanted: &[DiskSpec]| {
+            let refusal = checked(&seed, VmId(uuid::Uuid::from_u128(vm)), wanted, folder.path()).unwrap_err();
+            assert!(refusal.field.as_deref() == Some("dir") && refusal.remedy.is_some(), "{refusal}");
+            refusal.message
+        };
+        assert!(code(8, &wanted).contains("not of VM"));
+        assert!(code(7, &[DiskSpec { bytes: 8192, ..wanted[0].clone() }]).contains("8192"));
+        assert!(code(7, &wanted).contains("no file vda.raw"));
+        fs::write(&file, [0; 4095]).unwrap();
+        assert!(code(7, &wanted).contains("4095"));
+        fs::write(&file, [0; 4096]).unwrap();
+        checked(&seed, seed.vm, &wanted, folder.path()).unwrap();
+    }
+}

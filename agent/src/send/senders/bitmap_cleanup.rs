@@ -1,0 +1,66 @@
+//! Has the VM service stop tracking the writes of VMs that are not replicated, also if their replication ended while this
+//! node was away.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_vm::service::VmRole;
+use tokio::time::Instant;
+
+use crate::node::Node;
+use crate::node::workers::Wake;
+
+/// How often the VMs are checked: an operator who has disabled replication waits for it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest pause after a failure. Each try declares a checkpoint for a moment, which hinders other programs.
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// How the last try for one run of a VM has ended.
+#[derive(Clone, Copy)]
+enum Tried {
+    Done,
+    Failed { at: Instant, pause: Duration },
+}
+
+/// Starts the worker, which does nothing unless the VM service tracks writes.
+pub(in crate::send) fn start(node: &Node) {
+    let wake = Wake::every(CHECK_INTERVAL).not_at_start();
+    node.start_worker("untracking", wake, node, |node, tries| Box::pin(forget_unused(node, tries)));
+}
+
+async fn forget_unused(node: &Node, tries: &mut BTreeMap<(VmId, u64), Tried>) {
+    let Ok(service) = node.vms.service() else { return };
+    let Some(vms) = node.vms.vms() else { return };
+    if node.vms.abilities().await.is_ok_and(|able| !able.reads_by_instants) {
+        return;
+    }
+    let before = std::mem::take(tries);
+    for report in vms.iter().filter(|report| report.role == VmRole::Primary) {
+        let (state, vm) = (node.state(), report.vm.id);
+        // A node that has just joined does not know yet what is replicated.
+        if !state.members.contains(&node.me) || state.primaries.contains(&vm) {
+            continue;
+        }
+        // Its old images are being made a replica, and must not change meanwhile.
+        if state.replicas.contains(&vm) {
+            continue;
+        }
+        let pause = match before.get(&(vm, report.run)).copied() {
+            None => CHECK_INTERVAL,
+            Some(Tried::Failed { at, pause }) if at.elapsed() >= pause => PAUSE_MAX.min(2 * pause),
+            Some(standing) => {
+                tries.insert((vm, report.run), standing);
+                continue;
+            }
+        };
+        let tried = match service.forget_marks(vm).await {
+            Ok(()) => Tried::Done,
+            Err(refusal) => {
+                tracing::info!(vm = %report.vm.name, %refusal, "failed to remove the VM's unused dirty bitmaps; retrying");
+                Tried::Failed { at: Instant::now(), pause }
+            }
+        };
+        tries.insert((vm, report.run), tried);
+    }
+}

@@ -1,0 +1,197 @@
+//! Follows changes of a replicated VM's disks, adapters or command. The replica's cluster is notified first, then this
+//! cluster commits the change, and the sender continues with the new description.
+//!
+//! A grown disk grows the replica; an added one is copied before the next point; a removed one is not in later points.
+//! Older points keep the disks that they had. A disk that shrank changes nothing: its sender says what to do about it.
+
+use landfall_api::events::Happening;
+use landfall_proto::id::{DiskTarget, Fqdn, VmId};
+use landfall_proto::model::{Command, LaunchImage, Primary, VmSpec};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::MIN_DISK_BYTES;
+use landfall_store::State;
+
+use crate::codes;
+use crate::decide::send::disk_size;
+use crate::send::senders::{Senders, failed_over};
+use crate::send::source::left_out;
+
+impl Senders {
+    /// Reports and commits what changed in VMs that this node sends, each in a task of its own.
+    pub(crate) fn reconcile_shapes(&self, state: &State) {
+        let node = self.node();
+        for primary in state.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
+            let vm = primary.vm.id;
+            // Also while a planned failover prepares, which waits for this.
+            let idle = primary.rivals.is_empty()
+                && primary.stopped.is_none()
+                && !state.vm(vm).is_released()
+                && !state.site.inbound.contains(&vm);
+            let Some(report) =
+                node.vms.vm(vm).filter(|report| idle && left_out::fault_of_others(primary, report).is_none())
+            else {
+                continue;
+            };
+            let unsent = left_out::unsent(primary, &report);
+            let now = report.vm.without(&unsent);
+            let is_other = shrank(&primary.vm, &now) || format_change(&primary.vm, &now).is_some();
+            if now == primary.vm || now.disks.is_empty() || is_other || !self.begin_step(vm) {
+                continue;
+            }
+            let (this, primary) = (self.clone(), primary.clone());
+            node.tasks.spawn(async move {
+                let ended = this.reshape_what_fits(&primary, now).await;
+                if this.unfollowed().record(vm, &ended)
+                    && let Err(refusal) = ended
+                {
+                    let message = format!(
+                        "the change to the disk layout of {} is not replicated yet: {refusal}",
+                        primary.vm.name
+                    );
+                    this.node().events.record(Happening::warning("disks_not_followed", message).vm(vm));
+                }
+                this.end_step(vm);
+            });
+        }
+    }
+
+    /// Why a disk that `vm` has gained is not replicated.
+    pub(in crate::send) fn left_out(&self, vm: VmId) -> Option<Refusal> {
+        let (state, report) = (self.node().state(), self.node().vms.vm(vm)?);
+        let primary = state.sending(vm)?;
+        let has_new = report.vm.disks.iter().any(|disk| left_out::is_new(&primary, &disk.target));
+        let too_large = match failed_over::is_own(&state, &primary) {
+            true => failed_over::too_large(&state, &primary, &report).into_values().next(),
+            false => self.unfollowed().for_its_size(vm).filter(|_| has_new),
+        };
+        left_out::reason(&primary, &report).or(too_large)
+    }
+
+    /// A new disk that is too large is left out, and keeps no other change from being followed.
+    async fn reshape_what_fits(&self, primary: &Primary, mut now: VmSpec) -> Result<(), Refusal> {
+        let mut left_out = Ok(());
+        while now != primary.vm && !now.disks.is_empty() {
+            let new = now.disks.iter().filter(|disk| bytes_of(&primary.vm, &disk.target).is_none());
+            let worst = new.max_by_key(|disk| if disk.bytes < MIN_DISK_BYTES { u64::MAX } else { disk.bytes }).cloned();
+            match (self.reshape(primary, &now).await, worst) {
+                (Err(refusal), Some(worst)) if refusal.code == codes::DISK_SIZE => {
+                    now = now.without(&[worst.target]);
+                    left_out = Err(refusal);
+                }
+                (ended, _) => return ended.and(left_out),
+            }
+        }
+        left_out
+    }
+
+    async fn reshape(&self, primary: &Primary, now: &VmSpec) -> Result<(), Refusal> {
+        check_limits(&self.node().state(), now, &primary.to)?;
+        self.place(&primary.to, now, primary.frequency, primary.recovery_points).await?;
+        self.node().proposer.commit(Command::Reshape(Box::new(now.clone()))).await?;
+        if let Some(phrases) = changes(&primary.vm, now) {
+            let event = Happening::info("disks_changed", format!("disks of {}: {phrases}", now.name));
+            self.node().events.record(event.vm(now.id).node(&self.node().name));
+        }
+        Ok(())
+    }
+}
+
+/// Refuses a `vm` with a disk that is too large for this site or for the site `to`.
+pub(crate) fn check_limits(state: &State, vm: &VmSpec, to: &Fqdn) -> Result<(), Refusal> {
+    state.cap().map_or(Ok(()), |here| disk_size::check_limits(&vm.disks, here, state.level))?;
+    state.peers.get(to).map_or(Ok(()), |peer| disk_size::check_limits(&vm.disks, to, peer.list.level.0))
+}
+
+fn bytes_of(vm: &VmSpec, target: &DiskTarget) -> Option<u64> {
+    vm.disks.iter().find(|disk| disk.target == *target).map(|disk| disk.bytes)
+}
+
+fn shrank(before: &VmSpec, now: &VmSpec) -> bool {
+    now.disks.iter().any(|disk| bytes_of(before, &disk.target).is_some_and(|before| disk.bytes < before))
+}
+
+/// Refuses to follow a VM whose raw image is now reported in another format under the same name. After a migration the
+/// new node may have probed the image's format, and a guest controls what a probe finds. The VM service of the old node
+/// does not probe.
+pub(in crate::send) fn format_change(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
+    let was_raw = |image: &&LaunchImage| {
+        let is_same = |old: &LaunchImage| old.raw && old.target == image.target && old.path == image.path;
+        !image.raw && before.launch.images.iter().any(is_same)
+    };
+    let image = now.launch.images.iter().find(was_raw)?;
+    let message = format!("image {} of disk '{}' was raw but now looks like qcow2", quoted(&image.path), image.target);
+    Some(Refusal::new(Class::Refused, codes::FORMAT_UNCLEAR, message).field("disk.format").remedy(format!(
+        "if the guest wrote the qcow2 header, add format = \"raw\" to this [[disk]] in vm.toml; if you converted \
+         the image, run `landfall vm enable {}` again with the original options",
+        now.id
+    )))
+}
+
+/// What happened to the disks, in words; `None` if nothing did.
+fn changes(before: &VmSpec, now: &VmSpec) -> Option<String> {
+    let mut phrases = Vec::new();
+    for disk in &now.disks {
+        match bytes_of(before, &disk.target) {
+            None => phrases.push(format!("{} was added", disk.target)),
+            Some(bytes) if bytes != disk.bytes => {
+                phrases.push(format!("{} has grown from {bytes} to {} bytes", disk.target, disk.bytes));
+            }
+            Some(_) => {}
+        }
+    }
+    for disk in before.disks.iter().filter(|disk| bytes_of(now, &disk.target).is_none()) {
+        phrases.push(format!("{} was removed", disk.target));
+    }
+    (!phrases.is_empty()).then(|| phrases.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::VmId;
+    use landfall_proto::model::{DiskSpec, Launch};
+
+    use super::*;
+
+    fn vm(disks: &[(&str, u64)]) -> VmSpec {
+        let disk = |(target, bytes): &(&str, u64)| DiskSpec { target: target.parse().unwrap(), bytes: *bytes };
+        VmSpec {
+            id: VmId(uuid::Uuid::from_u128(7)),
+            name: "web".parse().unwrap(),
+            disks: disks.iter().map(disk).collect(),
+            adapters: Vec::new(),
+            launch: Default::default(),
+        }
+    }
+
+    #[test]
+    fn what_happened_to_the_disks_is_told_and_a_shrunk_one_changes_nothing() {
+        let before = vm(&[("vda", 100), ("vdb", 50)]);
+        assert_eq!(changes(&before, &before), None);
+        let now = vm(&[("vda", 200), ("vdc", 10)]);
+        assert_eq!(
+            changes(&before, &now).unwrap(),
+            "vda has grown from 100 to 200 bytes, vdc was added, vdb was removed"
+        );
+        assert!(!shrank(&before, &now) && shrank(&before, &vm(&[("vda", 99)])));
+        assert_eq!(now.without(&["vda".parse().unwrap()]), vm(&[("vdc", 10)]));
+    }
+
+    #[test]
+    fn a_raw_image_that_calls_itself_another_is_not_followed_until_an_administrator_says_so() {
+        let with = |path: &str, raw| {
+            let image = LaunchImage { target: "vda".parse().unwrap(), path: path.to_owned(), raw };
+            VmSpec { launch: Launch { command: vec!["qemu".to_owned()], images: vec![image] }, ..vm(&[("vda", 100)]) }
+        };
+        let refusal = format_change(&with("disk.img", true), &with("disk.img", false)).unwrap();
+        assert!(refusal.remedy.unwrap().contains("landfall vm enable"), "{}", refusal.message);
+        for (before, now) in [
+            (with("disk.img", true), with("disk.img", true)),
+            (with("disk.img", false), with("disk.img", true)),
+            (with("disk.raw", true), with("disk.qcow2", false)),
+            (vm(&[("vda", 100)]), with("disk.img", false)),
+        ] {
+            assert_eq!(format_change(&before, &now), None);
+        }
+    }
+}

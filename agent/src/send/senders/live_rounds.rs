@@ -1,0 +1,203 @@
+//! Switches a failback to the VM's own disks if no recovery point fits, and opens their rounds. See `live_disks`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use landfall_proto::id::{Root, VmId};
+use landfall_proto::internal::RecoveryStep;
+use landfall_proto::message::rounds::OfferedPoint;
+use landfall_proto::model::{PointName, VmSpec};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_replica::folder::leftover;
+use landfall_replica::folder::run::images_of;
+use landfall_replica::internal::RoundSource;
+use landfall_store::State;
+use landfall_store::internal::serves_disks;
+use landfall_store::state::Outbound;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{Image, VmReport};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::timeout;
+
+use super::Senders;
+use crate::codes;
+use crate::node::blocking::blocking;
+use crate::replica_host::receive::live::{LiveRounds, LockedSource};
+use crate::send::source::live_disks::{FOLDER, LiveDisks, SharedDisks};
+
+/// How long home waits for a round before it is told why.
+const OPEN_DEADLINE: Duration = Duration::from_secs(60);
+
+fn moved_on() -> Refusal {
+    Refusal::new(
+        Class::Failed,
+        codes::RUN_MOVED_ON,
+        "the failback transfer is restarting from a newer state of the VM's disks",
+    )
+}
+
+impl Senders {
+    /// Whether the failed-over `vm` gets no recovery points for lack of disk space.
+    pub(crate) fn lacks_space(&self, vm: VmId) -> bool {
+        let is_full = |fault: Refusal| [codes::DISK_FULL, codes::NO_ROOM].contains(&fault.code.as_str());
+        self.node().state().makes_own_points(vm)
+            && (self.replicas.lacks_room(vm)
+                || self.any_figures(vm).and_then(|figures| figures.fault).is_some_and(is_full))
+    }
+
+    async fn commit_live(&self, vm: VmId) -> Result<(), Refusal> {
+        let state = self.node().state();
+        let (outbound, replica) = state.outbound(vm).zip(state.replicas.get(&vm)).ok_or_else(moved_on)?;
+        let mut store = self.replicas.store(replica).await?.lock_owned().await;
+        // This also frees the parts of a point that will never be complete.
+        let newest =
+            blocking(move || store.fork_number().map(|_| store.points().last().map_or(0, |point| point.sequence)))
+                .await?;
+        self.node().proposer.commit(RecoveryStep::ServeDisks(outbound.token, newest).command(vm)).await.map(drop)
+    }
+
+    /// The replicated disks of `vm`. They must be the images of its failover, because a rollback starts from those.
+    fn live_report(&self, vm: VmId) -> Result<(VmSpec, VmReport), Refusal> {
+        let state = self.node().state();
+        let report = self.node().vms.vm(vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        let (replica, run) = state.replicas.get(&vm).zip(state.running(vm)).ok_or_else(moved_on)?;
+        let folder = images_of(&self.replicas.folder(&replica.storage, vm)?, run.id);
+        let spec = report.vm.clone().without(state.site.excluded(vm));
+        let is_own = |image: &Image| image.path == folder.join(format!("{}.qcow2", image.target));
+        let is_sent = |image: &&Image| {
+            is_disk_of_guest(image.target.as_str()) && spec.disks.iter().any(|disk| disk.target == image.target)
+        };
+        let Some(other) = report.images.iter().filter(is_sent).find(|image| !is_own(image)) else {
+            return Ok((spec, report));
+        };
+        let message = format!(
+            "there is no disk space for a recovery point, and the VM's disk {} cannot be sent directly because \
+             it has a new image or a snapshot since the failover",
+            other.target
+        );
+        Err(Refusal::new(Class::Failed, codes::NO_ROOM, message).remedy(format!(
+            "free up disk space where the VM runs; or run `landfall site cancel`, then `landfall failover \
+             reverse {vm}` to replicate the VM to its home site"
+        )))
+    }
+
+    fn live_of(&self, vm: VmId) -> SharedDisks {
+        Arc::clone(
+            self.live.lock().entry(vm).or_insert_with(|| Arc::new(LiveDisks::new(self.folder(vm).join(FOLDER)).into())),
+        )
+    }
+
+    /// It goes on if its caller stops waiting.
+    async fn refresh(
+        &self,
+        vm: VmId,
+        mut live: OwnedMutexGuard<LiveDisks>,
+    ) -> Result<OwnedMutexGuard<LiveDisks>, Refusal> {
+        let (spec, report) = self.live_report(vm)?;
+        if !live.folder.exists() {
+            // The sender has ended, and its spool and indexes take the space that is needed now.
+            self.forget_own(vm).await;
+        }
+        let node = self.node().clone();
+        let runtime = tokio::runtime::Handle::current();
+        blocking(move || {
+            let _within = runtime.enter();
+            live.refresh(&node, spec, &report).map(|_| live)
+        })
+        .await
+    }
+
+    /// Takes a new instant of the disks of `vm`.
+    pub(crate) async fn read_live(&self, vm: VmId) -> Result<PointName, Refusal> {
+        let live = self.refresh(vm, self.live_of(vm).lock_owned().await).await?;
+        self.commit_live(vm).await?;
+        live.offered.as_ref().map(|offered| offered.round.point).ok_or_else(moved_on)
+    }
+
+    /// Removes the files of the failbacks that have ended, once nothing reads them.
+    pub(in crate::send) fn forget_live(&self, state: &State) {
+        self.live.lock().retain(|vm, live| {
+            let Some(mut live) = Arc::clone(live).try_lock_owned().ok().filter(|_| !serves_disks(state, *vm)) else {
+                return true;
+            };
+            self.node().tasks.spawn(async move {
+                _ = blocking(move || {
+                    live.release();
+                    leftover::remove(&live.folder)
+                })
+                .await;
+            });
+            false
+        });
+    }
+}
+
+#[async_trait]
+impl LiveRounds for Senders {
+    async fn serve_disks_if_full(&self, vm: VmId) -> Result<(), Refusal> {
+        let state = self.node().state();
+        let is_known = state.vm(vm).peer().is_some_and(|home| state.level_with(home) >= feature::RECOVERY);
+        if !is_known || serves_disks(&state, vm) || !self.lacks_space(vm) {
+            return Ok(());
+        }
+        self.live_report(vm)?;
+        self.commit_live(vm).await
+    }
+
+    async fn open_live(
+        &self,
+        vm: VmId,
+        outbound: Outbound,
+        wanted: Option<PointName>,
+    ) -> Result<OfferedPoint, Refusal> {
+        let opening = async {
+            let mut live = self.live_of(vm).lock_owned().await;
+            // No instant may meet the shutdown.
+            let stays = live.is_new || self.node().state().stops_for_failback(vm).is_some();
+            if !live.offered.as_ref().is_some_and(|offered| stays || wanted == Some(offered.round.point)) {
+                live = self.refresh(vm, live).await?;
+            }
+            live.is_new = false;
+            live.offered.clone().ok_or_else(moved_on)
+        };
+        let reading = |_| {
+            Refusal::new(
+                Class::Unreachable,
+                codes::RETURNING,
+                "there is no disk space for a recovery point, so the failback is reading the VM's disks directly",
+            )
+        };
+        let offered = timeout(OPEN_DEADLINE, opening).await.map_err(reading)??;
+        if outbound.is_last && outbound.point != Some(offered.round.point) {
+            return Err(Refusal::new(
+                Class::Refused,
+                codes::DISKS_CHANGED,
+                "the VM's disks have changed since it was stopped",
+            ));
+        }
+        Ok(offered)
+    }
+
+    async fn live_disks_at(&self, vm: VmId, root: Root) -> Result<LockedSource, Refusal> {
+        let live = self.live_of(vm).lock_owned().await;
+        live.offered
+            .as_ref()
+            .is_some_and(|offered| offered.round.point.root == root)
+            .then(|| -> LockedSource {
+                Box::new(OwnedMutexGuard::map(live, |live| live as &mut (dyn RoundSource + Send)))
+            })
+            .ok_or_else(moved_on)
+    }
+
+    async fn release_live(&self, vm: VmId) {
+        let live = self.live.lock().get(&vm).and_then(|live| Arc::clone(live).try_lock_owned().ok());
+        if let Some(mut live) = live {
+            _ = blocking(move || {
+                live.release();
+                Ok(())
+            })
+            .await;
+        }
+    }
+}

@@ -1,0 +1,417 @@
+//! The VMs that this node sends, and one [`Sender`] for each.
+
+pub(super) mod bitmap_cleanup;
+pub mod disk_layout;
+pub(crate) mod failed_over;
+pub mod layout_errors;
+pub(super) mod live_rounds;
+pub(super) mod placement;
+pub(super) mod roles;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::events::Happening;
+use landfall_api::shapes::vm::PassedOver;
+use landfall_api::shapes::words::Activity;
+use landfall_proto::client::BrokerClient;
+use landfall_proto::id::{Fqdn, MemberId, VmId};
+use landfall_proto::message::broker::Location;
+use landfall_proto::message::control::{SenderFigures, Traffic};
+use landfall_proto::model::Primary;
+use landfall_proto::{Class, Refusal};
+use landfall_store::internal::serves_disks;
+use landfall_store::state::State;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::AbortHandle;
+
+use super::source::live_disks::SharedDisks;
+use crate::cluster::membership::enrolment::SENDERS_FOLDER;
+use crate::codes;
+use crate::node::targets::control_target;
+use crate::node::workers::Wake;
+use crate::node::{Node, question, vm_locations};
+use crate::replica_host::replicas::Replicas;
+use crate::send::Sender;
+use crate::send::schedule::demand::{Demand, WAITING};
+use crate::send::senders::failed_over;
+use crate::send::senders::layout_errors::Unfollowed;
+use crate::send::spool::folder::SenderFolder;
+use crate::send::statistics::tally::{Tallies, Tally};
+use crate::send::transport::bandwidth::{Limits, Pace};
+use crate::send::transport::session_slots::Places;
+use crate::send::transport::transfer_slots::Transfers;
+
+/// How often roles are checked although no change was reported.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long another node may take to report what it has sent of a VM.
+const FIGURES_DEADLINE: Duration = Duration::from_secs(3);
+
+/// The senders of this node.
+#[derive(Clone)]
+pub struct Senders {
+    node: Node,
+    pub(super) replicas: Replicas,
+    /// The VMs whose failbacks read their own disks.
+    pub(super) live: Arc<Mutex<BTreeMap<VmId, SharedDisks>>>,
+    running: Arc<Mutex<BTreeMap<VmId, Running>>>,
+    /// Those that send the points of failed-over VMs to their next destination.
+    pub(super) ahead: Arc<Mutex<BTreeMap<VmId, Running>>>,
+    claiming: Arc<Mutex<BTreeSet<VmId>>>,
+    pub(super) passed_over: Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>,
+    unfollowed: Unfollowed,
+    places: Places,
+    transfers: Transfers,
+    copies: Transfers,
+    reading_order: super::source::disk::reading_order::ReadingOrder,
+    limits: Limits,
+    /// The folder of each VM that was sent from here: a new sender takes turns with work that the old one left running.
+    folders: Arc<Mutex<BTreeMap<VmId, SenderFolder>>>,
+    tallies: Tallies,
+}
+
+/// What a sender reads.
+#[derive(Clone, Copy)]
+pub(super) enum Source {
+    /// The VM's disks.
+    Vm,
+    /// Its points on this host.
+    Points,
+}
+
+pub(super) struct Running {
+    pub(super) primary: Primary,
+    pub(super) task: AbortHandle,
+    pub(super) figures: watch::Receiver<SenderFigures>,
+    heard: watch::Sender<Option<Location>>,
+    hurry: Arc<Notify>,
+    nudge: Arc<Notify>,
+    demands: mpsc::Sender<Demand>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Senders {
+    /// No sender yet; [`Senders::start_workers`] starts them.
+    pub fn new(node: Node, replicas: Replicas) -> Self {
+        let settings = node.state().resolved_settings();
+        let transfers = Transfers::new(settings.maximum_active_transfers);
+        let copies = Transfers::new(settings.maximum_initial_copies);
+        let tallies = Tallies::default();
+        Self {
+            node,
+            replicas,
+            running: Arc::default(),
+            ahead: Arc::default(),
+            live: Arc::default(),
+            claiming: Arc::default(),
+            passed_over: Arc::default(),
+            unfollowed: Unfollowed::default(),
+            places: Places::default(),
+            transfers,
+            copies,
+            reading_order: Default::default(),
+            limits: Limits::default(),
+            folders: Arc::default(),
+            tallies,
+        }
+    }
+
+    /// Keeps roles and senders in step with the committed state and with what the VM service lists.
+    pub fn start_workers(&self) {
+        super::senders::bitmap_cleanup::start(&self.node);
+        self.node.start_worker("senders", Wake::on_change(CHECK_INTERVAL), self, |this, reported_before| {
+            Box::pin(this.reconcile(reported_before))
+        });
+    }
+
+    async fn reconcile(&self, reported_before: &mut BTreeSet<MemberId>) {
+        let state = self.node.state();
+        let settings = state.resolved_settings();
+        self.transfers.set_limit(settings.maximum_active_transfers);
+        self.copies.set_limit(settings.maximum_initial_copies);
+        self.limits.update(&state, self.node.outside.clock.as_ref());
+        let reporting = vm_locations::reporting_hosts(&self.node);
+        vm_locations::record_hosts_in_sight(&self.node, &state, &reporting);
+        if !reporting.is_subset(reported_before) {
+            self.hurry_stopped_vms(&state);
+        }
+        *reported_before = reporting;
+        self.reconcile_roles(&state);
+        self.reconcile_ahead(&state);
+        self.reconcile_senders(&state);
+        self.reconcile_shapes(&state);
+        self.forget_live(&state);
+        self.describe_own(&state);
+        self.tallies.roll(&self.node, &state);
+        *self.node.vms.own_points.lock() = self.notes_of_own(&state);
+    }
+
+    /// A host that has just returned may have other disks of a VM that is off. A move must not be the first to find that.
+    fn hurry_stopped_vms(&self, state: &State) {
+        let is_off =
+            |vm: &VmId| self.node.vms.here(*vm).flatten().is_some_and(|here| here.is_definition && !here.running);
+        state.primaries.keys().copied().filter(is_off).for_each(|vm| self.hurry(vm));
+    }
+
+    /// This node.
+    pub(crate) fn node(&self) -> &Node {
+        &self.node
+    }
+
+    /// Reserves a VM for one commit until [`Senders::end_step`]; `false` if a commit is under way.
+    pub(crate) fn begin_step(&self, vm: VmId) -> bool {
+        self.claiming.lock().insert(vm)
+    }
+
+    /// The bandwidth limits for what is sent of `primary`.
+    pub(crate) fn pace(&self, primary: &Primary) -> Pace {
+        self.limits.pace(
+            primary,
+            self.node.state().resolved_settings().bandwidth_limit.zone,
+            self.node.outside.clock.as_ref(),
+        )
+    }
+
+    /// The changes of VMs that could not be followed.
+    pub(crate) fn unfollowed(&self) -> &Unfollowed {
+        &self.unfollowed
+    }
+
+    pub(crate) fn end_step(&self, vm: VmId) {
+        self.claiming.lock().remove(&vm);
+    }
+
+    /// Starts the senders that this node should run, and ends the others.
+    fn reconcile_senders(&self, state: &State) {
+        let is_mine = |primary: &&Primary| {
+            let vm = primary.vm.id;
+            let released = state.vm(vm).is_released() || state.site.is_being_restored(vm);
+            let free =
+                primary.rivals.is_empty() && primary.stopped.is_none() && !released && state.vm(vm).rival.is_none();
+            primary.sender == Some(self.node.me) && free
+        };
+        let own: Vec<Primary> = state
+            .failovers()
+            .filter(|vm| !serves_disks(state, vm.id))
+            .filter_map(|vm| failed_over::instructions(&self.node, state, vm.id))
+            .collect();
+        let wanted: BTreeMap<VmId, &Primary> =
+            state.primaries.values().filter(is_mine).chain(&own).map(|primary| (primary.vm.id, primary)).collect();
+        let mut running = self.running.lock();
+        // A sender's figures survive its restart if only its instructions have changed.
+        let mut ended = BTreeMap::new();
+        running.retain(|vm, sender| {
+            let same = wanted.get(vm).is_some_and(|primary| {
+                // A limit is followed in the middle of a session.
+                let limit = sender.primary.limit.clone();
+                Primary { limit, ..(*primary).clone() } == sender.primary
+            });
+            if !same || sender.task.is_finished() {
+                ended.insert(*vm, sender.figures.borrow().clone());
+            }
+            !ended.contains_key(vm)
+        });
+        for (vm, primary) in wanted {
+            let is_here = || failed_over::is_own(state, primary) || matches!(self.node.vms.here(vm), Some(Some(_)));
+            if !running.contains_key(&vm) && is_here() {
+                match self.start(state, primary, ended.remove(&vm), Source::Vm) {
+                    Ok(sender) => drop(running.insert(vm, sender)),
+                    Err(refusal) => tracing::warn!(%vm, %refusal, "failed to start replicating a VM"),
+                }
+            }
+        }
+    }
+
+    pub(super) fn start(
+        &self,
+        state: &State,
+        primary: &Primary,
+        before: Option<SenderFigures>,
+        source: Source,
+    ) -> Result<Running, Refusal> {
+        let is_own = failed_over::is_own(state, primary);
+        let broker = match is_own {
+            true => BrokerClient::new(self.node.calls.clone(), primary.to.clone(), Vec::new()),
+            false => self.broker(state, &primary.to)?,
+        };
+        let mut before = before.filter(|before| before.epoch == primary.sender_epoch).unwrap_or_default();
+        before.reading.0.copy = None;
+        let first = SenderFigures {
+            epoch: primary.sender_epoch,
+            activity: Activity::Starting.word().to_owned(),
+            testing_interval_ms: self.node.config.testing.interval.map(|interval| interval.as_millis() as u64),
+            fault: None,
+            in_flight: None,
+            ..before
+        };
+        let (figures, shown) = watch::channel(first);
+        let (heard, hearing) = watch::channel(None);
+        let hurry = Arc::new(Notify::new());
+        let nudge = Arc::new(Notify::new());
+        let (demands, demanded) = mpsc::channel(WAITING);
+        let folder = self.sender_folder(primary.vm.id);
+        let (sender_folder, tally) = match source {
+            Source::Vm => (folder.clone(), self.tallies.of(primary)),
+            Source::Points => (folder.ahead(), Tally::new(primary)),
+        };
+        self.ask_what_was_sent(state, primary.vm.id, &tally);
+        let sender = Sender {
+            node: self.node.clone(),
+            primary: primary.clone(),
+            broker,
+            replicas: self.replicas.clone(),
+            sender_folder,
+            figures,
+            heard: hearing,
+            hurry: Arc::clone(&hurry),
+            demands: demanded,
+            places: self.places.clone(),
+            transfers: self.transfers.clone(),
+            copies: self.copies.clone(),
+            reading_order: self.reading_order.clone(),
+            pace: match is_own {
+                true => Pace::unlimited(),
+                false => self.pace(primary),
+            },
+            nudge: Arc::clone(&nudge),
+            tally,
+        };
+        tracing::info!(vm = %primary.vm.name, to = %primary.to, epoch = %primary.sender_epoch, "sending");
+        let task = match source {
+            Source::Vm => tokio::spawn(sender.run()).abort_handle(),
+            Source::Points => tokio::spawn(sender.run_ahead(folder)).abort_handle(),
+        };
+        Ok(Running { primary: primary.clone(), task, figures: shown, heard, nudge, hurry, demands })
+    }
+
+    pub(super) fn demands(&self, vm: VmId) -> Option<mpsc::Sender<Demand>> {
+        Some(self.running.lock().get(&vm)?.demands.clone())
+    }
+
+    pub(crate) fn sender_folder(&self, vm: VmId) -> SenderFolder {
+        self.folders.lock().entry(vm).or_insert_with(|| SenderFolder::new(self.folder(vm))).clone()
+    }
+
+    /// The folder of this node's sender of `vm`, even if this node no longer sends it.
+    pub(crate) fn folder(&self, vm: VmId) -> PathBuf {
+        self.node.config.data_dir.join(SENDERS_FOLDER).join(vm.to_string())
+    }
+
+    /// Records a peer's notice of a replica's new location. It is only a hint: the receiver checks epochs.
+    pub fn moved(&self, from: &Fqdn, vm: VmId, to: Location) {
+        let running = self.running.lock();
+        if let Some(sender) = running.get(&vm).filter(|sender| sender.primary.to == *from) {
+            let message =
+                format!("{from} reports that {} is now the replica host of {}", to.node, sender.primary.vm.name);
+            let event = Happening::info("replica_moved", message).vm(vm).node(&self.node.name).with("epoch", &to.epoch);
+            let newer = sender.heard.send_if_modified(|heard| {
+                let newer = heard.as_ref().is_none_or(|heard| heard.epoch < to.epoch);
+                if newer {
+                    *heard = Some(to);
+                }
+                newer
+            });
+            if newer {
+                self.node.events.record(event);
+            }
+        }
+    }
+
+    /// Whether no sender of this node is at work on `vm`.
+    pub(crate) fn is_at_rest(&self, vm: VmId) -> bool {
+        self.running.lock().get(&vm).is_none_or(|sender| sender.figures.borrow().activity == Activity::Paused.word())
+    }
+
+    /// Lets the next change set of a VM be taken immediately.
+    pub fn hurry(&self, vm: VmId) {
+        if let Some(sender) = self.running.lock().get(&vm) {
+            sender.hurry.notify_one();
+        }
+    }
+
+    /// Wakes the sender when a peer resumes a paused replica or has taken the old disks in, before its next try is due.
+    pub fn resumed(&self, from: &Fqdn, vm: VmId) {
+        if let Some(sender) = self.ahead.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
+            sender.nudge.notify_one();
+        }
+        if let Some(sender) = self.running.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
+            sender.nudge.notify_one();
+            let message = format!("{from} is ready to receive {} now", sender.primary.vm.name);
+            self.node.events.record(Happening::info("replica_resumed", message).vm(vm).node(&self.node.name));
+        }
+    }
+
+    /// What this node knows of a VM that it sends to another site.
+    pub fn figures(&self, vm: VmId) -> Option<SenderFigures> {
+        let is_own = failed_over::is_own(&self.node.state(), &self.running.lock().get(&vm)?.primary);
+        // The points of a failed-over VM must not pass for those of its reversal.
+        if is_own { None } else { self.any_figures(vm) }
+    }
+
+    /// The same, or of a failed-over VM that it sends into its own replica.
+    pub(crate) fn any_figures(&self, vm: VmId) -> Option<SenderFigures> {
+        let (mut figures, heard) = self
+            .running
+            .lock()
+            .get(&vm)
+            .map(|sender| (sender.figures.borrow().clone(), sender.heard.borrow().clone()))?;
+        // Its next session may be a quarter of an hour away.
+        if let Some(heard) = heard.filter(|heard| figures.assignment.is_none_or(|known| known < heard.epoch)) {
+            (figures.receiver, figures.assignment) = (Some(heard.node), Some(heard.epoch));
+        }
+        figures.fault = figures.fault.map(|fault| self.unfollowed.behind(vm, fault));
+        figures.reading.0.left_out = self.left_out(vm);
+        if let Some(ahead) = self.figures_ahead(vm) {
+            figures.reading.0.copy = ahead.reading.0.copy;
+        }
+        let traffic = self.tallies.sent(vm);
+        let limited_to_kbit = self.limits.now(vm).map(|bytes| bytes / 125);
+        Some(SenderFigures { statistics: self.tallies.statistics(vm), traffic, limited_to_kbit, ..figures })
+    }
+
+    /// What this node has sent of a VM since its replication was enabled, whether or not it is its sender now.
+    pub async fn traffic(&self, vm: VmId) -> Traffic {
+        match self.node.state().primaries.get(&vm) {
+            Some(primary) => self.tallies.traffic(primary, self.folder(vm)).await,
+            None => Traffic::default(),
+        }
+    }
+
+    /// Asks the other nodes, once, what they have sent of the VM of a sender that begins here.
+    fn ask_what_was_sent(&self, state: &State, vm: VmId, tally: &Tally) {
+        let others = state.members.values().filter(|member| !member.witness && member.id != self.node.me);
+        let targets: Vec<_> = others.filter_map(|member| control_target(state, member.id)).collect();
+        let (calls, tally) = (self.node.calls.clone(), tally.clone());
+        self.node.tasks.spawn(async move {
+            let asked = targets.iter().map(|target| async {
+                match question::figures(vm).ask(&calls, target, FIGURES_DEADLINE).await {
+                    Ok(Ok(figures)) => figures.traffic,
+                    _ => Traffic::default(),
+                }
+            });
+            let sent = join_all(asked).await.into_iter().fold(Traffic::default(), Traffic::and);
+            tally.sent_elsewhere(sent);
+        });
+    }
+
+    /// Counts the statistics of a VM that this node sends from zero.
+    pub fn reset_statistics(&self, vm: VmId) -> Result<(), Refusal> {
+        if !self.running.lock().contains_key(&vm) {
+            return Err(Refusal::new(Class::Failed, codes::NOT_THE_SENDER, "the VM is not replicated from this host")
+                .field("vm")
+                .remedy("run `landfall vm show VM` to find the VM's host"));
+        }
+        self.tallies.reset(vm, self.node.outside.clock.wall());
+        Ok(())
+    }
+}

@@ -1,0 +1,92 @@
+//! Claims and releases this node's role as the sender of a VM.
+
+use landfall_api::events::Happening;
+use landfall_proto::Code;
+use landfall_proto::model::{Command, Primary};
+use landfall_store::state::State;
+
+use super::{CHECK_INTERVAL, Senders};
+use crate::decide::send::sender::{self, Step};
+use crate::node::vm_locations;
+
+impl Senders {
+    /// Commits changes of this node's roles, each VM in its own task: a commit may take as long as a failover.
+    pub(in crate::send) fn reconcile_roles(&self, state: &State) {
+        let now = self.node().outside.clock.now();
+        let view = self.node().view.borrow().clone();
+        for primary in state.primaries.values() {
+            let vm = primary.vm.id;
+            let Some(here) = self.node().vms.here(vm) else { continue };
+            // The host that writes its disks stays its sender, also while it replaces the definition.
+            if state.site.inbound.contains(&vm)
+                && primary.sender == Some(self.node().me)
+                && state.inbound_host(vm) == primary.sender
+            {
+                continue;
+            }
+            // Only a hint: the owner replaces it by its own judgement before it commits.
+            let silent = primary.sender.is_some_and(|sender| !view.get(&sender).is_some_and(|seen| seen.live));
+            let Some(step) = sender::next(primary, self.node().me, here, silent, now) else { continue };
+            if !self.begin_step(vm) {
+                continue;
+            }
+            let down_after = state.resolved_settings().node_down_after;
+            let otherwise = sender::overruled(primary, self.node().me, here, down_after, now).filter(|_| silent);
+            let (this, primary) = (self.clone(), primary.clone());
+            self.node().tasks.spawn(async move {
+                this.reconcile_role(&primary, step, otherwise).await;
+                this.end_step(vm);
+            });
+        }
+    }
+
+    /// Commits this node's `step` in sending a VM, or `otherwise` if the owner does not consider the present sender
+    /// down.
+    async fn reconcile_role(&self, primary: &Primary, step: Step, otherwise: Option<Step>) {
+        let (vm, name) = (primary.vm.id, &primary.vm.name);
+        if step == Step::Release && self.keeps_role(primary).await {
+            return;
+        }
+        let commit = |step| {
+            let command = match step {
+                Step::Claim { down } => {
+                    Command::ClaimSender { vm, member: self.node().me, epoch: primary.sender_epoch, down }
+                }
+                Step::Release => Command::ReleaseSender { vm, member: self.node().me },
+            };
+            self.node().proposer.commit(command)
+        };
+        let committed = match (commit(step).await, otherwise) {
+            (Err(refusal), Some(otherwise)) if Code::of(&refusal) == Some(Code::SenderNotDown) => {
+                commit(otherwise).await
+            }
+            (committed, _) => committed,
+        };
+        match committed {
+            Ok(_) => {
+                let sends =
+                    self.node().state().primaries.get(&vm).is_some_and(|now| now.sender == Some(self.node().me));
+                let message = match step {
+                    Step::Claim { .. } if sends => format!("{name} is now replicated from this host"),
+                    Step::Claim { .. } => {
+                        format!("{name} exists on this host, but also on another host that is replicating it")
+                    }
+                    Step::Release => format!("{name} is no longer on this host, so this host stopped replicating it"),
+                };
+                self.node().events.record(Happening::info("sender_role", message).vm(vm).node(&self.node().name));
+            }
+            Err(refusal) => tracing::info!(%vm, ?step, %refusal, "failed to record a change of the VM's source host"),
+        }
+    }
+
+    /// Whether this node goes on sending a VM of which it has only the definition. It gives way to a rival that runs the
+    /// VM. An agent of 0.3 is a rival for a mere definition, and what runs after a release is an old copy.
+    async fn keeps_role(&self, primary: &Primary) -> bool {
+        let vm = primary.vm.id;
+        if primary.sender != Some(self.node().me) || self.node().vms.here(vm) == Some(None) {
+            return false;
+        }
+        let runs_on = vm_locations::recent(self.node(), CHECK_INTERVAL).await.of(vm).runs_on;
+        self.node().state().vm(vm).is_released() || !runs_on.iter().any(|host| primary.rivals.contains(host))
+    }
+}

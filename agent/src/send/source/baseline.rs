@@ -1,0 +1,222 @@
+//! Finds the backlog that leads from the holder's content to the VM's disks, in the cheapest reliable way for each disk.
+//!
+//! | the sender has | the holder has | what follows |
+//! |---|---|---|
+//! | an index | that content | nothing |
+//! | an index of a saved backlog | other content | the index is aligned; no disk is read |
+//! | none | nothing | every block is left |
+//! | none | some content | the disk is hashed, and its index aligned |
+//!
+//! A cached index is safe because it describes the replica, not the VM: it is named by its root hash, is used only while the
+//! holder reports that root, and the holder verifies the root of each change set. The dirty bitmap is requested under the same
+//! root, so it cannot belong to another point. Writes that no bitmap has recorded are found by the weekly `check`.
+
+use std::collections::BTreeMap;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
+use landfall_proto::message::data::Tip;
+use landfall_proto::model::DiskSpec;
+use landfall_proto::planted::{self, Bug};
+use landfall_replica::image::{BLOCK_BYTES, Blocks, Question};
+use landfall_vm::instant::Mark;
+
+use super::left_out;
+use crate::codes;
+use crate::decide::send::resync::Indexes;
+use crate::node::half_written::{half_written, is_half_written};
+use crate::node::zeroes;
+use crate::send::senders::disk_layout::format_change;
+use crate::send::spool::backlog::{Backlog, DiskBacklog};
+use crate::send::spool::disk_space;
+use crate::send::transport::session::{Session, SessionError};
+use crate::send::{Sender, SenderState};
+
+/// For each disk that the sender knows, whether it has replaced that of the holder's point. It outlasts the disk's growth.
+type Replaced = BTreeMap<DiskTarget, bool>;
+
+/// Whether the holder's `newest` content is what the sender `knows`. After a fork it has a higher number.
+fn is_same(knows: Option<Tip>, newest: Option<Tip>) -> bool {
+    knows.zip(newest).is_some_and(|(knows, newest)| knows.root == newest.root && knows.sequence <= newest.sequence)
+}
+
+impl Sender {
+    /// The backlog against what the holder of `session` has. It has an index for each disk.
+    pub(in crate::send) async fn prepare(
+        &self,
+        line: &mut SenderState,
+        session: &mut Session,
+    ) -> Result<Backlog, SessionError> {
+        self.refuse_unsendable()?;
+        self.follow_ahead(session)?;
+        *self.sender_folder.form.lock() = disk_space::index_form(self.node.state().level);
+        let mut saved = self.saved_backlog().await?;
+        let goes_on = saved.as_ref().is_some_and(|saved| session.is_prepared || is_same(saved.base, session.newest));
+        line.borrowed |= goes_on;
+        if self.borrow_indexes(line, session.newest).await? {
+            saved = None;
+            self.drop_backlog(line).await?;
+        }
+        let is_empty = session.newest.is_none() && !session.comparable;
+        let known = saved.filter(|_| goes_on || !is_empty).or_else(|| self.of_last_point(line, session.newest));
+        let judged = known.iter().flat_map(|known| &known.disks);
+        let replaced: Replaced = judged.map(|disk| (disk.spec.target.clone(), disk.is_replaced)).collect();
+        let (mut backlog, mut indexes) = match known {
+            Some(backlog) => self.with_usable_indexes(backlog).await?,
+            None => (Backlog::new(&self.primary, session.newest), Indexes::Lost),
+        };
+        if backlog.is_saved && !goes_on {
+            indexes = Indexes::Ahead;
+            backlog.disks.iter_mut().for_each(|disk| disk.is_aligned = false);
+        }
+        backlog.base = session.newest;
+        if indexes != Indexes::Whole {
+            let mut unindexed =
+                self.primary.vm.disks.iter().filter(|spec| backlog.disks.iter().all(|disk| disk.spec != **spec));
+            unindexed.try_for_each(|spec| zeroes::check(&self.node, spec))?;
+
+            self.record_comparison(session, indexes)?;
+            backlog = self.with_all_disks(backlog, &replaced, session).await?;
+            self.show_source(if is_empty { "initial" } else { "compare" });
+            line.progress = None;
+        } else if !backlog.is_saved {
+            self.show_source("index");
+        }
+        self.figures
+            .send_if_modified(|figures| figures.fault.take_if(|fault| fault.code == codes::ZEROES_PENDING).is_some());
+        session.is_prepared = true;
+        Ok(backlog)
+    }
+
+    fn show_source(&self, source: &str) {
+        self.figures.send_modify(|figures| figures.source = Some(source.to_owned()));
+    }
+
+    pub(in crate::send) fn refuse_unsendable(&self) -> Result<(), Refusal> {
+        let vm = &self.primary.vm;
+        if is_half_written(&self.node, vm.id) && !self.is_own() && !planted::is(Bug::HalfRestoredSent) {
+            return Err(half_written(vm.id));
+        }
+        self.node.vms.vm(vm.id).and_then(|now| format_change(vm, &now.vm)).map_or(Ok(()), Err)
+    }
+
+    pub(in crate::send) async fn saved_backlog(&self) -> Result<Option<Backlog>, Refusal> {
+        let relationship = self.primary.created_at;
+        self.in_folder(move |folder| Ok(Backlog::load(folder, relationship))).await
+    }
+
+    pub(in crate::send) async fn drop_backlog(&self, line: &mut SenderState) -> Result<(), Refusal> {
+        line.progress = None;
+        self.in_folder(Backlog::remove).await
+    }
+
+    /// The empty backlog of an ordinary cycle, if the holder's `newest` content is the point that was acknowledged.
+    /// If it is one that was sent ahead of a reversal, the indexes only have to be aligned.
+    fn of_last_point(&self, line: &SenderState, newest: Option<Tip>) -> Option<Backlog> {
+        let point = line.record.acknowledged.as_ref()?;
+        let is_aligned = is_same(Some(point.tip), newest);
+        let sent_ahead = self.sender_folder.sent_ahead.lock().filter(|_| line.record.points.is_empty());
+        if !is_aligned && newest.is_none_or(|newest| Some(newest.root) != sent_ahead) {
+            return None;
+        }
+        let disk = |spec: &DiskSpec| {
+            let (_, root) = point.disks.iter().find(|(target, _)| *target == spec.target)?;
+            Some(DiskBacklog {
+                scan: line.record.scan(&spec.target).copied(),
+                is_aligned,
+                ..DiskBacklog::sent(spec.clone(), *root)
+            })
+        };
+        let mut backlog = Backlog::new(&self.primary, newest);
+        backlog.since = Some(Mark(point.tip.root));
+        backlog.disks = self.primary.vm.disks.iter().filter_map(disk).collect();
+        Some(backlog)
+    }
+
+    /// Retains the disks of `backlog` that the VM still has and whose indexes fit, in the VM's order.
+    async fn with_usable_indexes(&self, mut backlog: Backlog) -> Result<(Backlog, Indexes), Refusal> {
+        let specs = self.primary.vm.disks.clone();
+        let state = self.node.state();
+        let vm = self.primary.vm.id;
+        // The VM is off then, or is about to be.
+        let is_urgent = state.awaits_last_point(vm);
+        self.in_folder(move |folder| {
+            let mut found = Indexes::Whole;
+            let mut known = std::mem::take(&mut backlog.disks);
+            let has_same_disks = known.iter().map(|disk| &disk.spec).eq(&specs);
+            for spec in &specs {
+                let Some(disk) = known.extract_if(.., |disk| disk.spec == *spec).next() else { continue };
+                let index = if is_urgent {
+                    folder.indexes()?.find(&spec.target, &disk.root)?
+                } else {
+                    folder.find_converted(&disk)?
+                };
+                match index {
+                    Some(index) if index.disk_bytes() == spec.bytes => backlog.disks.push(disk),
+                    Some(_) => {}
+                    None => found = Indexes::Lost,
+                }
+            }
+            if found == Indexes::Whole && backlog.disks.len() < specs.len() {
+                found = Indexes::Reshaped;
+            } else if found == Indexes::Whole && backlog.is_saved && !has_same_disks {
+                backlog.save(folder)?;
+            }
+            Ok((backlog, found))
+        })
+        .await
+    }
+
+    /// The disk `spec` with an index of zeroes.
+    pub(in crate::send) async fn without_data(&self, spec: &DiskSpec) -> Result<DiskBacklog, Refusal> {
+        let spec = spec.clone();
+        self.in_folder(move |folder| {
+            let _room = folder.reserve_empty_index(&spec)?;
+            let root = folder.indexes()?.keep_zeroes(&spec.target, spec.bytes)?;
+            Ok(DiskBacklog::sent(spec, root))
+        })
+        .await
+    }
+
+    /// Gives each disk that `backlog` lacks an index of zeroes, and saves it. Their old indexes go, so none is there twice.
+    async fn with_all_disks(
+        &self,
+        mut backlog: Backlog,
+        replaced: &Replaced,
+        session: &mut Session,
+    ) -> Result<Backlog, SessionError> {
+        left_out::fault_of_others(&self.primary, &self.report()?).map_or(Ok(()), Err)?;
+        let reads_by_instants = self.node.vms.abilities().await?.reads_by_instants;
+        for (place, spec) in self.primary.vm.disks.iter().enumerate() {
+            if backlog.disks.iter().any(|disk| disk.spec == *spec) {
+                continue;
+            }
+            let mut disk = self.without_data(spec).await?;
+            if is_new_there(session, spec).await? {
+                disk.left = Blocks::all(spec.bytes);
+                disk.is_replaced = session.lists_points();
+                backlog.in_round = true;
+            } else {
+                disk.is_aligned = false;
+                disk.unread_from = Some(0);
+                // Nothing tells what another sender's parts have replaced.
+                let has_parts = session.lists_points() && session.newest.is_some_and(|top| top.is_part());
+                disk.is_replaced = replaced.get(&spec.target).copied().unwrap_or(has_parts);
+            }
+            backlog.disks.insert(place, disk);
+            backlog.needs_mark = reads_by_instants;
+        }
+        // Without a point to protect, nothing is gained by holding the VM for the differences.
+        backlog.in_round |= !session.lists_points();
+        Ok(self.in_folder(move |folder| backlog.save(folder).map(|()| backlog)).await?)
+    }
+}
+
+/// Whether the holder has only zeroes of `disk`, because it does not know that disk.
+pub(in crate::send) async fn is_new_there(session: &mut Session, disk: &DiskSpec) -> Result<bool, SessionError> {
+    if session.newest.is_none() && !session.comparable {
+        return Ok(true);
+    }
+    let first_block = Question { node_bytes: BLOCK_BYTES as u32, first: 0, count: 1 };
+    Ok(session.lacks_only_zeroes() && session.compare(&disk.target, &[first_block]).await?.iter().all(Vec::is_empty))
+}

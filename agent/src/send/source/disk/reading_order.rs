@@ -1,0 +1,76 @@
+//! The VMs of this host take turns when their disks are compared: the earliest boot order first, so that it has a point soon.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::seam::Time;
+use parking_lot::Mutex;
+
+/// A VM that has read nothing for so long holds up no other: its storage may hang.
+const STALLED: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    boot_order: u8,
+    since: Time,
+    vm: VmId,
+}
+
+/// The VMs that are compared or wait for that, each with the last time at which it has read or waited.
+#[derive(Clone, Debug, Default)]
+pub struct ReadingOrder(Arc<Mutex<BTreeMap<Rank, Time>>>);
+
+/// A VM's place in that order, until it is dropped.
+#[derive(Debug)]
+pub(in crate::send) struct Ticket {
+    order: ReadingOrder,
+    rank: Rank,
+}
+
+impl ReadingOrder {
+    /// `vm` comes after all that are there with the same `boot_order` or an earlier one.
+    pub(in crate::send) fn join(&self, vm: VmId, boot_order: u8, now: Time) -> Ticket {
+        let rank = Rank { boot_order, since: now, vm };
+        self.0.lock().insert(rank, now);
+        Ticket { order: self.clone(), rank }
+    }
+}
+
+impl Ticket {
+    /// Whether the VM may read now. `has_read`: whether it has since it last asked.
+    pub(in crate::send) fn has_turn(&self, has_read: bool, now: Time) -> bool {
+        let mut all = self.order.0.lock();
+        let has_turn = all.range(..self.rank).all(|(_, seen)| now.since(*seen) > STALLED);
+        if has_read || !has_turn {
+            all.insert(self.rank, now);
+        }
+        has_turn
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.order.0.lock().remove(&self.rank);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_earlier_boot_order_goes_first_unless_it_hangs() {
+        let (order, at) = (ReadingOrder::default(), |seconds| Time::default().after(Duration::from_secs(seconds)));
+        let join =
+            |number, boot_order, seconds| order.join(VmId(uuid::Uuid::from_u128(number)), boot_order, at(seconds));
+        let (web, mail) = (join(2, 5, 0), join(1, 5, 1));
+        assert!(web.has_turn(true, at(1)) && !mail.has_turn(false, at(1)));
+        let dns = join(3, 1, 2);
+        assert!(dns.has_turn(true, at(3)) && !web.has_turn(true, at(3)) && !web.has_turn(false, at(12)));
+        assert!(dns.has_turn(false, at(14)) && web.has_turn(false, at(14)) && !mail.has_turn(false, at(14)));
+        drop((dns, web));
+        assert!(mail.has_turn(false, at(15)));
+    }
+}

@@ -1,0 +1,150 @@
+//! The indexes of a VM follow it when it migrates: the new node fetches them from the one that sent it before.
+//!
+//! They are a small part of what the disks hold, and stay within the site. Without them the disks would be read whole, with no
+//! recovery point meanwhile. They count only if they add up to the content root of the holder's newest point.
+
+use std::time::Duration;
+
+use futures_util::future::select_ok;
+use landfall_proto::Refusal;
+use landfall_proto::endpoint::Target;
+use landfall_proto::id::{DiskTarget, Root, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::control::ControlAnswer;
+use landfall_proto::message::data::Tip;
+use landfall_proto::message::index::{IndexAnswer, IndexRequest};
+use landfall_proto::model::DiskSpec;
+use landfall_replica::image::tree::content_root_of;
+
+use super::instant::capture::lost_index;
+use crate::node::blocking::blocking;
+use crate::node::question;
+use crate::node::targets::control_target;
+use crate::send::senders::Senders;
+use crate::send::spool::disk_space;
+use crate::send::spool::record::{PointContent, Record};
+use crate::send::{Sender, SenderState};
+
+/// How long the other node may take for one answer.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+impl Senders {
+    /// Answers the node that sends `vm` now.
+    pub async fn lend(&self, vm: VmId, asked: IndexRequest) -> ControlAnswer {
+        let unknown = move || Refusal::not_found("index", &vm.to_string());
+        let Some(relationship) = self.node().state().primaries.get(&vm).map(|primary| primary.created_at) else {
+            return ControlAnswer::Refused(unknown());
+        };
+        let sender_folder = self.sender_folder(vm);
+        let answer = blocking(move || {
+            let _turn = sender_folder.enter();
+            match asked {
+                IndexRequest::Roots(root) => {
+                    let content = Record::load(&sender_folder.folder, relationship).0.acknowledged;
+                    let content = content.filter(|content| content.tip.root == root).ok_or_else(unknown)?;
+                    Ok(IndexAnswer::Roots(content.disks))
+                }
+                IndexRequest::Regions { disk, root, first } => sender_folder
+                    .indexes()?
+                    .find(&disk, &root)?
+                    .ok_or_else(unknown)?
+                    .part(first)
+                    .map(IndexAnswer::Regions),
+            }
+        });
+        answer.await.map_or_else(ControlAnswer::Refused, |answer| ControlAnswer::Index(Form, answer))
+    }
+}
+
+impl Sender {
+    /// Fetches the indexes of the holder's `newest` point if another node has sent that. Only before the first cycle: a
+    /// later comparison is intended. Returns whether they have come.
+    pub(in crate::send) async fn borrow_indexes(
+        &self,
+        line: &mut SenderState,
+        newest: Option<Tip>,
+    ) -> Result<bool, Refusal> {
+        let own = line.record.acknowledged.as_ref().map(|content| content.tip.root);
+        let to_compare = self.primary.resync.is_some_and(|asked| self.tally.is_to_resync(asked));
+        let missing =
+            newest.filter(|newest| !line.borrowed && !to_compare && !newest.is_part() && own != Some(newest.root));
+        if missing.is_some() && self.is_own() {
+            self.take_indexes(line).await?;
+        }
+        line.borrowed = true;
+        let Some(tip) = missing else { return Ok(false) };
+        if self.is_own() {
+            return Ok(line.record.acknowledged.is_some());
+        }
+        if !self.node.vms.abilities().await.is_ok_and(|able| able.reads_by_instants) {
+            return Ok(false);
+        }
+        match self.fetch(tip.root).await {
+            Ok(disks) => {
+                line.record.scans.clear();
+                line.record.acknowledged = Some(PointContent { tip, disks });
+                Ok(true)
+            }
+            Err(why) => {
+                tracing::info!(vm = %self.primary.vm.name, why, "could not fetch the VM's checksum indexes from another host");
+                Ok(false)
+            }
+        }
+    }
+
+    async fn fetch(&self, content: Root) -> Result<Vec<(DiskTarget, Root)>, String> {
+        let state = self.node.state();
+        let others = state.members.values().filter(|member| !member.witness && member.id != self.node.me);
+        let ask = |from: Target| {
+            Box::pin(async move { self.ask(&from, IndexRequest::Roots(content)).await.map(|roots| (from, roots)) })
+        };
+        let asked: Vec<_> = others.filter_map(|member| control_target(&state, member.id)).map(ask).collect();
+        if asked.is_empty() {
+            return Err("there is no other host".to_owned());
+        }
+        let (from, IndexAnswer::Roots(roots)) = select_ok(asked).await?.0 else { return Err(unexpected()) };
+        let disks: Vec<_> = self.primary.vm.disks.iter().cloned().zip(roots.iter().map(|(_, root)| *root)).collect();
+        if content_root_of(&disks) != content {
+            return Err("the VM's disks have changed since they were indexed".to_owned());
+        }
+        for (disk, root) in disks {
+            self.fetch_disk(&from, disk, root).await?;
+        }
+        Ok(roots)
+    }
+
+    async fn fetch_disk(&self, from: &Target, disk: DiskSpec, root: Root) -> Result<(), String> {
+        let (sender_folder, spec) = (self.sender_folder.clone(), disk.clone());
+        let begun = blocking(move || {
+            let turn = sender_folder.enter();
+            let indexes = sender_folder.indexes()?;
+            Ok((indexes.begin(&spec.target, spec.bytes)?, indexes, turn))
+        });
+        // The writer and its turn stay together, also if this sender is ended meanwhile.
+        let (mut open, mut next) = (begun.await.map_err(|refusal| refusal.message)?, Some(0));
+        while let Some(first) = next {
+            let asked = IndexRequest::Regions { disk: disk.target.clone(), root, first };
+            let IndexAnswer::Regions(part) = self.ask(from, asked).await? else { return Err(unexpected()) };
+            let (folder, target) = (self.sender_folder.clone(), disk.target.clone());
+            let pushed = blocking(move || {
+                let _room = folder.reserve_index(&target, part.blocks.len() as u64 * disk_space::DATA_FOR_A_BYTE)?;
+                open.0.push_part(first, &part).map(|next| (open, next))
+            });
+            (open, next) = pushed.await.map_err(|refusal| refusal.message)?;
+        }
+        let kept = blocking(move || {
+            let (writer, indexes, _turn) = open;
+            if writer.finish()? == root { indexes.keep(&disk.target, &root) } else { Err(lost_index(&disk.target)) }
+        });
+        kept.await.map_err(|refusal| refusal.message)
+    }
+
+    async fn ask(&self, from: &Target, asked: IndexRequest) -> Result<IndexAnswer, String> {
+        let reply = question::index(self.primary.vm.id, asked).ask(&self.node.calls, from, DEADLINE).await;
+        reply.map_err(|error| error.to_string())?.map_err(|refusal| refusal.message)
+    }
+}
+
+fn unexpected() -> String {
+    "the answer does not match the request".to_owned()
+}

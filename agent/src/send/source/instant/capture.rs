@@ -1,0 +1,150 @@
+//! Taking one instant of a VM: freeze, scan every disk against what the holder has, spool the differences, thaw.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::id::DiskTarget;
+use landfall_proto::message::data::{ChangeSet, Tip};
+use landfall_proto::message::reading::DiskReading;
+use landfall_proto::model::DiskSpec;
+use landfall_proto::seam::Clock;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::tree::content_root_of;
+use landfall_replica::image::{Blocks, LastScan};
+use landfall_vm::aside::{BrokeOff, aside};
+use landfall_vm::instant::Mark;
+use landfall_vm::service::{FreezeMethod, Frozen, Image};
+use landfall_vm::standstill::Standstill;
+
+use super::disk_identity::Announcement;
+use super::scan::{Found, Job, Outcome, Scanned};
+use crate::codes;
+use crate::decide::send::disk_size;
+use crate::node::blocking::blocking;
+use crate::send::Sender;
+use crate::send::source::instant::changes::{end_marked, refuse_torn};
+
+/// What has become of an instant.
+pub(in crate::send) enum Capture {
+    Point(Captured),
+    /// Only a new `mark`, up to which this was `written` to each disk.
+    Deferred {
+        written: Vec<Option<Blocks>>,
+        mark: Mark,
+    },
+}
+
+/// What was captured.
+#[derive(Clone, Debug)]
+pub struct Captured {
+    /// The change set; its extents are in the spool.
+    pub change_set: ChangeSet,
+    /// The bytes that it changes.
+    pub bytes: u64,
+    /// How the instant was held.
+    pub method: FreezeMethod,
+    /// For how long the VM stood still.
+    pub stood_still_micros: u64,
+    /// Bytes that differ although change tracking did not report them, by disk.
+    pub missed: Vec<(DiskTarget, u64)>,
+    /// How each disk was read.
+    pub readings: Vec<DiskReading>,
+    /// What to remember of the scans.
+    pub scans: Vec<(DiskTarget, LastScan)>,
+}
+
+impl Sender {
+    /// Does `job`, and ends its instant. The change set of point `sequence` is in the spool then, unless it is deferred.
+    /// The other site gets the `announcement` of its disks first.
+    pub(in crate::send) async fn capture(
+        &self,
+        job: Job,
+        standstill: Standstill,
+        sequence: u64,
+        announcement: Option<&mut Announcement>,
+    ) -> Result<Capture, Refusal> {
+        let Self { node, primary, sender_folder, .. } = self;
+        let Frozen { method, run, consistency, .. } = job.instant.frozen;
+        let backlog = Arc::clone(&job.backlog);
+        let taken_at = node.outside.clock.wall();
+        let scanned = aside(move || job.run()).await.map_err(|BrokeOff| {
+            Refusal::new(
+                Class::Failed,
+                codes::SCAN,
+                "scanning the VM's disks failed unexpectedly; see the agent's log (`journalctl -u landfall`)",
+            )
+        });
+        let is_whole = refuse_torn(node, primary.vm.id, method, Duration::ZERO).await;
+        let scanned = match is_whole.and(scanned).flatten() {
+            Ok(Outcome::Spooled(scanned)) => *scanned,
+            Ok(Outcome::Deferred(written)) => {
+                return Ok(Capture::Deferred {
+                    written,
+                    mark: end_marked(node, standstill, backlog.kept_mark()).await?,
+                });
+            }
+            Err(refusal) => {
+                drop(standstill.end().await);
+                return Err(refusal);
+            }
+        };
+        // Last of all, so that a VM that leaves this node next takes the mark along.
+        let tip = Tip { sequence, root: content_root_of(&scanned.found.disks) };
+        let thawed = standstill.end_as(Mark(tip.root), backlog.kept_mark()).await?;
+        sender_folder.record_instant(sequence, (method == FreezeMethod::Off).then_some(run));
+        if let Some(needed) = scanned.writer.lacks() {
+            sender_folder.room.lacks(needed, node.outside.clock.now());
+        }
+        let Scanned { mut writer, turn, found: Found { disks, scans, missed, readings, replaced } } = scanned;
+        // Before the seal: after a crash a sealed change set is sent, and nothing would know what it has replaced.
+        let announced = match announcement {
+            Some(announcement) => announcement.make(node, primary, sequence, &replaced).await,
+            None => Ok(()),
+        };
+        let change_set =
+            ChangeSet { base: backlog.base, tip, disks, taken_at, consistency, stays: false, resume_at: 0 };
+        let sealed = change_set.clone();
+        let sender_folder = sender_folder.clone();
+        let bytes = writer.counts().bytes;
+        blocking(move || {
+            let _turn = turn;
+            let outcome = announced.and_then(|()| writer.seal(Some(&sealed)));
+            drop(writer);
+            if outcome.is_err()
+                && let Err(refusal) = sender_folder.give_up(&backlog.roots())
+            {
+                tracing::warn!(%refusal, "an abandoned change set could not be removed");
+            }
+            outcome
+        })
+        .await?;
+        let stood_still_micros = thawed.stood_still_micros;
+        Ok(Capture::Point(Captured { change_set, bytes, method, stood_still_micros, missed, readings, scans }))
+    }
+}
+
+/// The image of a disk among those that were frozen.
+pub fn image_of<'a>(images: &'a [Image], disk: &DiskSpec) -> Result<&'a Image, Refusal> {
+    let image = images.iter().find(|image| image.target == disk.target).ok_or_else(|| {
+        Refusal::new(Class::Failed, codes::DISK_MISSING, format!("the VM no longer has a disk '{}'", disk.target))
+            .field("disk")
+    })?;
+    disk_size::check(&disk.target, disk.bytes, image.bytes)?;
+    Ok(image)
+}
+
+/// The wall clock in nanoseconds since 1970, as the times of files are.
+pub(in crate::send) fn nanos(clock: &dyn Clock) -> i128 {
+    i128::from(clock.wall().0) * 1_000_000
+}
+
+pub(in crate::send) fn lost_index(target: &DiskTarget) -> Refusal {
+    Refusal::new(Class::Failed, codes::INDEX_LOST, format!("the checksum index of disk '{target}' is missing"))
+        .remedy("Landfall rebuilds the index automatically with a resync")
+}
+
+/// Removes a spool that is no longer needed. Blocks.
+pub fn discard(path: &Path) -> Result<(), Refusal> {
+    landfall_replica::image::durable::remove(path)
+}

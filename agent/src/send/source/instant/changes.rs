@@ -1,0 +1,324 @@
+//! Takes an instant. The VM service is asked for the writes since the mark of the backlog. If they fit into the spool, the
+//! instant becomes a point; if they are too many or not known, they join the backlog.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::id::{DiskTarget, Root, VmId};
+use landfall_proto::message::control::Compared;
+use landfall_proto::model::DiskSpec;
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Code, Refusal};
+use landfall_vm::instant::{Asked, Instant, Mark};
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{FreezeMethod, Frozen, Image, ImageFormat};
+use landfall_vm::standstill::Standstill;
+
+use super::capture::{Capture, Captured};
+use super::scan::Job;
+use super::tracking_check::{Cursor, Slice};
+use crate::decide::send::patience::has_expired;
+use crate::decide::send::rounds::Closing;
+use crate::node::blocking::blocking;
+use crate::node::{Node, vm_locations};
+use crate::send::source::disk::direct_reads::Offered;
+use crate::send::spool::backlog::Backlog;
+use crate::send::spool::disk_space;
+use crate::send::transport::frames::Packaging;
+use crate::send::transport::session::SessionError;
+use crate::send::{Sender, SenderState};
+
+/// A disk that is read whole in less than a slice, on a worn hard disk: nothing is gained by reading it in several.
+const SMALL_BYTES: u64 = 512 << 20;
+
+/// How old an answer of the other hosts may be before disks are read. They are asked anew afterwards.
+pub(in crate::send) const RECENT: Duration = Duration::from_secs(2);
+
+/// Has the VM service of `node` set a mark before the disks of `vm` are read; does nothing if images are read.
+/// The mark `keep` stays.
+pub(in crate::send) async fn set_mark(node: &Node, vm: VmId, keep: Option<Mark>) -> Result<Option<Mark>, Refusal> {
+    if !node.vms.abilities().await?.reads_by_instants {
+        return Ok(None);
+    }
+    let (standstill, _) = Standstill::slice(node.vms.service()?, vm).await?;
+    end_marked(node, standstill, keep).await.map(Some)
+}
+
+/// Ends an instant that makes no point, and returns its mark.
+pub(in crate::send) async fn end_marked(
+    node: &Node,
+    standstill: Standstill,
+    keep: Option<Mark>,
+) -> Result<Mark, Refusal> {
+    let mut number = Root([0; 32]);
+    node.outside.random.fill(&mut number.0);
+    standstill.end_as(Mark(number), keep).await?;
+    Ok(Mark(number))
+}
+
+/// Whether nothing has happened to the VM from `then` until `now` that explains the loss of a mark.
+fn is_same_run(then: &Frozen, now: &Frozen) -> bool {
+    let has_image = |image: &Image| then.images.iter().any(|old| old.target == image.target && old.path == image.path);
+    let mut of_guest = now.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
+    now.method == FreezeMethod::Off || (then.run == now.run && of_guest.all(has_image))
+}
+
+/// Refuses disks that are read as off while another host runs their VM. That host answered at most `age` ago.
+pub(in crate::send) async fn refuse_torn(
+    node: &Node,
+    vm: VmId,
+    method: FreezeMethod,
+    age: Duration,
+) -> Result<(), Refusal> {
+    if method != FreezeMethod::Off || !node.vms.defines_vms().await? || planted::is(Bug::OffReadWhileItRuns) {
+        return Ok(());
+    }
+    // It is busy only until the other host has become its sender.
+    let busy = |why: Refusal| Refusal { code: Code::VmBusy.word().into(), ..why };
+    vm_locations::refuse_running_elsewhere(node, vm, age).await.map_err(busy)
+}
+
+impl Sender {
+    /// Gives `backlog` a mark that covers all its disks, and takes in what was written until then.
+    pub(in crate::send) async fn renew_mark(
+        &self,
+        line: &mut SenderState,
+        backlog: Backlog,
+    ) -> Result<Backlog, SessionError> {
+        let hold = line.patience.hold(&self.primary.vm.disks);
+        let (standstill, instant) = self.begin(line, Asked::since(backlog.since), hold, false).await?;
+        let job = self.job(instant, backlog, Closing::Never);
+        Ok(self.finish(line, job, standstill, hold, 0).await?)
+    }
+
+    /// Takes an instant. Either its change set is in flight then, or its writes have joined `backlog`.
+    pub(in crate::send) async fn take_instant(
+        &self,
+        line: &mut SenderState,
+        mut backlog: Backlog,
+        closing: Closing,
+        available: u64,
+    ) -> Result<Backlog, SessionError> {
+        if planted::is(Bug::BitmapArmedLate) && backlog.is_saved {
+            backlog.since = set_mark(&self.node, self.primary.vm.id, backlog.kept_mark()).await?;
+        }
+        let disks = &self.primary.vm.disks;
+        let mut asked = Asked::since(backlog.since);
+        asked.application = closing != Closing::Never && self.wants_application(line).await;
+        asked.skips_unchanged = !asked.application && self.may_skip_unchanged(line.tracked.take(), &backlog).await?;
+        let hold = line.patience.hold(disks);
+        let (standstill, instant) = self.begin(line, asked, hold, backlog.is_saved).await?;
+        let just_marked = line.marked.as_ref().is_some_and(|then| is_same_run(then, &instant.frozen));
+        self.record_lost_tracking(&instant, just_marked);
+        let unknown = instant.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
+        self.sender_folder.note_unknown(unknown.collect(), instant.frozen.run, just_marked);
+        let doubt = self.doubt(line, &instant, &backlog).await?;
+        // What a search finds may well fit into one spool.
+        let searches = disks.iter().any(|disk| self.must_be_searched(&instant, disk));
+        backlog.in_round = !searches;
+        let mut job = self.job(instant.clone(), backlog, if searches { Closing::Never } else { closing });
+        job.skips_unchanged = asked.skips_unchanged;
+        if !searches && !job.backlog.is_saved && !asked.skips_unchanged {
+            job.check = self.slice_to_check(&instant).await?;
+        }
+        let finished = self.finish(line, job, standstill, hold, available).await;
+        if asked.application && (finished.is_err() || line.flight.is_some()) {
+            self.record_application(line, &instant);
+        }
+        let backlog = finished?;
+        if let Some(doubt) = doubt {
+            self.refuse_older_disks(line, doubt).await?;
+        }
+        Ok(backlog)
+    }
+
+    fn job(&self, instant: Instant, backlog: Backlog, closing: Closing) -> Job {
+        Job {
+            sender_folder: self.sender_folder.clone(),
+            clock: Arc::clone(&self.node.outside.clock),
+            instant,
+            backlog: Arc::new(backlog),
+            closing,
+            check: None,
+            packaging: Packaging::default(),
+            skips_unchanged: false,
+            identifies: false,
+        }
+    }
+
+    /// Does `job` within `hold`, and records what has come of it.
+    async fn finish(
+        &self,
+        line: &mut SenderState,
+        mut job: Job,
+        standstill: Standstill,
+        hold: Duration,
+        available: u64,
+    ) -> Result<Backlog, Refusal> {
+        let backlog = Arc::clone(&job.backlog);
+        let instant = job.instant.clone();
+        let closing = job.closing;
+        // A VM that stands still must not wait for the compression.
+        line.is_packed = instant.frozen.method != FreezeMethod::Stopped;
+        job.packaging =
+            if line.is_packed { line.packaging } else { Packaging { proof: line.packaging.proof, ..job.packaging } };
+        let checked = job.check.as_ref().map(|slice| slice.then.clone());
+        let sequence = line.next_point(backlog.base);
+        let announcement = self.announcement(&mut line.announcement, &instant);
+        job.identifies = announcement.is_some();
+        let began = self.node.outside.clock.now();
+        let capture = self.capture(job, standstill, sequence, announcement).await;
+        let took = self.node.outside.clock.now().since(began);
+        let mut backlog = Arc::unwrap_or_clone(backlog);
+        match capture {
+            Ok(Capture::Point(captured)) => {
+                line.rounds.closed(captured.bytes, available);
+                self.record_point(line, &instant, captured);
+                if let Some(cursor) = checked {
+                    self.in_folder(move |folder| cursor.save(&folder.folder)).await?;
+                }
+                Ok(backlog)
+            }
+            Ok(Capture::Deferred { written, mark }) => {
+                backlog.absorb(&written, mark);
+                let is_sent = |target: &DiskTarget| backlog.disks.iter().any(|disk| disk.spec.target == *target);
+                line.offered = Some(Offered::at(&instant, is_sent)).filter(|offered| !offered.is_empty());
+                line.marked = Some(instant.frozen);
+                self.in_folder(move |folder| backlog.save(folder).map(|()| backlog)).await
+            }
+            Err(why) if closing == Closing::Only => {
+                Err(line.patience.explain(disk_space::with_upgrade(why, &self.primary.to), hold, took))
+            }
+            Err(why) => {
+                if has_expired(hold, took) || matches!(closing, Closing::Largest(_)) {
+                    line.rounds.failed();
+                }
+                Err(line.patience.explain(why, hold, took))
+            }
+        }
+    }
+
+    /// Puts what was `captured` at `instant` in flight.
+    fn record_point(&self, line: &mut SenderState, instant: &Instant, captured: Captured) {
+        let is_tracked = instant.views.iter().any(|view| view.is_tracked());
+        captured.missed.iter().for_each(|(disk, bytes)| self.record_missed(disk, *bytes));
+        self.figures.send_modify(|figures| {
+            figures.freeze = Some(match captured.method {
+                FreezeMethod::Cloned if is_tracked => "tracked".to_owned(),
+                FreezeMethod::Cloned => "cloned".to_owned(),
+                FreezeMethod::Stopped => "stopped".to_owned(),
+                FreezeMethod::Off => "off".to_owned(),
+            });
+            figures.frozen_micros = captured.stood_still_micros;
+            figures.reading.0.disks = captured.readings;
+            if captured.method != FreezeMethod::Off {
+                figures.reading.0.frozen_micros += captured.stood_still_micros;
+            }
+        });
+        line.record.scans = captured.scans;
+        line.tracked = is_tracked.then_some(captured.change_set.tip.root);
+        line.flight = Some(captured.change_set);
+        line.first_copy = None;
+        line.sharing = Arc::default();
+        line.end_reading();
+    }
+
+    fn record_missed(&self, disk: &DiskTarget, bytes: u64) {
+        let message = format!(
+            "change tracking missed {bytes} bytes on disk {disk} of {}; they are being replicated now. Run \
+             `landfall vm resync {}` to check all of the VM's disks",
+            self.primary.vm.name, self.primary.vm.id
+        );
+        self.node.events.record(Happening::warning("tracking_wrong", message).vm(self.primary.vm.id));
+    }
+
+    /// Whether this cycle needs nothing of a disk that was not written. The holder's point must be the one that this
+    /// sender has `tracked` last: then the disks have the sizes of their indexes.
+    async fn may_skip_unchanged(&self, tracked: Option<Root>, backlog: &Backlog) -> Result<bool, Refusal> {
+        let is_own = !backlog.is_saved && backlog.base.is_some_and(|newest| Some(newest.root) == tracked);
+        if !is_own || self.node.state().vm(self.primary.vm.id).is_locked() {
+            return Ok(false);
+        }
+        let (folder, now) = (self.sender_folder.folder.clone(), self.node.outside.clock.wall());
+        Ok(!blocking(move || Cursor::load(&folder, now)).await?.is_due(now))
+    }
+
+    /// Records why tracked disks are about to be read whole, if they are.
+    fn record_lost_tracking(&self, instant: &Instant, just_marked: bool) {
+        let was_tracked = |target: &DiskTarget| {
+            let figures = self.figures.borrow();
+            let before = figures.reading.0.disks.iter().find(|disk| disk.target == *target);
+            let image = instant.frozen.images.iter().find(|image| image.target == *target);
+            let is_usual = |image: &Image| image.format == ImageFormat::Qcow2 || image.bytes > SMALL_BYTES;
+            before.map_or(image.is_some_and(is_usual), |disk| disk.tracked)
+        };
+        let unknown =
+            instant.views.iter().filter(|view| !view.is_tracked() && !self.primary.excluded.contains(&view.target));
+        let lost: Vec<&str> =
+            unknown.filter(|view| was_tracked(&view.target)).map(|view| view.target.as_str()).collect();
+        if !lost.is_empty() && !just_marked {
+            let disks = lost.join(", ");
+            let why = format!(
+                "change tracking was lost for {disks}, which happens after a QEMU or host crash, or for a raw \
+                 disk after a shutdown or migration"
+            );
+            self.record_whole_reading("tracking_lost", why);
+        }
+    }
+
+    fn record_whole_reading(&self, code: &str, message: String) {
+        let whole = Compared { code: code.to_owned(), message, at: self.node.outside.clock.wall() };
+        self.figures.send_modify(|figures| figures.reading.0.read_whole = Some(whole));
+    }
+
+    /// Takes an instant. If disks were already read for it, waits until other programs are done with the VM.
+    async fn begin(
+        &self,
+        line: &mut SenderState,
+        asked: Asked,
+        hold: Duration,
+        patient: bool,
+    ) -> Result<(Standstill, Instant), Refusal> {
+        let (service, vm) = (self.node.vms.service()?, &self.primary.vm);
+        let begin = || Standstill::hold(service, vm.id, hold, asked);
+        loop {
+            let (standstill, instant) = if patient { self.busy_wait().until_free(begin).await } else { begin().await }?;
+            refuse_torn(&self.node, vm.id, instant.frozen.method, RECENT).await?;
+            if instant.has_migrated && !planted::is(Bug::OffReadWhileItRuns) {
+                vm_locations::refuse_migrated(&self.node, vm.id, RECENT).await?;
+            }
+            if let Some(standstill) = Box::pin(self.check_other_hosts(line, standstill, &instant)).await? {
+                return Ok((standstill, instant));
+            }
+            line.end_reading();
+        }
+    }
+
+    /// What this cycle reads for the weekly check. A failover never waits for that.
+    async fn slice_to_check(&self, instant: &Instant) -> Result<Option<Slice>, Refusal> {
+        let is_tracked =
+            |disk: &&DiskSpec| instant.views.iter().any(|view| view.target == disk.target && view.is_tracked());
+        let tracked: Vec<&DiskSpec> = self.primary.vm.disks.iter().filter(is_tracked).collect();
+        if tracked.is_empty() || self.node.state().vm(self.primary.vm.id).is_locked() {
+            return Ok(None);
+        }
+        let (folder, now) = (self.sender_folder.folder.clone(), self.node.outside.clock.wall());
+        let cursor = blocking(move || Cursor::load(&folder, now)).await?;
+        let slice = cursor.slice(&tracked, self.interval(), now);
+        if slice.is_some() && !cursor.is_open() {
+            let why = "the weekly check reads part of the disks in each cycle to verify that change tracking has \
+                 missed no writes";
+            self.record_whole_reading("weekly_check", why.to_owned());
+        }
+        Ok(slice)
+    }
+
+    /// Whether a normally tracked disk would have to be read whole at this instant.
+    fn must_be_searched(&self, instant: &Instant, disk: &DiskSpec) -> bool {
+        let view = instant.views.iter().find(|view| view.target == disk.target);
+        view.is_some_and(|view| !view.is_tracked())
+            && disk.bytes > SMALL_BYTES
+            && !self.sender_folder.is_untracked(&disk.target, instant.frozen.run)
+    }
+}

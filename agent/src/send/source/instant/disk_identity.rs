@@ -1,0 +1,99 @@
+//! Tells the other site which images a point is read from, so that it knows which of its disks earlier points have.
+
+use landfall_proto::id::DiskTarget;
+use landfall_proto::level::Form;
+use landfall_proto::message::rewind::RewindRequest;
+use landfall_proto::model::{ImageName, Primary, SeenDisk, StayStep};
+use landfall_proto::{Refusal, feature};
+use landfall_vm::instant::Instant;
+use landfall_vm::launching::is_disk_of_guest;
+
+use crate::decide::vms::verb::stay_command;
+use crate::node::{Node, rewind};
+use crate::send::Sender;
+use crate::send::senders::failed_over;
+
+/// The disks of a point, as the other site is told them.
+#[derive(Clone, Debug)]
+pub(in crate::send) struct Announcement {
+    /// Each counts as keeping its data, until a scan shows otherwise.
+    disks: Vec<SeenDisk>,
+    /// Whether a disk has come or gone since the last announcement.
+    has_other_names: bool,
+    is_made: bool,
+}
+
+impl Sender {
+    /// Replaces the `last` announcement if `instant` has other disks. Returns it if it is still to be made.
+    pub(in crate::send) fn announcement<'a>(
+        &self,
+        last: &'a mut Option<Announcement>,
+        instant: &Instant,
+    ) -> Option<&'a mut Announcement> {
+        let state = self.node.state();
+        if !self.is_own() {
+            state.peers.get(&self.primary.to).filter(|peer| peer.list.level.0 >= feature::DISK_IDENTITIES)?;
+        }
+        let images = match instant.originals.is_empty() {
+            true => self.node.vms.vm(self.primary.vm.id).map(|report| report.images).unwrap_or_default(),
+            false => instant.originals.clone(),
+        };
+        let seen = |target: &DiskTarget| {
+            let image = images
+                .iter()
+                .find(|image| image.target == *target)
+                .map(|image| ImageName::of(&image.path, image.bytes));
+            SeenDisk { target: target.clone(), image, keeps_data: true }
+        };
+        let targets = self.primary.vm.disks.iter().map(|disk| &disk.target);
+        let disks: Vec<SeenDisk> = targets.filter(|target| is_disk_of_guest(target.as_str())).map(seen).collect();
+        if last.as_ref().is_none_or(|last| last.disks != disks) {
+            let has_other_names = last.as_ref().is_some_and(|last| {
+                let is_owed = last.has_other_names && !last.is_made;
+                is_owed || !last.disks.iter().map(|disk| &disk.target).eq(disks.iter().map(|disk| &disk.target))
+            });
+            *last = Some(Announcement { disks, has_other_names, is_made: false });
+        }
+        last.as_mut().filter(|announcement| !announcement.is_made)
+    }
+}
+
+impl Announcement {
+    /// Announces the point `sequence`. Refused only if that point must not be sent without it: if every disk goes on
+    /// from the point before, the next cycle may announce them.
+    pub(in crate::send) async fn make(
+        &mut self,
+        node: &Node,
+        primary: &Primary,
+        sequence: u64,
+        replaced: &[DiskTarget],
+    ) -> Result<(), Refusal> {
+        let judged = |disk: &SeenDisk| SeenDisk { keeps_data: !replaced.contains(&disk.target), ..disk.clone() };
+        let disks: Vec<SeenDisk> = self.disks.iter().map(judged).collect();
+        let is_needed = self.has_other_names || disks.iter().any(|disk| !disk.keeps_data);
+        match announce(node, primary, sequence, disks).await {
+            Ok(()) => self.is_made = true,
+            Err(refusal) if is_needed => return Err(refusal),
+            Err(refusal) => {
+                tracing::debug!(vm = %primary.vm.name, %refusal, "the other site has not been told of the VM's disks yet")
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(in crate::send) async fn announce(
+    node: &Node,
+    primary: &Primary,
+    point: u64,
+    seen: Vec<SeenDisk>,
+) -> Result<(), Refusal> {
+    let (state, vm) = (node.state(), primary.vm.id);
+    if !failed_over::is_own(&state, primary) {
+        return rewind::ask(node, primary, RewindRequest::Disks(Form, point, seen)).await.map(drop);
+    }
+    if state.are_new_disks(vm, point, &seen) {
+        node.proposer.commit(stay_command(vm, StayStep::Disks { point, seen })).await?;
+    }
+    Ok(())
+}

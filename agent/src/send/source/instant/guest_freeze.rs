@@ -1,0 +1,73 @@
+//! Application-consistent points: asking for one when it is due, and reporting what came of it.
+
+use std::time::Duration;
+
+use landfall_proto::message::control::Consistency;
+use landfall_proto::message::reading::{GUEST_FREEZES_MAX, GuestFreeze};
+use landfall_vm::instant::Instant;
+use landfall_vm::service::FreezeMethod;
+
+use crate::send::{Sender, SenderState};
+
+impl Sender {
+    /// The interval of this VM's application-consistent points. Without older points the next cycle would replace each.
+    fn application_interval(&self) -> Option<Duration> {
+        self.node.state().resolved_settings().application_points.filter(|_| self.primary.recovery_points > 0)
+    }
+
+    /// Whether the guest is to be frozen for the next instant.
+    pub(in crate::send) async fn wants_application(&self, line: &mut SenderState) -> bool {
+        if line.is_freeze_asked {
+            return self.node.vms.abilities().await.is_ok_and(|able| able.application_points);
+        }
+        let Some(every) = self.application_interval() else {
+            line.application.failed = None;
+            self.figures.send_modify(|figures| figures.reading.0.application_overdue = None);
+            return false;
+        };
+        let newest = line.record.known().into_iter().rfind(|point| point.consistency == Consistency::Application);
+        line.application.made = newest.map(|point| point.taken_at).or(line.application.made);
+        if !line.application.is_due(every, self.interval(), self.node.outside.clock.wall())
+            || !self.node.vms.abilities().await.is_ok_and(|able| able.application_points)
+        {
+            return false;
+        }
+        let to = &self.primary.to;
+        let level = self.node.state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
+        if level < Consistency::APPLICATION_SINCE {
+            self.record_freeze(
+                line,
+                0,
+                Some(format!(
+                    "{to} runs a version of Landfall without application-consistent recovery points (level {level})"
+                )),
+            );
+        }
+        level >= Consistency::APPLICATION_SINCE
+    }
+
+    /// Records an instant for which the guest was to be frozen.
+    pub(in crate::send) fn record_application(&self, line: &mut SenderState, instant: &Instant) {
+        if instant.frozen.method == FreezeMethod::Off {
+            line.application.failed = None;
+            self.figures.send_modify(|figures| figures.reading.0.application_overdue = None);
+        } else {
+            self.record_freeze(line, instant.at_rest_micros, instant.not_at_rest.clone());
+        }
+    }
+
+    fn record_freeze(&self, line: &mut SenderState, micros: u64, failure: Option<String>) {
+        let at = self.node.outside.clock.wall();
+        line.application.tried(failure.is_none(), at);
+        let overdue = self.application_interval().is_some_and(|every| line.application.is_overdue(every, at));
+        self.figures.send_modify(|figures| {
+            let reading = &mut figures.reading.0;
+            reading.frozen_micros += micros;
+            reading.application_overdue = failure.clone().filter(|_| overdue);
+            // A repeated failure is recorded once, with its latest time.
+            reading.guest_freezes.pop_if(|last| failure.is_some() && last.failure == failure);
+            reading.guest_freezes.push(GuestFreeze { at, micros, failure });
+            reading.guest_freezes.drain(..reading.guest_freezes.len().saturating_sub(GUEST_FREEZES_MAX));
+        });
+    }
+}

@@ -1,0 +1,140 @@
+//! Guards against writes by other hosts of the site, which this host's dirty bitmaps and device counters do not show.
+
+use std::path::Path;
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::id::MemberId;
+use landfall_proto::model::Goal;
+use landfall_replica::image::durable;
+use landfall_replica::image::indirect::{network_name, stored_in};
+use landfall_vm::instant::Instant;
+use landfall_vm::service::{FreezeMethod, ImageFormat};
+use landfall_vm::standstill::Standstill;
+
+use super::changes::RECENT;
+use crate::decide::send::other_hosts::{Observation, OtherHosts};
+use crate::node::blocking::blocking;
+use crate::node::vm_locations;
+use crate::send::{Sender, SenderState};
+
+/// The file in the sender's folder with the last [`Observation`].
+const OBSERVATION: &str = "observation.json";
+
+/// Whether the VM is off and has a raw volume, which records no writes of other hosts.
+fn has_unwatched_volume(instant: &Instant) -> bool {
+    let is_volume = |path: &Path| network_name(path).is_some() || stored_in(path).starts_with("/dev");
+    instant.frozen.method == FreezeMethod::Off
+        && instant.originals.iter().any(|image| image.format == ImageFormat::Raw && is_volume(&image.path))
+}
+
+impl Sender {
+    /// Returns `standstill` if the changes that `instant` reports can be trusted. Otherwise it ends the instant and deletes the
+    /// VM's marks, so that the next instant resyncs the disks.
+    pub(in crate::send) async fn check_other_hosts(
+        &self,
+        line: &SenderState,
+        standstill: Standstill,
+        instant: &Instant,
+    ) -> Result<Option<Standstill>, Refusal> {
+        if self.is_own() || !(instant.has_local_front || has_unwatched_volume(instant)) {
+            return self.refuse_possibly_stale(line, instant).await.map(|()| Some(standstill));
+        }
+        let now = self.observe(instant).await;
+        let before = self.load_observation().await?;
+        if let Err(refusal) = self.refuse_possibly_stale(line, instant).await {
+            let doubtful = Observation { other_hosts: OtherHosts::Unreachable, departure: None, ..now };
+            if before != Some(doubtful) {
+                self.save_observation(doubtful).await?;
+            }
+            return Err(refusal);
+        }
+        let is_stale = match before {
+            Some(before) if instant.has_local_front => now.may_have_used_other_front(&before),
+            Some(before) => now.may_have_run_unseen(&before),
+            // Earlier versions recorded nothing, and may have missed writes already.
+            None => {
+                instant.has_local_front
+                    && self.node.state().members.values().filter(|member| !member.witness).count() > 1
+            }
+        };
+        let mut standstill = Some(standstill);
+        if let Some(stale) = standstill.take_if(|_| is_stale) {
+            drop(stale.end().await);
+            self.node.vms.service()?.forget_marks(self.primary.vm.id).await?;
+            if instant.has_local_front && instant.views.iter().any(|view| view.is_tracked()) {
+                self.warn_of_local_front();
+            }
+        }
+        // Last, so that a crash cannot leave a new observation beside stale marks.
+        if before != Some(now) {
+            self.save_observation(now).await?;
+        }
+        Ok(standstill)
+    }
+
+    async fn observe(&self, instant: &Instant) -> Observation {
+        let vm = self.primary.vm.id;
+        let state = self.node.state();
+        let mut other_hosts = OtherHosts::Without;
+        let mut hosts_changed_at = None;
+        if state.members.values().any(|member| !member.witness && member.id != self.node.me) {
+            let round = vm_locations::recent(&self.node, RECENT).await;
+            hosts_changed_at = Some(vm_locations::last_change_of_hosts(&self.node));
+            let has_other = |hosts: &[MemberId]| hosts.iter().any(|host| *host != self.node.me);
+            let seen = round.of(vm);
+            if has_other(&round.silent) {
+                other_hosts = OtherHosts::Unreachable;
+            } else if has_other(&seen.runs_on) || has_other(&seen.off_on) {
+                other_hosts = OtherHosts::WithDefinition;
+            }
+        }
+        Observation {
+            run: instant.frozen.run,
+            is_running: instant.frozen.method != FreezeMethod::Off,
+            sender_epoch: self.primary.sender_epoch,
+            departure: state.vm(vm).departure.map(|departure| departure.id),
+            other_hosts,
+            hosts_changed_at,
+        }
+    }
+
+    /// Refuses to make a point of a VM that is off here if another host may have newer data. Such a point would look fresh, and
+    /// would displace the last trusted one.
+    async fn refuse_possibly_stale(&self, line: &SenderState, instant: &Instant) -> Result<(), Refusal> {
+        let vm = self.primary.vm.id;
+        if instant.may_be_outdated {
+            vm_locations::refuse_second_definition(&self.node, vm, RECENT).await?;
+        }
+        let state = self.node.state();
+        // An operator has asked for these very disks: by enabling replication, or by a failover or a restore.
+        let is_requested = state.is_locked(vm)
+            || state.site.run_of(vm).is_some_and(|(run, _)| run.goal != Goal::Drill)
+            || (line.record.points.is_empty()
+                && line.record.told.iter().all(|point| point.taken_at < self.primary.created_at));
+        // A failed-over VM is barred on all other hosts.
+        if is_requested || self.is_own() || !(instant.may_be_outdated || has_unwatched_volume(instant)) {
+            return Ok(());
+        }
+        vm_locations::refuse_unreachable_host(&self.node, vm, RECENT).await
+    }
+
+    async fn load_observation(&self) -> Result<Option<Observation>, Refusal> {
+        let file = self.sender_folder.folder.join(OBSERVATION);
+        blocking(move || Ok(std::fs::read(file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()))).await
+    }
+
+    async fn save_observation(&self, observation: Observation) -> Result<(), Refusal> {
+        let bytes = serde_json::to_vec(&observation).unwrap_or_default();
+        self.in_folder(move |folder| durable::replace(&folder.folder.join(OBSERVATION), &bytes)).await
+    }
+
+    fn warn_of_local_front(&self) {
+        let message = format!(
+            "{} is being resynced because another host may have run it without the qcow2 front file that tracks \
+             its writes on {}. To avoid these resyncs, put the front file on shared storage",
+            self.primary.vm.name, self.node.name
+        );
+        self.node.events.record(Happening::warning("front_not_shared", message).vm(self.primary.vm.id));
+    }
+}

@@ -1,0 +1,241 @@
+//! Scans the disks of an instant against what the holder has, into a spool. Everything blocks.
+
+use std::sync::Arc;
+
+use landfall_proto::id::{DiskTarget, Root};
+use landfall_proto::message::data::Extent;
+use landfall_proto::message::reading::DiskReading;
+use landfall_proto::model::DiskSpec;
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::seam::Clock;
+use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::image::room::{Reservation, reserve};
+use landfall_replica::image::{
+    Baseline, Blocks, Budget, ChangeSetWriter, LastScan, Proven, Source, cut_end_outside, extent, may_skip, scan,
+    scan_part,
+};
+use landfall_replica::pack::Packer;
+use landfall_vm::instant::Instant;
+use landfall_vm::service::FreezeMethod;
+use tokio::sync::OwnedMutexGuard;
+
+use super::capture::{image_of, nanos};
+use super::tracking_check::Slice;
+use crate::decide::send::rounds::Closing;
+use crate::send::source::disk::slices::{changed, open_at};
+use crate::send::spool::backlog::{Backlog, DiskBacklog};
+use crate::send::spool::folder::SenderFolder;
+use crate::send::transport::frames::Packaging;
+
+pub(in crate::send) struct Job {
+    pub(in crate::send) sender_folder: SenderFolder,
+    pub(in crate::send) clock: Arc<dyn Clock>,
+    pub(in crate::send) instant: Instant,
+    pub(in crate::send) backlog: Arc<Backlog>,
+    pub(in crate::send) closing: Closing,
+    pub(in crate::send) packaging: Packaging,
+    /// What this cycle reads to check the tracking.
+    pub(in crate::send) check: Option<Slice>,
+    /// Whether a disk that is reported as unchanged keeps its root without being opened.
+    pub(in crate::send) skips_unchanged: bool,
+    /// Whether [`Found::replaced`] is wanted.
+    pub(in crate::send) identifies: bool,
+}
+
+/// What a scan comes to.
+pub(in crate::send) enum Outcome {
+    Spooled(Box<Scanned>),
+    /// It is too much for the spool. This was written to each disk, as far as that is known.
+    Deferred(Vec<Option<Blocks>>),
+}
+
+pub(in crate::send) struct Scanned {
+    // Dropped in this order, so that the writer flushes its buffer before the next sender's turn.
+    pub(in crate::send) writer: ChangeSetWriter,
+    pub(in crate::send) turn: OwnedMutexGuard<()>,
+    pub(in crate::send) found: Found,
+}
+
+/// What was found of the disks.
+#[derive(Default)]
+pub(in crate::send) struct Found {
+    pub(in crate::send) readings: Vec<DiskReading>,
+    pub(in crate::send) disks: Vec<(DiskSpec, Root)>,
+    pub(in crate::send) scans: Vec<(DiskTarget, LastScan)>,
+    /// The bytes that differ although the VM service did not report them.
+    pub(in crate::send) missed: Vec<(DiskTarget, u64)>,
+    /// The disks that have next to nothing of what the holder has under their names.
+    pub(in crate::send) replaced: Vec<DiskTarget>,
+}
+
+/// One disk at the instant.
+struct Disk<'a> {
+    backlog: &'a DiskBacklog,
+    /// `None` if nothing is to be read.
+    source: Option<Source>,
+    scan: Option<LastScan>,
+    /// What the VM service reports as written, if it knows.
+    reported: Option<Blocks>,
+    /// All that may differ from the index, if that is known.
+    to_read: Option<Blocks>,
+}
+
+/// Takes the extents that differ, while they fit.
+struct Spool {
+    writer: ChangeSetWriter,
+    /// Without it, the writer reserves as it grows, and counts what does not fit, so that its refusal has the figure.
+    room: Option<Reservation>,
+    is_full: bool,
+    packer: Packer,
+}
+
+impl Spool {
+    fn append(&mut self, extent: Extent) -> Result<(), Refusal> {
+        let bytes = extent::data_length(&extent);
+        self.is_full = self.room.as_ref().is_some_and(|room| room.bytes() < bytes);
+        if self.is_full {
+            return Err(Refusal::new(
+                Class::Failed,
+                Code::DiskFull.word(),
+                "the disk space reserved for outgoing changes is used up",
+            ));
+        }
+        self.writer.append_carried(&self.packer.pack(extent))?;
+        self.room.iter_mut().for_each(|room| room.written(bytes));
+        Ok(())
+    }
+}
+
+impl Job {
+    pub(in crate::send) fn run(self) -> Result<Outcome, Refusal> {
+        let turn = self.sender_folder.enter();
+        let mut disks = self.backlog.disks.iter().map(|disk| self.open(disk)).collect::<Result<Vec<_>, _>>()?;
+        if let Some(mut spool) = self.spool_for(&mut disks)? {
+            let mut found = Found::default();
+            let scanned =
+                (0u16..).zip(&disks).try_for_each(|(number, disk)| self.scan(number, disk, &mut spool, &mut found));
+            let Spool { writer, is_full, .. } = spool;
+            let Err(refusal) = scanned else { return Ok(Outcome::Spooled(Box::new(Scanned { writer, turn, found }))) };
+            drop(writer);
+            // An incomplete spool is useless and takes room.
+            let removed = self.sender_folder.give_up(&self.backlog.roots());
+            if is_full { removed? } else { return Err(refusal) }
+        }
+        Ok(Outcome::Deferred(disks.into_iter().map(|disk| disk.to_read).collect()))
+    }
+
+    /// Opens a disk, and finds out what has to be read of it.
+    fn open<'a>(&self, backlog: &'a DiskBacklog) -> Result<Disk<'a>, Refusal> {
+        let Instant { frozen, views, .. } = &self.instant;
+        let spec = &backlog.spec;
+        image_of(&frozen.images, spec)?;
+        if self.skips_unchanged && views.iter().any(|view| view.target == spec.target && view.unchanged) {
+            let nothing = || Some(Blocks::default());
+            return Ok(Disk { backlog, source: None, scan: None, reported: nothing(), to_read: nothing() });
+        }
+        let source = open_at(&frozen.images, views, spec)?;
+        let stamp = source.stamp()?;
+        let stopped = frozen.method == FreezeMethod::Off;
+        let scan =
+            stamp.map(|stamp| LastScan { stamp, run: frozen.run, stopped, began_nanos: nanos(self.clock.as_ref()) });
+        let forgets = planted::is(Bug::RoundForgetsWrites) && self.backlog.base.is_some_and(|base| base.is_part());
+        let is_untouched =
+            forgets || backlog.scan.is_some_and(|last| may_skip(&last, stamp.as_ref(), frozen.run, stopped));
+        let reported = changed(&source, views, spec)?;
+        let mut to_read = if is_untouched { Some(Blocks::default()) } else { reported.clone() };
+        if let Some(to_read) = &mut to_read {
+            to_read.join(&backlog.left);
+            if !is_untouched
+                && backlog.unread_from.is_none()
+                && let Some(end) = cut_end_outside(&source, &self.sender_folder.index_of(backlog)?, to_read)?
+            {
+                tracing::info!(disk = %spec.target, from = end.start, "resyncing the end of a disk because the disk may have shrunk");
+                to_read.insert(end);
+            }
+        }
+        Ok(Disk { backlog, source: Some(source), scan, reported, to_read })
+    }
+
+    /// Begins the spool, unless `disks` are known to have too much for it. Adds the slice that is checked.
+    fn spool_for(&self, disks: &mut [Disk<'_>]) -> Result<Option<Spool>, Refusal> {
+        let known: u64 = disks.iter().filter_map(|disk| disk.to_read.as_ref()).map(Blocks::bytes).sum();
+        let most = match self.closing {
+            Closing::Never => return Ok(None),
+            Closing::Within(most) if known > most => return Ok(None),
+            Closing::Within(most) => Some(most),
+            Closing::Largest(most) => Some(most),
+            Closing::Only => None,
+        };
+        for disk in disks.iter_mut() {
+            let checked = self.checked(disk);
+            disk.to_read.iter_mut().for_each(|to_read| to_read.extend(checked.map(|slice| slice.range.clone())));
+        }
+        let possible: u64 = disks.iter().map(Disk::read_bytes).sum();
+        // Another VM may have taken the room meanwhile, and a part can do with less.
+        let room = most.map(|most| reserve(&self.sender_folder.folder, "a change set", most.min(possible))).transpose();
+        let room = match room {
+            Err(_) if known > 0 => return Ok(None),
+            room => room?,
+        };
+        let writer = ChangeSetWriter::create(&self.sender_folder.spool(), None)?;
+        let writer = if room.is_some() { writer } else { writer.leaving(0) };
+        Ok(Some(Spool { writer, room, is_full: false, packer: Packer::new(self.packaging.compression) }))
+    }
+
+    fn checked(&self, disk: &Disk<'_>) -> Option<&Slice> {
+        self.check.as_ref().filter(|slice| slice.disk == disk.backlog.spec.target)
+    }
+
+    /// The changes of `disk` go into `spool`, and its index is kept under its root.
+    fn scan(&self, number: u16, disk: &Disk<'_>, spool: &mut Spool, found: &mut Found) -> Result<(), Refusal> {
+        let DiskBacklog { ref spec, mut root, mut is_replaced, .. } = *disk.backlog;
+        let target = &spec.target;
+        let mut read_bytes = disk.read_bytes();
+        let mut differing = Blocks::default();
+        if let Some(source) = disk.source.as_ref().filter(|_| disk.read_bytes() > 0) {
+            let folder = &self.sender_folder;
+            let indexes = self.sender_folder.indexes()?;
+            let index = self.sender_folder.index_of(disk.backlog)?;
+            let take = |extent: Extent| {
+                differing.insert(crate::send::extent_range(&extent));
+                spool.append(extent)
+            };
+            let mut sink = Proven { proof: self.packaging.proof, take };
+            if let Some(to_read) = &disk.to_read {
+                read_bytes = to_read.bytes_in(index.node_bytes()).min(spec.bytes);
+                let _room =
+                    folder.reserve_index(target, read_bytes).or_else(|_| folder.reserve_index_of(target, source))?;
+                let mut update = indexes.begin_update(target, &index)?;
+                scan_part(source, number, to_read, &mut update, &mut Budget::new(u64::MAX, u64::MAX), &mut sink)?;
+
+                tracing::debug!(disk = %target, length = read_bytes, "read what was written");
+                root = indexes.keep_update(target, update)?;
+            } else {
+                let _room = folder.reserve_index_of(target, source)?;
+                let new = indexes.begin(target, spec.bytes)?;
+                root = scan(source, number, Baseline::Index(&index), new, self.clock.as_ref(), &mut sink)?.root;
+                indexes.keep(target, &root)?;
+                is_replaced |=
+                    self.identifies && self.backlog.base.is_some() && !index.keeps_data_outside(&differing)?;
+            }
+        }
+        if let Some((slice, reported)) = self.checked(disk).zip(disk.reported.as_ref()) {
+            let mut expected = reported.clone();
+            expected.extend([0..slice.range.start, slice.range.end..spec.bytes]);
+            let missed = differing.bytes_outside(&expected);
+            found.missed.extend((missed > 0).then(|| (target.clone(), missed)));
+        }
+        found.replaced.extend(is_replaced.then(|| target.clone()));
+        let tracked = disk.reported.is_some();
+        found.readings.push(DiskReading { target: target.clone(), tracked, read_bytes });
+        found.scans.extend(disk.scan.map(|scan| (target.clone(), scan)));
+        found.disks.push((spec.clone(), root));
+        Ok(())
+    }
+}
+
+impl Disk<'_> {
+    fn read_bytes(&self) -> u64 {
+        self.to_read.as_ref().map_or(u64::MAX, Blocks::bytes).min(self.backlog.spec.bytes)
+    }
+}

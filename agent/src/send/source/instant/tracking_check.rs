@@ -1,0 +1,122 @@
+//! The weekly check of tracking: a bitmap that misses a write makes wrong points with right roots.
+//!
+//! Each cycle reads one slice of the disks beside what was reported as written, so no cycle waits for the check.
+
+use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{DiskTarget, UnixMillis};
+use landfall_proto::model::DiskSpec;
+use landfall_replica::image::durable;
+
+/// The time from the beginning of one check to the next.
+const EVERY_MS: u64 = 7 * 24 * 3600 * 1000;
+/// When the last check began, in milliseconds since 1970; while it goes on, also its disk and offset.
+const FILE: &str = "tracking-checked";
+/// The pace of a check: 2 TiB in three days.
+const BYTES_A_SECOND: u64 = 8 << 20;
+/// The bounds of a slice. A migration waits while it is read, for about ten seconds at most.
+const SLICE_BYTES: Range<u64> = 64 << 20..2 << 30;
+
+/// How far the check is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::send) struct Cursor {
+    began: UnixMillis,
+    /// Where it goes on; `None` once it has ended.
+    at: Option<(DiskTarget, u64)>,
+}
+
+/// What one cycle checks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Slice {
+    /// The disk.
+    pub disk: DiskTarget,
+    /// Its bytes.
+    pub range: Range<u64>,
+    /// The cursor behind it.
+    pub(in crate::send) then: Cursor,
+}
+
+impl Cursor {
+    /// The cursor in a sender's folder. Without one, the first check is a week from `now`. Blocks.
+    pub(in crate::send) fn load(folder: &Path, now: UnixMillis) -> Result<Self, Refusal> {
+        let text = std::fs::read_to_string(folder.join(FILE)).unwrap_or_default();
+        let mut words = text.split_whitespace();
+        let Some(began) = words.next().and_then(|word| word.parse().ok()) else {
+            let first = Self { began: now, at: None };
+            return first.save(folder).map(|()| first);
+        };
+        let at = words.next().and_then(|disk| disk.parse().ok()).zip(words.next().and_then(|at| at.parse().ok()));
+        Ok(Self { began: UnixMillis(began), at })
+    }
+
+    /// Blocks.
+    pub(in crate::send) fn save(&self, folder: &Path) -> Result<(), Refusal> {
+        let at = self.at.as_ref().map(|(disk, offset)| format!(" {disk} {offset}")).unwrap_or_default();
+        durable::replace(&folder.join(FILE), format!("{}{at}", self.began.0).as_bytes())
+    }
+
+    /// Whether a check is under way.
+    pub(in crate::send) fn is_open(&self) -> bool {
+        self.at.is_some()
+    }
+
+    /// Whether a check is under way, or is to begin.
+    pub(in crate::send) fn is_due(&self, now: UnixMillis) -> bool {
+        self.is_open() || now.0.saturating_sub(self.began.0) >= EVERY_MS
+    }
+
+    /// The slice for a cycle of `interval`, if a check is due or under way. `disks` are the tracked ones, by target.
+    pub(in crate::send) fn slice(&self, disks: &[&DiskSpec], interval: Duration, now: UnixMillis) -> Option<Slice> {
+        let first = &disks.first()?.target;
+        let (began, target, offset) = match &self.at {
+            Some((target, offset)) => (self.began, target, *offset),
+            None if self.is_due(now) => (now, first, 0),
+            None => return None,
+        };
+        let mut left = disks.iter().filter(|disk| disk.target >= *target);
+        let Some(disk) = left.next() else {
+            // Its disk is gone, and was the last.
+            return Some(Slice { disk: first.clone(), range: 0..0, then: Self { began, at: None } });
+        };
+        let start = if disk.target == *target { offset.min(disk.bytes) } else { 0 };
+        let length = (interval.as_secs() * BYTES_A_SECOND).clamp(SLICE_BYTES.start, SLICE_BYTES.end);
+        let end = (start + length).min(disk.bytes);
+        let at = match end < disk.bytes {
+            true => Some((disk.target.clone(), end)),
+            false => left.next().map(|next| (next.target.clone(), 0)),
+        };
+        Some(Slice { disk: disk.target.clone(), range: start..end, then: Self { began, at } })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_check_covers_every_disk_once_a_week_and_continues_after_a_restart() {
+        let disk = |target: &str, bytes| DiskSpec { target: target.parse().unwrap(), bytes };
+        let (vda, vdb, folder) = (disk("vda", 500 * MIB), disk("vdb", 70_000), tempfile::tempdir().unwrap());
+        let cycle = |disks: &[&DiskSpec], now| {
+            let cursor = Cursor::load(folder.path(), UnixMillis(now)).unwrap();
+            let slice = cursor.slice(disks, Duration::from_secs(30), UnixMillis(now))?;
+            slice.then.save(folder.path()).unwrap();
+            Some((slice.disk.to_string(), slice.range))
+        };
+        let all = |now| std::iter::from_fn(|| cycle(&[&vda, &vdb], now)).collect::<Vec<_>>();
+        assert_eq!((all(5), all(EVERY_MS + 4)), (vec![], vec![]));
+        let whole = [("vda", 0..240 * MIB), ("vda", 240 * MIB..480 * MIB), ("vda", 480 * MIB..500 * MIB)];
+        let whole: Vec<_> = whole.into_iter().chain([("vdb", 0..70_000)]).map(|(at, of)| (at.to_owned(), of)).collect();
+        assert_eq!((all(EVERY_MS + 5), all(2 * EVERY_MS + 4)), (whole.clone(), vec![]));
+
+        // The disk of the cursor is removed.
+        assert_eq!(cycle(&[&vda, &vdb], 3 * EVERY_MS).as_ref(), whole.first());
+        assert_eq!(cycle(&[&vdb], 3 * EVERY_MS).as_ref(), whole.last());
+        assert_eq!(all(3 * EVERY_MS), []);
+    }
+}

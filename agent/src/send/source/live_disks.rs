@@ -1,0 +1,282 @@
+//! The disks of a failed-over VM as the source of a failback's rounds, at a site where no recovery point fits.
+//!
+//! An index describes the disks at one instant, and dirty bitmaps move it to the next one. The leaves that were written between
+//! two instants are spooled, up to a bound. All others are read from the running VM, which may have overwritten them since.
+//! Home notices that by the root hash, and gets those leaves in the next round.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use landfall_proto::id::{DiskTarget, Root, UnixMillis, VmId};
+use landfall_proto::internal::UNSTORED;
+use landfall_proto::message::data::Extent;
+use landfall_proto::message::rounds::{KnownLeaf, OfferedPoint};
+use landfall_proto::model::{DiskSpec, PointName, Round, VmSpec};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::durable::fault;
+use landfall_replica::image::tree::content_root_of;
+use landfall_replica::image::{
+    Blocks, ExtentSink, Hash, HashIndex, IndexFolder, IndexForm, LEAF_BYTES, Readable, Stretch, room, scan_ranges,
+};
+use landfall_replica::internal::{RoundSource, differing_blocks, index_hashes};
+use landfall_vm::aside::wait;
+use landfall_vm::instant::{Asked, Instant, Mark};
+use landfall_vm::service::{FreezeMethod, VmReport};
+use landfall_vm::standstill::Standstill;
+
+use super::disk::busy_wait::BusyWait;
+use super::disk::slices::{Origin, Reading, Slices, changed, open_at};
+use super::instant::capture::lost_index;
+use super::instant::changes::end_marked;
+use crate::codes;
+use crate::node::{Node, zeroes};
+
+/// Its folder, within that of the VM's sender.
+pub(in crate::send) const FOLDER: &str = "live";
+/// The most that is spooled, and that is usually read in one instant.
+const SPOOL_BYTES: u64 = 1 << 30;
+/// How often more than that is read in short slices, before one instant takes all that is left.
+const PASSES: u32 = 3;
+
+pub(in crate::send) type SharedDisks = Arc<tokio::sync::Mutex<LiveDisks>>;
+
+struct LiveDisk {
+    spec: DiskSpec,
+    /// What its index describes.
+    root: Root,
+    origin: Origin,
+    /// What may differ from the index, apart from the writes since the mark.
+    unread: Blocks,
+    /// The place of each spooled leaf, by its offset.
+    spooled: BTreeMap<u64, u64>,
+}
+
+/// The disks of one VM. After a restart of the agent they are read again.
+#[derive(Default)]
+pub(crate) struct LiveDisks {
+    pub(in crate::send) folder: PathBuf,
+    disks: Vec<LiveDisk>,
+    mark: Option<Mark>,
+    spool: Option<File>,
+    /// The disk that was read last.
+    open: Option<(u16, Box<Slices>)>,
+    /// The instant that the indexes describe, if they do.
+    pub(in crate::send) offered: Option<OfferedPoint>,
+    /// Whether no round has had that instant yet.
+    pub(in crate::send) is_new: bool,
+}
+
+/// Ends a reading when its failback ends.
+struct UntilEnded(Node, VmId);
+
+impl ExtentSink for UntilEnded {
+    fn extent(&mut self, _: Extent) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    fn progress(&mut self, _: u64) -> Result<(), Refusal> {
+        self.0
+            .state()
+            .outbound(self.1)
+            .map(drop)
+            .ok_or_else(|| Refusal::new(Class::Refused, codes::RUN_MOVED_ON, "the failback has ended"))
+    }
+}
+
+impl LiveDisk {
+    fn index(&self, indexes: &IndexFolder) -> Result<HashIndex, Refusal> {
+        indexes.find_to_update(&self.spec.target, &self.root)?.ok_or_else(|| lost_index(&self.spec.target))
+    }
+
+    /// Updates the index with the unread leaves of `content`. Blocks.
+    fn hash_unread(
+        &mut self,
+        indexes: &IndexFolder,
+        content: &dyn Readable,
+        sink: &mut UntilEnded,
+    ) -> Result<(), Refusal> {
+        let mut offset = 0;
+        while let ranges = self.unread.batch(offset, 16 * SPOOL_BYTES, LEAF_BYTES)
+            && let Some(last) = ranges.last()
+        {
+            let index = self.index(indexes)?;
+            let mut update = indexes.begin_update(&self.spec.target, &index)?;
+            scan_ranges(content, 0, &ranges, &mut update, sink)?;
+            self.root = indexes.keep_update(&self.spec.target, update)?;
+            offset = last.end;
+        }
+        Ok(())
+    }
+}
+
+impl LiveDisks {
+    pub(in crate::send) fn new(folder: PathBuf) -> Self {
+        Self { folder, ..Self::default() }
+    }
+
+    fn indexes(&self) -> Result<IndexFolder, Refusal> {
+        Ok(IndexFolder::open(&self.folder.join("index"))?.with_form(IndexForm::Leaves))
+    }
+
+    /// Releases the VM, so that another instant can be taken. Blocks.
+    pub(in crate::send) fn release(&mut self) {
+        self.open.take().into_iter().for_each(|(_, reading)| reading.close());
+    }
+
+    /// Takes a new instant of the disks of `vm`. Blocks, the first time for as long as reading them takes.
+    pub(in crate::send) fn refresh(
+        &mut self,
+        node: &Node,
+        vm: VmSpec,
+        report: &VmReport,
+    ) -> Result<OfferedPoint, Refusal> {
+        self.release();
+        self.offered = None;
+        let indexes = self.indexes()?;
+        let mut known = std::mem::take(&mut self.disks);
+        for spec in vm.disks.iter().cloned() {
+            let same =
+                known.extract_if(.., |disk| disk.spec == spec).next().filter(|disk| disk.index(&indexes).is_ok());
+            self.disks.push(match same {
+                Some(disk) => disk,
+                None => {
+                    zeroes::check(node, &spec)?;
+                    let origin = wait(Origin::of(node, report, &spec, BusyWait::default()))?;
+                    LiveDisk {
+                        root: indexes.keep_zeroes(&spec.target, spec.bytes)?,
+                        origin,
+                        unread: Blocks::all(spec.bytes),
+                        spooled: BTreeMap::new(),
+                        spec,
+                    }
+                }
+            });
+        }
+        let (taken_at, was_off) = self.catch_up(node, &vm, &indexes)?;
+        let disks: Vec<_> = self.disks.iter().map(|disk| (disk.spec.clone(), disk.root)).collect();
+        let round = Round { point: PointName { sequence: UNSTORED, root: content_root_of(&disks) }, taken_at };
+        self.is_new = true;
+        // No second copy can catch up, so waiting for one would never end.
+        Ok(self
+            .offered
+            .insert(OfferedPoint { round, disks, vm, was_off, has_all_copies: true, may_tear: false })
+            .clone())
+    }
+
+    /// Brings the indexes to one instant. Returns its time, and whether the VM was off. Blocks.
+    fn catch_up(&mut self, node: &Node, vm: &VmSpec, indexes: &IndexFolder) -> Result<(UnixMillis, bool), Refusal> {
+        let mut sink = UntilEnded(node.clone(), vm.id);
+        let service = node.vms.service()?;
+        let mut passes = 0;
+        loop {
+            let begin = || Standstill::begin(service, vm.id, &vm.disks, Asked::since(self.mark));
+            let (standstill, instant) = wait(BusyWait::default().until_free(begin))?;
+            let taken_at = node.outside.clock.wall();
+            for disk in &mut self.disks {
+                let source = open_at(&instant.frozen.images, &instant.views, &disk.spec)?;
+                disk.unread.join(
+                    &changed(&source, &instant.views, &disk.spec)?.unwrap_or_else(|| Blocks::all(disk.spec.bytes)),
+                );
+            }
+            let is_closing = passes == PASSES
+                || self.disks.iter().map(|disk| disk.unread.bytes_in(LEAF_BYTES)).sum::<u64>() <= SPOOL_BYTES;
+            if is_closing {
+                self.read_instant(indexes, &instant, &mut sink)?;
+            }
+            // The old mark stays, in case the answer is lost.
+            self.mark = Some(wait(end_marked(node, standstill, self.mark))?);
+            for disk in &mut self.disks {
+                if !is_closing {
+                    let reading = disk.origin.open()?;
+                    disk.hash_unread(indexes, &reading, &mut sink)?;
+                    reading.close();
+                }
+                disk.unread = Blocks::default();
+            }
+            if is_closing {
+                return Ok((taken_at, instant.frozen.method == FreezeMethod::Off));
+            }
+            passes += 1;
+        }
+    }
+
+    /// Hashes the unread leaves at `instant`, and spools as many of them as fit. Blocks.
+    fn read_instant(&mut self, indexes: &IndexFolder, instant: &Instant, sink: &mut UntilEnded) -> Result<(), Refusal> {
+        let path = self.folder.join("spool");
+        let failed = |error| fault("write", &path, &error);
+        let spool = self.spool.insert(
+            File::options()
+                .read(true)
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&path)
+                .map_err(failed)?,
+        );
+        // The guest may write to the same file system. A VM that is off changes no leaf.
+        let most = if instant.frozen.method == FreezeMethod::Off {
+            0
+        } else {
+            (room::available(&self.folder)? / 8).min(SPOOL_BYTES)
+        };
+        let mut end = 0;
+        for disk in &mut self.disks {
+            let source = open_at(&instant.frozen.images, &instant.views, &disk.spec)?;
+            disk.hash_unread(indexes, &source, sink)?;
+            disk.spooled.clear();
+            let leaves = disk
+                .unread
+                .batch(0, most - end, LEAF_BYTES)
+                .into_iter()
+                .flat_map(|range| range.step_by(LEAF_BYTES as usize));
+            for offset in leaves.take(((most - end) / LEAF_BYTES) as usize) {
+                let mut data = vec![0; LEAF_BYTES.min(disk.spec.bytes - offset) as usize];
+                if source.run_at(offset, data.len() as u64)? != (Stretch { hole: true, length: data.len() as u64 }) {
+                    source.read_at(offset, &mut data)?;
+                    spool.write_all_at(&data, end).map_err(failed)?;
+                    disk.spooled.insert(offset, end);
+                    end += LEAF_BYTES;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl RoundSource for LiveDisks {
+    fn hashes(&self, target: &DiskTarget, node_bytes: u64, first: u64) -> Result<Vec<Hash>, Refusal> {
+        let Some(disk) = self.disks.iter().find(|disk| disk.spec.target == *target) else { return Ok(Vec::new()) };
+        index_hashes(&disk.index(&self.indexes()?)?, node_bytes, first)
+    }
+
+    fn blocks(&mut self, number: u16, known: &[KnownLeaf]) -> Result<Vec<Extent>, Refusal> {
+        if self.open.as_ref().is_some_and(|(open, _)| *open != number) {
+            self.release();
+        }
+        let disk =
+            self.disks.get(usize::from(number)).ok_or_else(|| Refusal::not_found("disk", &number.to_string()))?;
+        let (_, reading) = match &mut self.open {
+            Some(open) => open,
+            closed => match disk.origin.open()? {
+                Reading::Slices(slices) => closed.insert((number, slices)),
+                image => {
+                    return differing_blocks(number, disk.spec.bytes, known, |offset, data| {
+                        image.read_at(offset, data)
+                    });
+                }
+            },
+        };
+        differing_blocks(number, disk.spec.bytes, known, |offset, data| {
+            match disk.spooled.get(&offset).zip(self.spool.as_ref()) {
+                Some((place, spool)) => {
+                    spool.read_exact_at(data, *place).map_err(|error| fault("read", &self.folder, &error))
+                }
+                None => reading.read(&mut |source| source.read_at(offset, data)),
+            }
+        })
+    }
+}

@@ -1,0 +1,222 @@
+//! Finds the blocks of a backlog that no bitmap names: by reading a disk while its VM runs, and by asking the holder.
+//!
+//! Each step is saved, so a cut line or a restart costs one of them.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use landfall_api::shapes::words::Activity;
+use landfall_proto::seam::Clock;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::align::{Alignment, Holder};
+use landfall_replica::image::extent::Proof;
+use landfall_replica::image::{Blocks, Budget, Hash, Proven, Question, Readable, scan_part, search_range};
+use landfall_vm::aside::wait;
+use tokio::sync::mpsc;
+
+use super::disk::direct_reads::Pass;
+use crate::codes;
+use crate::decide::send::rounds::CYCLE_MOST;
+use crate::send::spool::backlog::{Backlog, DiskBacklog};
+use crate::send::spool::disk_space;
+use crate::send::spool::folder::SenderFolder;
+use crate::send::statistics::progress::Progress;
+use crate::send::transport::session::{Session, SessionError};
+use crate::send::{Sender, SenderState};
+
+/// How much of a disk is searched between two looks at the clock.
+const SEARCH_STEP: u64 = 1 << 30;
+/// How often a search is saved.
+const SAVE_EVERY: Duration = Duration::from_secs(10);
+/// Hashes take a 128th of their data, once in the log and once in the index.
+const HASHED_FOR_A_BYTE: u64 = 64;
+
+fn ended() -> Refusal {
+    Refusal::new(Class::Failed, codes::SESSION_ENDED, "the connection to the replica host was closed")
+}
+
+impl Sender {
+    /// Brings `backlog` to where each index describes the holder's content, and `left` is all that differs.
+    pub(in crate::send) async fn survey(
+        &self,
+        line: &mut SenderState,
+        session: &mut Session,
+        mut backlog: Backlog,
+    ) -> Result<Backlog, SessionError> {
+        if backlog.unread_bytes() > 0 {
+            backlog = self.read_unread(line, backlog).await?;
+        }
+        while let Some(place) = backlog.disks.iter().position(|disk| !disk.is_aligned) {
+            self.activity(Activity::Comparing);
+            backlog = self.align(line, session, backlog, place).await?;
+        }
+        Ok(backlog)
+    }
+
+    async fn read_unread(&self, line: &mut SenderState, mut backlog: Backlog) -> Result<Backlog, Refusal> {
+        tracing::info!(vm = %self.primary.vm.name, "scanning the VM's disks for changes");
+        self.activity(Activity::Comparing);
+        line.progress = None;
+        let progress = Arc::new(Progress::of(self, backlog.unread_bytes()));
+        let pass = Pass::begin(self, &self.offered(line).await?, backlog.base.is_some());
+        while let Some(place) = backlog.disks.iter().position(|disk| disk.unread_from.is_some()) {
+            let mut source = self.disk_source(line, &pass, &backlog.disks[place].spec).await?;
+            if backlog.disks[place].is_aligned {
+                // The VM has had points until now, and gets none until this ends.
+                source.origin = source.origin.at_full_speed();
+            }
+            let clock = Arc::clone(&self.node.outside.clock);
+            let progress = Arc::downgrade(&progress);
+            let read = self.in_folder(move |folder| {
+                let content = source.origin.open()?;
+                if backlog.disks[place].unread_from == Some(0) {
+                    backlog.disks[place].scan = source.last_scan(&content, clock.as_ref())?;
+                }
+                Reader { folder, content: &content, clock: clock.as_ref(), progress }.read(&mut backlog, place)?;
+                content.close();
+                Ok(backlog)
+            });
+            backlog = read.await?;
+        }
+        Ok(backlog)
+    }
+
+    /// Aligns the index of the disk at `place`. The thread that works on it asks through `session`.
+    async fn align(
+        &self,
+        line: &SenderState,
+        session: &mut Session,
+        mut backlog: Backlog,
+        place: usize,
+    ) -> Result<Backlog, SessionError> {
+        let target = backlog.disks[place].spec.target.clone();
+        let (ask, mut asked) = mpsc::channel(1);
+        let (answer, answers) = mpsc::channel(1);
+        let mut holder = Remote { ask, answers, grows_by_zeroes: session.lacks_only_zeroes() };
+        let distrusts_prints = line.wrong_roots > 1;
+        let aligning = self.in_folder(move |folder| {
+            let mut alignment = Alignment::new(&mut holder);
+            alignment.distrusts_prints = distrusts_prints;
+            align(folder, &mut backlog, place, alignment).map(|()| backlog)
+        });
+        let asking = async move {
+            while let Some(questions) = asked.recv().await {
+                drop(answer.send(session.compare(&target, &questions).await?).await);
+            }
+            tracing::info!(vm = %self.primary.vm.name, disk = %target, "compared");
+            Ok::<_, SessionError>(())
+        };
+        let (aligned, asked) = tokio::join!(aligning, asking);
+        asked?;
+        Ok(aligned?)
+    }
+}
+
+/// Reads the unread rest of one disk. Everything blocks.
+struct Reader<'a> {
+    folder: &'a SenderFolder,
+    content: &'a dyn Readable,
+    clock: &'a dyn Clock,
+    /// Gone with its sender, which ends the reading.
+    progress: Weak<Progress>,
+}
+
+impl Reader<'_> {
+    fn read(&self, backlog: &mut Backlog, place: usize) -> Result<(), Refusal> {
+        while let Some(from) = backlog.disks[place].unread_from {
+            let disk = &mut backlog.disks[place];
+            let done = if disk.is_aligned { self.search(disk, from)? } else { self.hash(disk, from)? };
+            disk.unread_from = Some(done).filter(|done| *done < disk.spec.bytes);
+            if disk.unread_from.is_none() && disk.is_aligned && backlog.base.is_some() {
+                disk.is_replaced |= !self.folder.index_of(disk)?.keeps_data_outside(&disk.left)?;
+            }
+            backlog.save(self.folder)?;
+        }
+        Ok(())
+    }
+
+    fn show(&self, bytes: u64) -> Result<(), Refusal> {
+        self.progress.upgrade().map(|progress| progress.sent(bytes)).ok_or_else(ended)
+    }
+
+    /// Adds the next blocks that differ from the index to those that are left. Returns how far it has got.
+    fn search(&self, disk: &mut DiskBacklog, mut at: u64) -> Result<u64, Refusal> {
+        let index = self.folder.index_of(disk)?;
+        let until = self.clock.now().after(SAVE_EVERY);
+        while at < disk.spec.bytes && self.clock.now() < until {
+            self.show(0)?;
+            let step = at..disk.spec.bytes.min(at + SEARCH_STEP);
+            at = step.end;
+            let mut differs = |block| {
+                disk.differs = true;
+                disk.left.insert(block);
+            };
+            search_range(self.content, &index, step, &mut differs, &mut |bytes| drop(self.show(bytes)))?;
+        }
+        Ok(at)
+    }
+
+    /// Brings the next stretch of the index to what the disk has. Returns how far it has got.
+    fn hash(&self, disk: &mut DiskBacklog, from: u64) -> Result<u64, Refusal> {
+        let room = disk_space::reserve_part(&self.folder.folder, disk.spec.bytes)?;
+        let most = CYCLE_MOST.min(room.bytes() * HASHED_FOR_A_BYTE);
+        let indexes = self.folder.indexes()?;
+        let index = self.folder.index_of(disk)?;
+        let mut update = indexes.begin_update(&disk.spec.target, &index)?;
+        let rest: Blocks = std::iter::once(from..disk.spec.bytes).collect();
+        let done = scan_part(
+            self.content,
+            0,
+            &rest,
+            &mut update,
+            &mut Budget::new(most, most),
+            &mut Proven { proof: Proof::Blocks, take: |_| self.show(0) },
+        )?;
+        disk.root = indexes.keep_update(&disk.spec.target, update)?;
+        self.show(done - from).map(|()| done)
+    }
+}
+
+/// The holder, for a thread that blocks.
+struct Remote {
+    ask: mpsc::Sender<Vec<Question>>,
+    answers: mpsc::Receiver<Vec<Vec<Hash>>>,
+    grows_by_zeroes: bool,
+}
+
+impl Holder for Remote {
+    fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal> {
+        wait(self.ask.send(questions.to_vec())).map_err(|_| ended())?;
+        wait(self.answers.recv()).ok_or_else(ended)
+    }
+
+    fn grows_by_zeroes(&self) -> bool {
+        self.grows_by_zeroes
+    }
+}
+
+fn align(
+    folder: &SenderFolder,
+    backlog: &mut Backlog,
+    place: usize,
+    mut alignment: Alignment<'_>,
+) -> Result<(), Refusal> {
+    let indexes = folder.indexes()?;
+
+    while !backlog.disks[place].is_aligned {
+        let disk = &mut backlog.disks[place];
+        let room = disk_space::reserve_part(&folder.folder, disk.spec.bytes)?;
+        let index = folder.index_of(disk)?;
+        let mut update = indexes.begin_update(&disk.spec.target, &index)?;
+        disk.is_aligned = alignment.step(&mut update, room.bytes())?;
+        disk.differs |= !alignment.differing.is_empty();
+        disk.left.join(&std::mem::take(&mut alignment.differing));
+        if disk.is_aligned && backlog.base.is_some() {
+            // This step changes the index only in blocks that are left.
+            disk.is_replaced |= !index.keeps_data_outside(&disk.left)?;
+        }
+        disk.root = indexes.keep_update(&disk.spec.target, update)?;
+        backlog.save(folder)?;
+    }
+    Ok(())
+}

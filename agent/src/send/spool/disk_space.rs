@@ -1,0 +1,207 @@
+//! Keeps senders from filling the data folder, which also holds the agent's own state.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::id::{DiskTarget, Fqdn};
+use landfall_proto::level::Level;
+use landfall_proto::model::DiskSpec;
+use landfall_proto::seam::Time;
+use landfall_proto::{Code, Refusal, feature};
+use landfall_replica::image::room::{self, Reservation};
+use landfall_replica::image::{ChangeSetReader, HashIndex, IndexForm, Readable, data_bytes, durable};
+use parking_lot::Mutex;
+
+use crate::decide::send::rounds::part_bytes;
+use crate::send::spool::folder::SenderFolder;
+
+/// An estimate that takes less than this share of the available room need not be exact.
+const PLENTY: u64 = 8;
+
+/// How long a lack of room is assumed to last without a new scan. Each scan may stop the VM, but the changes may have
+/// shrunk meanwhile.
+const LACK_LASTS: Duration = Duration::from_secs(15 * 60);
+
+/// The name of a spool in the folder of its sender.
+pub const SPOOL: &str = "spool";
+pub(in crate::send) const NEXT_SPOOL: &str = "spool.next";
+
+/// The data that one byte of an index of blocks describes.
+pub(in crate::send) const DATA_FOR_A_BYTE: u64 = 128;
+
+#[derive(Clone, Copy, Debug)]
+struct Lack {
+    needed: u64,
+    since: Time,
+}
+
+/// The room that the senders of one VM are known to need for a holder that takes no parts. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Room {
+    lack: Arc<Mutex<Option<Lack>>>,
+}
+
+impl Room {
+    /// Remembers that a change set needed that many bytes, which were not there.
+    pub fn lacks(&self, needed: u64, since: Time) {
+        *self.lack.lock() = Some(Lack { needed, since });
+    }
+
+    /// Refuses if there is still less room in `folder` than a change set needed.
+    pub fn check(&self, folder: &Path, now: Time) -> Result<(), Refusal> {
+        let mut lack = self.lack.lock();
+        let Some(Lack { needed, .. }) = lack.filter(|lack| now.since(lack.since) < LACK_LASTS) else { return Ok(()) };
+        drop(room::reserve(folder, "a change set", needed)?);
+        *lack = None;
+        Ok(())
+    }
+}
+
+/// Adds to a lack of room that an upgrade of the site `holder` would end it.
+pub(in crate::send) fn with_upgrade(refusal: Refusal, holder: &Fqdn) -> Refusal {
+    if Code::of(&refusal) != Some(Code::DiskFull) {
+        return refusal;
+    }
+    refusal.remedy(format!(
+        "free up disk space on this file system, or upgrade every host of {holder} to Landfall 0.5.0, which \
+         accepts large changes in batches. Replication then resumes automatically"
+    ))
+}
+
+/// Reserves the room of one part of a VM whose disks have `vm_bytes`. Blocks.
+pub(in crate::send) fn reserve_part(folder: &Path, vm_bytes: u64) -> Result<Reservation, Refusal> {
+    room::reserve(folder, "a change set", part_bytes(room::available(folder)?, vm_bytes))
+}
+
+/// The form of the indexes at a site of `level`.
+pub(crate) fn index_form(level: Level) -> IndexForm {
+    if level >= feature::LEAF_INDEXES { IndexForm::Leaves } else { IndexForm::Blocks }
+}
+
+impl SenderFolder {
+    /// Reserves the room for another index of `content`. Only its data counts, but finding that out takes time. Blocks.
+    pub(in crate::send) fn reserve_index_of(
+        &self,
+        target: &DiskTarget,
+        content: &dyn Readable,
+    ) -> Result<Reservation, Refusal> {
+        let bytes = content.bytes();
+        let is_plenty = self.form().bytes(bytes, bytes) <= room::available(&self.folder)? / PLENTY;
+        reserve(&self.folder, target, self.form().bytes(bytes, if is_plenty { bytes } else { data_bytes(content)? }))
+    }
+
+    /// Refuses to begin a copy of `content` if its `index` could not grow to describe it. The caller has `reserved` some room.
+    pub(in crate::send) fn check_growth_of(
+        &self,
+        target: &DiskTarget,
+        index: &HashIndex,
+        content: &dyn Readable,
+        reserved: u64,
+    ) -> Result<(), Refusal> {
+        let present = index.stored_bytes()?;
+        let needed = |data| index.form().bytes(content.bytes(), data).saturating_sub(present);
+        let balance = room::balance(&self.folder)?;
+        let available = balance.available() + reserved;
+        if needed(content.bytes()) <= available {
+            return Ok(());
+        }
+        match needed(data_bytes(content)?) {
+            needed if needed <= available => Ok(()),
+            needed => {
+                Err(durable::no_room(&self.folder, &index_name(target), available + balance.kept, needed, balance.kept))
+            }
+        }
+    }
+
+    /// Reserves the room for the index of `disk` while that is all zeroes.
+    pub(in crate::send) fn reserve_empty_index(&self, disk: &DiskSpec) -> Result<Reservation, Refusal> {
+        reserve(&self.folder, &disk.target, self.form().bytes(disk.bytes, 0))
+    }
+
+    /// Reserves the room for the hashes of so many `bytes` of the disk `target`.
+    pub(in crate::send) fn reserve_index(&self, target: &DiskTarget, bytes: u64) -> Result<Reservation, Refusal> {
+        reserve(&self.folder, target, self.form().bytes(bytes, bytes))
+    }
+}
+
+fn reserve(folder: &Path, target: &DiskTarget, needed: u64) -> Result<Reservation, Refusal> {
+    room::reserve(folder, &index_name(target), needed)
+}
+
+fn index_name(target: &DiskTarget) -> String {
+    format!("the index of disk '{target}'")
+}
+
+/// Removes the spools below `senders` that were never completed: they describe no instant. If there is still too little
+/// room, the complete ones go too, and another instant is taken. Blocks.
+pub fn clear_spools(senders: &Path) -> Result<(), Refusal> {
+    let failed = |error| durable::fault("list", senders, &error);
+    let entries = match std::fs::read_dir(senders) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        entries => entries.map_err(failed)?,
+    };
+    let mut complete = Vec::new();
+    for entry in entries {
+        let spool = entry.map_err(failed)?.path().join(SPOOL);
+        durable::remove(&spool.with_file_name(NEXT_SPOOL))?;
+        let sealed = ChangeSetReader::open(&spool).is_ok_and(|reader| reader.change_set().is_some());
+        if sealed {
+            complete.push(spool);
+        } else {
+            durable::remove(&spool)?;
+        }
+    }
+    for spool in complete {
+        if durable::free_bytes(senders)? >= room::STATE_BYTES {
+            break;
+        }
+        tracing::warn!(spool = %spool.display(), "discarding a queued change set because the disk is full; the changes will be read again");
+        durable::remove(&spool)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::{Root, UnixMillis};
+    use landfall_proto::message::control::Consistency;
+    use landfall_proto::message::data::{ChangeSet, Tip};
+    use landfall_replica::image::ChangeSetWriter;
+
+    use super::*;
+
+    #[test]
+    fn an_agent_that_starts_clears_what_is_torn_and_keeps_what_can_be_sent() {
+        let folder = tempfile::tempdir().unwrap();
+        let spool = |vm: &str| folder.path().join(vm).join(SPOOL);
+        for vm in ["torn", "rubbish", "complete"] {
+            std::fs::create_dir(folder.path().join(vm)).unwrap();
+        }
+        let tip = Tip { sequence: 1, root: Root([1; 32]) };
+        let (taken_at, consistency) = (UnixMillis(1), Consistency::Crash);
+        let set = ChangeSet { base: None, tip, disks: Vec::new(), taken_at, consistency, stays: false, resume_at: 0 };
+        drop(ChangeSetWriter::create(&spool("torn"), None).unwrap());
+        std::fs::write(spool("rubbish"), b"rubbish").unwrap();
+        ChangeSetWriter::create(&spool("complete"), None).unwrap().seal(Some(&set)).unwrap();
+        clear_spools(folder.path()).unwrap();
+        assert_eq!(["torn", "rubbish", "complete"].map(|vm| spool(vm).exists()), [false, false, true]);
+        clear_spools(&folder.path().join("nowhere")).unwrap();
+    }
+
+    #[test]
+    fn a_lack_is_believed_until_there_is_room_or_time_has_passed() {
+        let (folder, room) = (tempfile::tempdir().unwrap(), Room::default());
+        let at = |seconds| Time(Duration::from_secs(seconds));
+        room.check(folder.path(), at(0)).unwrap();
+        room.lacks(u64::MAX, at(0));
+        let refusal = room.check(folder.path(), at(60)).unwrap_err();
+        assert_eq!(refusal.code, "disk_full");
+        assert!(refusal.message.contains(&*folder.path().to_string_lossy()), "{refusal}");
+        room.check(folder.path(), at(LACK_LASTS.as_secs())).unwrap();
+        room.lacks(1, at(0));
+        room.check(folder.path(), at(1)).unwrap();
+        assert!(SenderFolder::new(folder.path().into()).reserve_index(&"vda".parse().unwrap(), u64::MAX / 2).is_err());
+        drop(SenderFolder::new(folder.path().into()).reserve_index(&"vda".parse().unwrap(), 1 << 20).unwrap());
+    }
+}

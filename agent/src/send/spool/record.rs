@@ -1,0 +1,306 @@
+//! What a sender remembers across cycles and restarts: the points that were acknowledged, and how the disks looked at
+//! the last scan. Losing it costs a comparison of hashes, never a full copy.
+
+use std::path::{Path, PathBuf};
+
+use landfall_proto::id::{DiskTarget, Root, UnixMillis};
+use landfall_proto::message::control::{Point, PointState};
+use landfall_proto::message::data::{POINTS_TOLD, Tip};
+use landfall_proto::{Refusal, codec};
+use landfall_replica::image::{LastScan, durable};
+use serde::{Deserialize, Serialize};
+
+use crate::codes;
+
+/// How a file with a checksum begins. The first release's begin with the level of their encoding, a small number.
+const CHECKED: &[u8] = b"LFSR2\n";
+/// The bytes of the checksum, BLAKE3 of what follows.
+const CHECK_BYTES: usize = 32;
+
+/// The record of one VM's sender.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// When the relationship began whose points these are.
+    pub relationship: UnixMillis,
+    /// Points that were acknowledged to this sender, oldest first.
+    pub points: Vec<Point>,
+    /// Points that a holder listed and an earlier sender sent, oldest first.
+    pub told: Vec<Point>,
+    /// The newest acknowledged content, with the root of each disk: the indexes are named after these roots.
+    pub acknowledged: Option<PointContent>,
+    /// The last scan of each disk, for skipping.
+    pub scans: Vec<(DiskTarget, LastScan)>,
+}
+
+/// The content of one point.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PointContent {
+    /// The point.
+    pub tip: Tip,
+    /// The root of each disk.
+    pub disks: Vec<(DiskTarget, Root)>,
+}
+
+impl Record {
+    /// Reads the record in `folder`, and returns whether it begins anew. An unreadable record counts as none. A record
+    /// of an earlier relationship keeps only its description of the disks: nothing may wait or ask for that
+    /// relationship's points.
+    pub fn load(folder: &Path, relationship: UnixMillis) -> (Self, bool) {
+        let mut record = Self::read(folder).unwrap_or_default();
+        let is_new = record.relationship != relationship;
+        if is_new {
+            record.points.clear();
+            record.told.clear();
+            record.relationship = relationship;
+        }
+        (record, is_new)
+    }
+
+    /// The record in `folder` as it was saved, if it can be read. Blocks.
+    pub(crate) fn read(folder: &Path) -> Option<Self> {
+        Self::decode(&std::fs::read(path(folder)).ok()?)
+    }
+
+    /// The record whose file has these bytes; `None` if they are damaged. The first release wrote no checksum.
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let Some(rest) = bytes.strip_prefix(CHECKED) else { return codec::decode(bytes).ok() };
+        let (check, body) = rest.split_first_chunk::<CHECK_BYTES>()?;
+        if blake3::hash(body) != *check {
+            tracing::warn!("a VM's saved replication state is damaged; the VM will be resynced");
+            return None;
+        }
+        codec::decode(body).ok()
+    }
+
+    /// Writes it durably. Blocks.
+    pub fn save(&self, folder: &Path) -> Result<(), Refusal> {
+        let body = codec::encode(self).map_err(|error| {
+            Refusal::new(
+                landfall_proto::Class::Failed,
+                codes::RECORD,
+                format!("cannot save the VM's replication state: {error}"),
+            )
+        })?;
+        durable::replace(&path(folder), &[CHECKED, blake3::hash(&body).as_bytes(), &body].concat())
+    }
+
+    /// Records an acknowledged point that was built on `base`. A confirmed point also covers the unconfirmed points
+    /// before it.
+    pub fn acknowledge(&mut self, point: Point, base: Option<Tip>, known: PointContent) {
+        self.points.retain(|earlier| earlier.sequence < point.sequence);
+        let below = self.points.last().map(|last| Tip { sequence: last.sequence, root: last.root });
+        if point.state != PointState::Unconfirmed && base.is_some() && base == below {
+            for earlier in self.points.iter_mut().filter(|earlier| earlier.state == PointState::Unconfirmed) {
+                earlier.state = point.state;
+            }
+        }
+        if point.state != PointState::Unconfirmed {
+            // A point that does not stay is folded into this one, and can no longer be listed or requested.
+            self.points.retain(|earlier| earlier.stays);
+            self.told.retain(|earlier| earlier.stays || earlier.sequence > point.sequence);
+        }
+        self.points.push(point);
+        retain_newest(&mut self.points);
+        self.acknowledged = Some(known);
+    }
+
+    /// Records the points that a holder lists; returns whether anything changed. A known point is never replaced by
+    /// other content under the same number. For the same content, the holder's location of the point wins, unless the
+    /// holder reports it as unreachable, which is only its own view.
+    pub fn learn(&mut self, listed: &[Point]) -> bool {
+        let before = (self.points.clone(), self.told.clone());
+        for point in listed {
+            match self.points.iter_mut().chain(&mut self.told).find(|known| known.sequence == point.sequence) {
+                Some(known) if known.root == point.root && point.state == PointState::Listed => {
+                    known.copies.clone_from(&point.copies);
+                    known.stays = point.stays;
+                }
+                Some(_) => {}
+                None => self.told.push(point.clone()),
+            }
+        }
+        self.told.sort_by_key(|point| point.sequence);
+        retain_newest(&mut self.told);
+        before != (self.points.clone(), self.told.clone())
+    }
+
+    /// The newest points that are known to have been acknowledged, oldest first.
+    pub fn known(&self) -> Vec<Point> {
+        let mut known: Vec<Point> = self.points.iter().chain(&self.told).cloned().collect();
+        known.sort_by_key(|point| point.sequence);
+        retain_newest(&mut known);
+        known
+    }
+
+    /// When the point `sequence` was taken. If that is not known, an earlier time: a loss must not look smaller.
+    pub(crate) fn taken_at(&self, sequence: u64) -> UnixMillis {
+        let known = self.known().into_iter().rfind(|point| point.sequence <= sequence);
+        known.map_or(self.relationship, |point| point.taken_at)
+    }
+
+    /// The newest point that counts, and the newest unconfirmed point after it.
+    pub fn newest(&self) -> (Option<&Point>, Option<&Point>) {
+        let counts = |point: &&Point| point.state != PointState::Unconfirmed;
+        (self.points.iter().rfind(counts), self.points.last().filter(|point| !counts(point)))
+    }
+
+    /// The highest known point number, or 0.
+    pub fn last(&self) -> u64 {
+        self.points.iter().chain(&self.told).map(|point| point.sequence).max().unwrap_or(0)
+    }
+
+    /// The scan of `disk` that was remembered.
+    pub fn scan(&self, disk: &DiskTarget) -> Option<&LastScan> {
+        self.scans.iter().find(|(target, _)| target == disk).map(|(_, scan)| scan)
+    }
+}
+
+/// Keeps as many points as a replica can be asked to keep: no node lists older ones.
+fn retain_newest(points: &mut Vec<Point>) {
+    points.drain(..points.len().saturating_sub(POINTS_TOLD));
+}
+
+fn path(folder: &Path) -> PathBuf {
+    folder.join("record")
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::message::control::Consistency;
+
+    use super::*;
+
+    fn point(sequence: u64, root: u8, at: &str) -> Point {
+        Point {
+            sequence,
+            taken_at: UnixMillis(5),
+            consistency: Consistency::Crash,
+            bytes: 4096,
+            root: Root([root; 32]),
+            copies: vec![at.parse().unwrap()],
+            state: PointState::Listed,
+            stays: true,
+            verified_at: None,
+        }
+    }
+
+    fn acknowledge(record: &mut Record, point: Point) {
+        let tip = Tip { sequence: point.sequence, root: point.root };
+        record.acknowledge(point, None, PointContent { tip, disks: vec![("vda".parse().unwrap(), Root([2; 32]))] });
+    }
+
+    #[test]
+    fn a_point_that_is_not_known_is_never_dated_too_late() {
+        let taken = |sequence| Point { taken_at: UnixMillis(sequence * 100), ..point(sequence, 1, "r1") };
+        let mut record = Record { relationship: UnixMillis(50), ..Record::default() };
+        record.learn(&[taken(2)]);
+        [4, 7].into_iter().for_each(|sequence| acknowledge(&mut record, taken(sequence)));
+        assert_eq!([1, 2, 4, 6, 7, 8].map(|sequence| record.taken_at(sequence).0), [50, 200, 400, 400, 700, 700]);
+    }
+
+    #[test]
+    fn a_point_that_the_holder_was_not_sure_of_counts_once_a_sure_one_is_made_upon_it() {
+        let tip = |sequence| Tip { sequence, root: Root([sequence as u8; 32]) };
+        let known = |sequence| PointContent { tip: tip(sequence), disks: Vec::new() };
+        let unsure = |sequence| Point { state: PointState::Unconfirmed, ..point(sequence, sequence as u8, "r1") };
+        let shown = |record: &Record| {
+            let (newest, unconfirmed) = record.newest();
+            (newest.map(|point| point.sequence), unconfirmed.map(|point| point.sequence))
+        };
+        let mut record = Record::default();
+        record.acknowledge(point(1, 1, "r1"), None, known(1));
+        record.acknowledge(unsure(2), Some(tip(1)), known(2));
+        record.acknowledge(unsure(3), Some(tip(2)), known(3));
+        assert_eq!(shown(&record), (Some(1), Some(3)));
+        let mut covered = record.clone();
+        covered.acknowledge(point(4, 4, "r1"), Some(tip(3)), known(4));
+        assert_eq!(shown(&covered), (Some(4), None));
+        assert!(covered.points.iter().all(|point| point.state == PointState::Listed));
+        // Another node received it meanwhile: what the first one took counts for nothing there.
+        record.acknowledge(point(4, 4, "r2"), Some(tip(1)), known(4));
+        assert_eq!(shown(&record), (Some(4), None));
+        assert_eq!(record.points[1].state, PointState::Unconfirmed);
+    }
+
+    #[test]
+    fn a_point_that_does_not_stay_is_forgotten_once_a_sure_one_follows() {
+        let passing = |sequence| Point { stays: false, ..point(sequence, sequence as u8, "r1") };
+        let unsure = |sequence| Point { state: PointState::Unconfirmed, ..passing(sequence) };
+        let known = |record: &Record| record.known().iter().map(|point| point.sequence).collect::<Vec<_>>();
+        let mut record = Record::default();
+        record.learn(&[point(1, 1, "r1"), passing(2)]);
+        acknowledge(&mut record, passing(3));
+        assert_eq!(known(&record), [1, 3]);
+        acknowledge(&mut record, unsure(4));
+        assert_eq!((known(&record), record.newest().0.map(|point| point.sequence)), (vec![1, 3, 4], Some(3)));
+        acknowledge(&mut record, point(5, 5, "r1"));
+        acknowledge(&mut record, passing(6));
+        assert_eq!(known(&record), [1, 5, 6]);
+    }
+
+    #[test]
+    fn another_relationship_knows_the_disks_but_none_of_the_points() {
+        let folder = tempfile::tempdir().unwrap();
+        let (mut record, is_new) = Record::load(folder.path(), UnixMillis(1));
+        assert!(is_new);
+        acknowledge(&mut record, point(7, 1, "r1"));
+        assert!(record.learn(&[point(6, 6, "r1")]));
+        record.save(folder.path()).unwrap();
+        assert_eq!(Record::load(folder.path(), UnixMillis(1)), (record.clone(), false));
+        let (other, is_new) = Record::load(folder.path(), UnixMillis(2));
+        assert!(is_new);
+        assert_eq!((other.known(), &other.acknowledged), (Vec::new(), &record.acknowledged));
+    }
+
+    #[test]
+    fn a_damaged_record_counts_as_none_and_one_of_the_first_release_is_read() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut record = Record { relationship: UnixMillis(1), ..Record::default() };
+        acknowledge(&mut record, point(7, 1, "r1"));
+        record.save(folder.path()).unwrap();
+        let whole = std::fs::read(path(folder.path())).unwrap();
+        for at in 0..whole.len() {
+            let mut damaged = whole.clone();
+            damaged[at] ^= 1;
+            std::fs::write(path(folder.path()), damaged).unwrap();
+            let none = Record { relationship: UnixMillis(1), ..Record::default() };
+            assert_eq!(Record::load(folder.path(), UnixMillis(1)), (none, true), "byte {at}");
+        }
+        std::fs::write(path(folder.path()), codec::encode(&record).unwrap()).unwrap();
+        assert_eq!(Record::load(folder.path(), UnixMillis(1)), (record, false));
+    }
+
+    #[test]
+    fn a_new_sender_learns_what_the_holder_lists_and_keeps_what_it_knows_itself() {
+        let mut record = Record::default();
+        acknowledge(&mut record, point(4, 4, "r1"));
+        assert!(record.learn(&[point(2, 2, "r2"), point(3, 3, "r2"), point(4, 4, "r2"), point(5, 5, "r2")]));
+        assert!(record.known().iter().map(|point| (point.sequence, point.root.0[0])).eq([
+            (2, 2),
+            (3, 3),
+            (4, 4),
+            (5, 5)
+        ]));
+        assert!(record.known().iter().all(|point| point.copies == ["r2".parse().unwrap()]), "where they are now");
+        assert_eq!((record.points.len(), record.last()), (1, 5), "what was acknowledged here is one point still");
+        assert!(!record.learn(&record.known()), "no news");
+
+        // Another content under a number that is known, and a view that says nothing about the place.
+        let lost = Point { state: PointState::Unreachable, ..point(3, 3, "r9") };
+        assert!(!record.learn(&[point(4, 99, "r3"), point(2, 98, "r3"), lost]));
+        acknowledge(&mut record, point(6, 6, "r2"));
+        assert_eq!(record.last(), 6);
+    }
+
+    #[test]
+    fn as_many_points_are_known_as_a_replica_can_keep() {
+        let mut record = Record::default();
+        let listed: Vec<Point> = (1..=60).map(|sequence| point(sequence, 1, "r1")).collect();
+        record.learn(&listed);
+        (61..=70).for_each(|sequence| acknowledge(&mut record, point(sequence, 1, "r1")));
+        let known: Vec<u64> = record.known().iter().map(|point| point.sequence).collect();
+        assert_eq!(known, (46..=70).collect::<Vec<_>>());
+        record.learn(&[point(u64::MAX, 1, "r1")]);
+        assert_eq!(record.last(), u64::MAX, "a number that no sender gives is no fault here");
+    }
+}

@@ -1,0 +1,4 @@
+//! DESCRIBE
+
+pub(super) mod progress;
+pub mod tally;

@@ -1,0 +1,389 @@
+//! One sending session over one VM: the sender's end of `landfall-data/1`.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::calls::{Calls, Session as Streams};
+use landfall_proto::endpoint::{Link, Target};
+use landfall_proto::id::DiskTarget;
+use landfall_proto::level::Level;
+use landfall_proto::message::broker::Location;
+use landfall_proto::message::control::{Point, PointState};
+use landfall_proto::message::data::{ChangeSet, DataAnswer, DataRequest, Hello, POINTS_TOLD, Staged, Tip, Welcome};
+use landfall_proto::seam::Clock;
+use landfall_proto::{Class, Refusal, feature, frame};
+use landfall_replica::image::Question;
+use landfall_replica::image::tree::Hash;
+use quinn::{RecvStream, SendStream};
+use serde::de::DeserializeOwned;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+use super::frames::Parcel;
+use crate::codes;
+use crate::decide::send::cycle::Failure;
+use crate::send::statistics::tally::Tally;
+use crate::send::transport::bandwidth::Pace;
+use crate::send::transport::session_slots::Place;
+use crate::send::transport::transfer_slots::Turn;
+
+/// How long the other side may take to answer, or to take one more frame, without reporting progress. One sync on a slow
+/// disk fits; a holder that is silent for longer counts as gone.
+const STALL: Duration = Duration::from_secs(60);
+
+/// How long a node may take to accept a session.
+const OPEN_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Answers that wait to be read.
+const ANSWERS: usize = 4;
+
+/// Why a session ended.
+#[derive(Debug)]
+pub enum SessionError {
+    /// The replica is received elsewhere.
+    Moved(Box<Location>),
+    /// This node does not receive the replica, and does not know the holder.
+    NotHere,
+    /// The other side refused.
+    Refused(Refusal),
+    /// The node does not answer: no session could be opened, or it has stalled.
+    NoNode(String),
+    /// The connection is gone.
+    Lost(String),
+    /// What was to be sent cannot be read here.
+    Spoilt(Refusal),
+    /// This side failed: the VM could not be frozen, an image not read.
+    Here(Refusal),
+}
+
+impl From<Refusal> for SessionError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Here(refusal)
+    }
+}
+
+impl SessionError {
+    /// Whether the other node did not answer, or the connection broke.
+    pub fn is_of_network(&self) -> bool {
+        matches!(self, Self::NoNode(_) | Self::Lost(_))
+    }
+
+    /// Where the try failed.
+    pub(in crate::send) fn failure(&self) -> Failure {
+        match self {
+            Self::NoNode(_) => Failure::NoNode,
+            Self::Here(_) => Failure::Here,
+            _ => Failure::AtNode,
+        }
+    }
+
+    /// The trouble as it is shown.
+    pub fn refusal(&self) -> Refusal {
+        match self {
+            Self::Moved(to) => {
+                Refusal::new(Class::Failed, codes::MOVED, format!("the replica has moved to {}", to.node))
+            }
+            Self::NotHere => {
+                Refusal::new(Class::Failed, codes::NOT_HERE, "the host that was contacted is not the VM's replica host")
+            }
+            Self::Refused(refusal) | Self::Spoilt(refusal) | Self::Here(refusal) => refusal.clone(),
+            Self::NoNode(why) | Self::Lost(why) => {
+                Refusal::new(Class::Unreachable, codes::CONNECTION_LOST, why.clone()).remedy(
+                    "this is retried automatically; if the problem persists, check the link and run `landfall \
+                     node list` at the other site",
+                )
+            }
+        }
+    }
+}
+
+/// An open session.
+pub struct Session {
+    stream: SendStream,
+    link: Link,
+    /// Changes whenever the holder reports progress.
+    working: watch::Receiver<()>,
+    /// Given back with the session.
+    place: Place,
+    answers: mpsc::Receiver<Result<DataAnswer, String>>,
+    /// The newest point there, or the last part above it.
+    pub newest: Option<Tip>,
+    /// What an earlier session left staged there.
+    pub staged: Option<Staged>,
+    /// Whether there is content to compare with.
+    pub comparable: bool,
+    /// The points that the holder lists.
+    pub points: Vec<Point>,
+    /// Whether the holder confirmed that it still is the holder.
+    pub confirmed: bool,
+    /// Whether the saved backlog was made to fit this holder.
+    pub(in crate::send) is_prepared: bool,
+    meter: Meter,
+}
+
+/// A session's byte counter and rate limit.
+#[derive(Clone)]
+pub struct Meter {
+    /// Counts.
+    pub tally: Tally,
+    /// Limits.
+    pub pace: Pace,
+    /// The clock of the limits.
+    pub clock: Arc<dyn Clock>,
+}
+
+/// Reads one message, and counts its frame.
+async fn receive<T: DeserializeOwned>(stream: &mut RecvStream, tally: &Tally) -> Result<T, String> {
+    let received = frame::receive_sized(stream, Alpn::Data.frame_max()).await.map_err(|error| error.to_string())?;
+    let (message, size) = received.ok_or("the connection to the replica host was closed")?;
+    tally.count_traffic(0, size);
+    Ok(message)
+}
+
+impl Session {
+    /// Whether the holder has points of its own, whatever it reports as its newest content.
+    pub fn lists_points(&self) -> bool {
+        self.points.iter().any(|point| point.state != PointState::Unreachable)
+    }
+
+    /// Opens a session at `target`, where it has `place`; every frame of it is counted and paced by `meter`.
+    pub async fn open(
+        calls: &Calls,
+        target: &Target,
+        place: Place,
+        hello: &Hello,
+        meter: Meter,
+    ) -> Result<Self, SessionError> {
+        let opened = calls.open(target, Alpn::Data, OPEN_DEADLINE).await;
+        let Streams { send: mut stream, receive: mut recv, link } =
+            opened.map_err(|error| SessionError::NoNode(error.to_string()))?;
+        let most = Alpn::Data.frame_max();
+        let hello = frame::encode(hello, most).map_err(|error| SessionError::Lost(error.to_string()))?;
+        meter.tally.count_traffic(0, hello.len() as u64);
+        stream.write_all(&hello).await.map_err(|error| SessionError::Lost(error.to_string()))?;
+        let (newest, staged, comparable, mut points, confirmed) = loop {
+            let welcome = timeout(OPEN_DEADLINE, receive::<Welcome>(&mut recv, &meter.tally)).await;
+            let welcome = welcome.map_err(|_| SessionError::NoNode(format!("{} does not answer", target.address)))?;
+            match welcome.map_err(SessionError::Lost)? {
+                Welcome::Ready { newest, staged, comparable, points, confirmed } => {
+                    break (newest, staged, comparable, points, confirmed);
+                }
+                Welcome::Moved(to) => return Err(SessionError::Moved(Box::new(to))),
+                Welcome::NotHere => return Err(SessionError::NotHere),
+                Welcome::Refused(refusal) => return Err(SessionError::Refused(refusal)),
+                Welcome::Working(_) => {}
+            }
+        };
+        points.truncate(POINTS_TOLD);
+        let (heard, answers) = mpsc::channel(ANSWERS);
+        let (counting, (works, working)) = (meter.tally.clone(), watch::channel(()));
+        tokio::spawn(async move {
+            loop {
+                let answer = receive::<DataAnswer>(&mut recv, &counting).await;
+                let last = answer.is_err();
+                if matches!(answer, Ok(DataAnswer::Working(_))) {
+                    works.send_replace(());
+                } else if heard.send(answer).await.is_err() || last {
+                    return;
+                }
+            }
+        });
+        Ok(Self {
+            stream,
+            link,
+            working,
+            place,
+            answers,
+            newest,
+            staged,
+            comparable,
+            points,
+            confirmed,
+            is_prepared: false,
+            meter,
+        })
+    }
+
+    /// Whether the holder has zeroes wherever it has no hashes, as beyond the old end of a disk that has grown.
+    pub fn lacks_only_zeroes(&self) -> bool {
+        self.link.level() >= feature::THIN_REPLICAS
+    }
+
+    /// Completes when another VM waits for this session's slot at the other node.
+    pub async fn slot_wanted(&mut self) {
+        self.place.wanted().await;
+    }
+
+    /// What both ends speak.
+    pub fn level(&self) -> Level {
+        self.link.level()
+    }
+
+    /// Asks for the hashes of some runs of nodes, in one round trip.
+    pub async fn compare(&mut self, disk: &DiskTarget, questions: &[Question]) -> Result<Vec<Vec<Hash>>, SessionError> {
+        let mut frames = Vec::new();
+        for Question { node_bytes, first, count } in questions.iter().copied() {
+            frames.extend(encode(&DataRequest::Compare { disk: disk.clone(), node_bytes, first, count })?);
+        }
+        // In one piece, because an answer that comes between two pieces would count as a refusal.
+        let wait = self.meter.pace.take(self.meter.clock.as_ref(), frames.len());
+        self.meter.tally.count_traffic(0, frames.len() as u64);
+        self.write_piece(frames.into(), wait).await?;
+        let mut answers = Vec::new();
+        for _ in questions {
+            match self.answer().await? {
+                DataAnswer::Hashes(hashes) => answers.push(hashes),
+                other => return Err(unexpected(other)),
+            }
+        }
+        Ok(answers)
+    }
+
+    /// Sends one extent, either of a begun change set or to fill a replica that has no point yet. A change set yields
+    /// its transfer slot through `turn`.
+    pub async fn carry(&mut self, parcel: Parcel, turn: Option<&mut Turn>) -> Result<(), SessionError> {
+        self.write(parcel.frame, parcel.content, turn).await
+    }
+
+    /// Begins a change set.
+    pub async fn begin(&mut self, change_set: ChangeSet) -> Result<(), SessionError> {
+        self.send(&DataRequest::Begin(change_set)).await?;
+        match self.answer().await? {
+            DataAnswer::Go => Ok(()),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Ends the change set. Returns the point, and whether the holder confirmed that it still is the holder.
+    pub async fn end(&mut self, extents: u64) -> Result<(Point, bool), SessionError> {
+        self.send(&DataRequest::End { extents }).await?;
+        match self.answer().await? {
+            DataAnswer::Acknowledged { point, confirmed } => Ok((point, confirmed)),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Closes the session cleanly.
+    pub async fn bye(mut self) {
+        drop(self.send(&DataRequest::Bye).await);
+        drop(self.stream.shutdown().await);
+    }
+
+    async fn send(&mut self, request: &DataRequest) -> Result<(), SessionError> {
+        self.write(encode(request)?.into(), 0, None).await
+    }
+
+    /// Writes one frame, in pieces if a limit applies.
+    async fn write(
+        &mut self,
+        mut frame: Bytes,
+        mut content: u64,
+        mut turn: Option<&mut Turn>,
+    ) -> Result<(), SessionError> {
+        while !frame.is_empty() {
+            if let Some(turn) = turn.as_deref_mut() {
+                unless_answered(&mut self.answers, async {
+                    turn.renew().await;
+                    Ok(())
+                })
+                .await?;
+            }
+            let piece = frame.split_to(self.meter.pace.piece().min(frame.len()));
+            let wait = self.meter.pace.take(self.meter.clock.as_ref(), piece.len());
+            self.meter.tally.count_traffic(std::mem::take(&mut content), piece.len() as u64);
+            self.write_piece(piece, wait).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes a piece of a frame after `wait`, which does not count as a stall.
+    async fn write_piece(&mut self, piece: Bytes, wait: Duration) -> Result<(), SessionError> {
+        let Self { stream, answers, working, .. } = self;
+        let written = async {
+            if !wait.is_zero() {
+                sleep(wait).await;
+            }
+            match unless_stalled(working, stream.write_chunk(piece)).await {
+                Some(written) => written.map_err(|error| SessionError::Lost(error.to_string())),
+                None => Err(SessionError::NoNode("the replica host has stopped accepting data".to_owned())),
+            }
+        };
+        unless_answered(answers, written).await
+    }
+
+    async fn answer(&mut self) -> Result<DataAnswer, SessionError> {
+        match unless_stalled(&mut self.working, self.answers.recv()).await {
+            Some(Some(answer)) => answer.map_err(SessionError::Lost),
+            Some(None) => Err(SessionError::Lost("the connection to the replica host was closed".to_owned())),
+            None => Err(SessionError::NoNode("the replica host does not answer".to_owned())),
+        }
+    }
+}
+
+fn encode(request: &DataRequest) -> Result<Vec<u8>, SessionError> {
+    frame::encode(request, Alpn::Data.frame_max()).map_err(|error| SessionError::Lost(error.to_string()))
+}
+
+/// Does `work`, unless the holder reports no progress for [`STALL`] meanwhile.
+async fn unless_stalled<T>(working: &mut watch::Receiver<()>, work: impl Future<Output = T>) -> Option<T> {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut work => return Some(done),
+            Ok(()) = working.changed() => {}
+            () = sleep(STALL) => return None,
+        }
+    }
+}
+
+/// Does `work` unless the other side answers first. During a change set, an answer is a refusal.
+async fn unless_answered<T>(
+    answers: &mut mpsc::Receiver<Result<DataAnswer, String>>,
+    work: impl Future<Output = Result<T, SessionError>>,
+) -> Result<T, SessionError> {
+    tokio::select! {
+        biased;
+        early = answers.recv() => Err(match early {
+            Some(Ok(answer)) => unexpected(answer),
+            Some(Err(error)) => SessionError::Lost(error),
+            None => SessionError::Lost("the connection to the replica host was closed".to_owned()),
+        }),
+        done = work => done,
+    }
+}
+
+fn unexpected(answer: DataAnswer) -> SessionError {
+    match answer {
+        DataAnswer::Moved(to) => SessionError::Moved(Box::new(to)),
+        DataAnswer::Refused(refusal) => SessionError::Refused(refusal),
+        DataAnswer::Hashes(_) | DataAnswer::Go | DataAnswer::Acknowledged { .. } | DataAnswer::Working(_) => {
+            SessionError::Lost("the replica host sent an answer that was not requested (protocol error)".to_owned())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_holder_may_take_as_long_as_it_makes_progress_and_no_longer() {
+        let ((works, mut working), began) = (watch::channel(()), Instant::now());
+        let hangs_after_an_hour = async {
+            for _ in 0..120 {
+                sleep(STALL / 2).await;
+                works.send_replace(());
+            }
+            std::future::pending::<()>().await;
+        };
+        assert_eq!(unless_stalled(&mut working, hangs_after_an_hour).await, None);
+        assert_eq!(began.elapsed(), STALL * 61);
+    }
+}
