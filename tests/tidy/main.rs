@@ -48,8 +48,21 @@ fn the_folders_of_the_agent_import_only_those_below_them() {
     ] {
         assert_eq!(breaches("agent/src/replica_host/a.rs", text), 1, "{text}");
     }
-    assert_eq!(breaches("agent/src/replica_host/a.rs", "use crate::node::{send, Node}; use super::send; // crate::send"), 0);
+    assert_eq!(
+        breaches("agent/src/replica_host/a.rs", "use crate::node::{send, Node}; use super::send; // crate::send"),
+        0
+    );
     assert_eq!(breaches("agent/src/unlisted/a.rs", ""), 1);
+}
+
+#[test]
+fn the_stages_of_the_sender_import_only_those_below_them() {
+    hold(&rules::send_order(&Tree::here()));
+    let breaches = |path, text| rules::send_order(&planted(path, text)).len();
+    assert_eq!(breaches("agent/src/send/spool/a.rs", "use crate::send::transport::Transport;"), 1);
+    assert_eq!(breaches("agent/src/send/spool/mod.rs", "use super::schedule::Sender;"), 1);
+    assert_eq!(breaches("agent/src/send/spool/a.rs", "use crate::{node::Node, send::statistics::Reporter};"), 0);
+    assert_eq!(breaches("agent/src/send/unlisted.rs", ""), 1);
 }
 
 #[test]

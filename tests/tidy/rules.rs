@@ -37,6 +37,10 @@ const LAYERS: [(&str, &[&str]); 9] = [
     ("tests/kit/", &["landfall_replica", "landfall_vm", "landfall_api", "landfall_cli", "landfall_agent"]),
 ];
 
+/// The stages of `agent/src/send`. Each imports only those after it.
+const SEND_ORDER: [&str; 9] =
+    ["senders", "seed", "schedule", "source", "transport", "spool", "statistics", "context", "destination"];
+
 /// The folders and files of `agent/src`. Each imports only those after it.
 const AGENT_ORDER: [&str; 19] = [
     "daemon",
@@ -109,16 +113,26 @@ pub fn imports(tree: &Tree) -> Vec<Trespass> {
 }
 
 pub fn agent_order(tree: &Tree) -> Vec<Trespass> {
+    import_order(tree, &[], &AGENT_ORDER)
+}
+
+pub fn send_order(tree: &Tree) -> Vec<Trespass> {
+    import_order(tree, &["send"], &SEND_ORDER)
+}
+
+/// Checks that each child of the agent's module `parent` is listed in `order`, and imports no sibling that is listed before it.
+fn import_order(tree: &Tree, parent: &[&str], order: &[&str]) -> Vec<Trespass> {
     // `Agent` and `Seams` are at the root of the crate too.
-    let rank = |name: &str| AGENT_ORDER.iter().position(|known| known.eq_ignore_ascii_case(name));
+    let rank = |name: &str| order.iter().position(|known| known.eq_ignore_ascii_case(name));
     let mut breaches = Vec::new();
     for (path, text) in tree.sources("agent/src/").filter(|(path, _)| !is_test(path)) {
         let module = module_of("agent/src/", path);
-        let Some(own) = module.first() else { continue };
+        let Some(own) = module.strip_prefix(parent).and_then(<[_]>::first) else { continue };
         if rank(own).is_none() {
             breaches.push(Trespass::new(path, 0, format!("{own} has no place in the order of tests/tidy")));
         }
-        for other in named(&module, text).iter().filter_map(|path| path.first()) {
+        let is_inside = |path: &&Vec<String>| path.iter().take(parent.len()).eq(parent);
+        for other in named(&module, text).iter().filter(is_inside).filter_map(|path| path.get(parent.len())) {
             if rank(other) < rank(own) {
                 breaches.push(Trespass::new(path, 0, format!("{other} is above {own}")));
             }

@@ -19,7 +19,7 @@ use crate::decide::vms::verb::stay_command;
 use crate::failover::{CHECK_INTERVAL, Failover, RETRY_PAUSE};
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
-use crate::send::senders::failed_over;
+use crate::send::source::marks;
 
 /// What a copy of a replica has to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +114,7 @@ impl Failover {
         let state = self.node.state();
         if state.knows_own_points()
             && !is_reversed_by_run(&state, vm)
-            && let Err(refusal) = failed_over::track_from_start(&self.node, vm, run).await
+            && let Err(refusal) = marks::track_from_start(&self.node, vm, run).await
         {
             tracing::info!(%vm, %refusal, "could not start change tracking for a failed-over VM; its first recovery point will read the \
                  disks in full");

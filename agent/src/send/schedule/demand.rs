@@ -2,34 +2,23 @@
 
 use std::time::Duration;
 
-use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::{Point, PointState};
-use landfall_proto::message::rewind::RewindRequest;
-use landfall_proto::model::{Label, Primary};
-use landfall_proto::{Class, Code, Refusal};
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use crate::codes;
-use crate::decide::failover::paused;
-use crate::decide::replica_host::dating::name_of;
-use crate::node::rewind;
-use crate::send::senders::Senders;
+use super::Sender;
 use crate::send::spool::record::PointContent;
-use crate::send::{Sender, SenderState};
 
 /// How many requests wait for a sender; others wait for a place.
-pub(in crate::send) const WAITING: usize = 4;
+pub(crate) const WAITING: usize = 4;
 /// How long the next cycle waits for whoever has got a point.
 const HOLD: Duration = Duration::from_secs(30);
-/// A sender that fails for so long ends the wait.
-const FAULT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A request for a point.
 pub struct Demand {
     /// Whether the guest is to be frozen for it.
-    application: bool,
-    answer: oneshot::Sender<Taken>,
+    pub(crate) application: bool,
+    pub(crate) answer: oneshot::Sender<Taken>,
 }
 
 /// The newest point of a VM. It stays so until this is dropped.
@@ -41,72 +30,24 @@ pub(crate) struct Taken {
 
 impl Sender {
     /// Does a cycle for `demand`.
-    pub(in crate::send) async fn meet(&mut self, line: &mut SenderState, demand: Demand) {
+    pub(super) async fn meet(&mut self, demand: Demand) {
         // One that was left in flight has an earlier instant.
-        if line.flight.is_some() {
-            Box::pin(self.one_cycle(line)).await;
+        if self.spool.flight.is_some() {
+            Box::pin(self.one_cycle()).await;
         }
-        line.is_freeze_asked = demand.application && !demand.answer.is_closed();
-        Box::pin(self.one_cycle(line)).await;
-        line.is_freeze_asked = false;
-        let point = line.record.points.last().filter(|point| point.state == PointState::Listed && !line.doubt);
-        if let Some((point, content)) = point.cloned().zip(line.record.acknowledged.clone()) {
+        self.source.is_freeze_asked = demand.application && !demand.answer.is_closed();
+        Box::pin(self.one_cycle()).await;
+        self.source.is_freeze_asked = false;
+        let point = self
+            .spool
+            .record
+            .points
+            .last()
+            .filter(|point| point.state == PointState::Listed && !self.transport.is_holder_unconfirmed);
+        if let Some((point, content)) = point.cloned().zip(self.spool.record.acknowledged.clone()) {
             let (hold, released) = oneshot::channel();
             drop(demand.answer.send(Taken { point, content, _hold: hold }));
             _ = timeout(HOLD, released).await;
         }
-    }
-}
-
-impl Senders {
-    /// Refuses a VM whose replication is paused at either site, as far as its sender has learned that.
-    pub(crate) fn refuse_paused(&self, vm: VmId) -> Result<(), Refusal> {
-        self.node().state().sending(vm).as_ref().and_then(paused).map_or(Ok(()), Err)?;
-        let fault = self.figures(vm).and_then(|figures| figures.fault);
-        fault.filter(|fault| Code::of(fault) == Some(Code::PausedAtReplica)).map_or(Ok(()), Err)
-    }
-
-    /// Takes a point of `vm` now, and waits until it is acknowledged.
-    pub(crate) async fn point_now(&self, vm: VmId, application: bool) -> Result<Taken, Refusal> {
-        let not_sent = |why: &str| {
-            Refusal::new(Class::Failed, codes::NOT_SENT, format!("cannot create a recovery point of the VM: {why}"))
-                .remedy(format!("run `landfall vm show {vm}` for details"))
-        };
-        let taken = async {
-            let (answer, taken) = oneshot::channel();
-            self.demands(vm)?.send(Demand { application, answer }).await.ok()?;
-            taken.await.ok()
-        };
-        let lasting_fault = async {
-            let mut has_failed = false;
-            loop {
-                if self.node().state().sending(vm).is_some_and(|primary| primary.paused.is_some()) {
-                    return not_sent("replication is paused")
-                        .remedy(format!("run `landfall vm resume {vm}` to resume replication"));
-                }
-                match self.any_figures(vm).and_then(|figures| figures.fault) {
-                    Some(fault) if has_failed => return not_sent(&fault.message),
-                    fault => has_failed = fault.is_some(),
-                }
-                sleep(FAULT_PATIENCE).await;
-            }
-        };
-        tokio::select! {
-            taken = taken => taken.ok_or_else(|| not_sent("replication has stopped, or the replica site has no quorum")),
-            fault = lasting_fault => Err(fault),
-        }
-    }
-
-    /// Has the other site keep the point that was `taken` for `millis`.
-    pub(crate) async fn label(
-        &self,
-        primary: &Primary,
-        taken: &Taken,
-        (text, undoes): (String, bool),
-        millis: u64,
-    ) -> Result<(), Refusal> {
-        // That site adds its own clock.
-        let label = Label { point: name_of(&taken.point), text, until: UnixMillis(millis), undoes };
-        rewind::ask(self.node(), primary, RewindRequest::Label(label)).await.map(drop)
     }
 }

@@ -3,7 +3,8 @@
 //! The disks are copied while the VM runs. Rounds then copy what it has written meanwhile, until that is little enough to be
 //! read at one instant: an instant has a deadline, and the copy may have taken a day.
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -16,8 +17,8 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::quoted;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::image::durable::{self, fault};
-use landfall_replica::image::{Baseline, ExtentSink, HashIndex, IndexFolder, scan, scan_ranges};
+use landfall_replica::image::durable::fault;
+use landfall_replica::image::{Baseline, ExtentSink, HashIndex, IndexFolder, durable, scan, scan_ranges};
 use landfall_vm::faults::fault_beside_encrypted;
 use landfall_vm::instant::{Asked, Instant, Mark};
 use landfall_vm::service::{VmRole, fault_beside_untracked};
@@ -32,7 +33,8 @@ use crate::node::blocking::blocking;
 use crate::node::exports::Export;
 use crate::send::source::disk::busy_wait::BusyWait;
 use crate::send::source::disk::slices::{Origin, open_at};
-use crate::send::source::instant::changes::{end_marked, refuse_torn, set_mark};
+use crate::send::source::instant::changes::refuse_torn;
+use crate::send::source::marks::{end_marked, set_mark};
 use crate::send::spool::backlog::Backlog;
 use crate::send::spool::folder::SenderFolder;
 use crate::send::spool::record::Record;

@@ -26,9 +26,9 @@ use landfall_vm::service::{Image, ImageFormat};
 use serde::{Deserialize, Serialize};
 
 use crate::codes;
-use crate::node::Node;
 use crate::node::blocking::blocking;
-use crate::node::exports::{self, Export};
+use crate::node::exports::Export;
+use crate::node::{Node, exports};
 use crate::replica_host::replicas::Replicas;
 
 /// The file that describes a seed.

@@ -24,7 +24,7 @@ enum Tried {
 }
 
 /// Starts the worker, which does nothing unless the VM service tracks writes.
-pub(in crate::send) fn start(node: &Node) {
+pub(crate) fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).not_at_start();
     node.start_worker("untracking", wake, node, |node, tries| Box::pin(forget_unused(node, tries)));
 }

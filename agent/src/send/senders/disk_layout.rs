@@ -5,21 +5,22 @@
 //! Older points keep the disks that they had. A disk that shrank changes nothing: its sender says what to do about it.
 
 use landfall_api::events::Happening;
+use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, VmId};
-use landfall_proto::model::{Command, LaunchImage, Primary, VmSpec};
-use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::model::{Command, Primary, VmSpec};
 use landfall_replica::image::MIN_DISK_BYTES;
 use landfall_store::State;
 
+use super::{Senders, failed_over};
 use crate::codes;
 use crate::decide::send::disk_size;
-use crate::send::senders::{Senders, failed_over};
+use crate::send::destination::Destination;
+use crate::send::source::baseline::format_change;
 use crate::send::source::left_out;
 
 impl Senders {
     /// Reports and commits what changed in VMs that this node sends, each in a task of its own.
-    pub(crate) fn reconcile_shapes(&self, state: &State) {
+    pub(super) fn reconcile_shapes(&self, state: &State) {
         let node = self.node();
         for primary in state.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
             let vm = primary.vm.id;
@@ -57,13 +58,13 @@ impl Senders {
     }
 
     /// Why a disk that `vm` has gained is not replicated.
-    pub(in crate::send) fn left_out(&self, vm: VmId) -> Option<Refusal> {
+    pub(crate) fn left_out(&self, vm: VmId) -> Option<Refusal> {
         let (state, report) = (self.node().state(), self.node().vms.vm(vm)?);
         let primary = state.sending(vm)?;
         let has_new = report.vm.disks.iter().any(|disk| left_out::is_new(&primary, &disk.target));
-        let too_large = match failed_over::is_own(&state, &primary) {
-            true => failed_over::too_large(&state, &primary, &report).into_values().next(),
-            false => self.unfollowed().for_its_size(vm).filter(|_| has_new),
+        let too_large = match Destination::of(&state, &primary) {
+            Destination::LocalReplica => failed_over::too_large(&state, &primary, &report).into_values().next(),
+            Destination::Peer(_) => self.unfollowed().for_its_size(vm).filter(|_| has_new),
         };
         left_out::reason(&primary, &report).or(too_large)
     }
@@ -111,23 +112,6 @@ fn shrank(before: &VmSpec, now: &VmSpec) -> bool {
     now.disks.iter().any(|disk| bytes_of(before, &disk.target).is_some_and(|before| disk.bytes < before))
 }
 
-/// Refuses to follow a VM whose raw image is now reported in another format under the same name. After a migration the
-/// new node may have probed the image's format, and a guest controls what a probe finds. The VM service of the old node
-/// does not probe.
-pub(in crate::send) fn format_change(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
-    let was_raw = |image: &&LaunchImage| {
-        let is_same = |old: &LaunchImage| old.raw && old.target == image.target && old.path == image.path;
-        !image.raw && before.launch.images.iter().any(is_same)
-    };
-    let image = now.launch.images.iter().find(was_raw)?;
-    let message = format!("image {} of disk '{}' was raw but now looks like qcow2", quoted(&image.path), image.target);
-    Some(Refusal::new(Class::Refused, codes::FORMAT_UNCLEAR, message).field("disk.format").remedy(format!(
-        "if the guest wrote the qcow2 header, add format = \"raw\" to this [[disk]] in vm.toml; if you converted \
-         the image, run `landfall vm enable {}` again with the original options",
-        now.id
-    )))
-}
-
 /// What happened to the disks, in words; `None` if nothing did.
 fn changes(before: &VmSpec, now: &VmSpec) -> Option<String> {
     let mut phrases = Vec::new();
@@ -149,7 +133,7 @@ fn changes(before: &VmSpec, now: &VmSpec) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::VmId;
-    use landfall_proto::model::{DiskSpec, Launch};
+    use landfall_proto::model::{DiskSpec, Launch, LaunchImage};
 
     use super::*;
 

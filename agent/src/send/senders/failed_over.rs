@@ -5,14 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use landfall_proto::id::{DiskTarget, Root, VmId};
+use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Primary, StayChange};
 use landfall_proto::{Refusal, feature};
-use landfall_replica::folder::RunFolder;
 use landfall_store::State;
-use landfall_vm::instant::{Mark, Note};
-use landfall_vm::service::{FreezeMethod, VmReport, VmRole};
-use landfall_vm::standstill::Standstill;
+use landfall_vm::instant::Note;
+use landfall_vm::service::{VmReport, VmRole};
 
 use super::Senders;
 use crate::codes;
@@ -20,10 +18,9 @@ use crate::decide::send::disk_size::{ORDINARY_BYTES, check_limits};
 use crate::decide::vms::verb::change_command;
 use crate::node::Node;
 use crate::node::blocking::blocking;
-use crate::send::source::left_out;
+use crate::send::destination::Destination;
+use crate::send::source::{left_out, live_disks};
 use crate::send::spool::backlog::Backlog;
-use crate::send::spool::record::PointContent;
-use crate::send::{Sender, SenderState};
 
 /// A VM is not read while it boots, so being busy is expected for this long after a failover.
 const BOOT_GRACE_MS: u64 = 120_000;
@@ -31,14 +28,11 @@ const BOOT_GRACE_MS: u64 = 120_000;
 /// The pause after a description was refused. Each try is an entry of the log.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
-/// Whether `primary` is sent into a replica of this very site.
-pub(in crate::send) fn is_own(state: &State, primary: &Primary) -> bool {
-    state.cap() == Some(&primary.to)
-}
-
 /// The record of `vm` with the disks that it has now, if it is failed over to this node. No other site must agree to them.
-pub(in crate::send) fn instructions(node: &Node, state: &State, vm: VmId) -> Option<Primary> {
-    let primary = state.sending(vm).filter(|sending| sending.sender == Some(node.me) && is_own(state, sending))?;
+pub(super) fn instructions(node: &Node, state: &State, vm: VmId) -> Option<Primary> {
+    let primary = state
+        .sending(vm)
+        .filter(|sending| sending.sender == Some(node.me) && !Destination::of(state, sending).is_peer())?;
     let report = node.vms.vm(vm).filter(|report| report.role == VmRole::FailedOver)?;
     // A disk with a fault has no size. The sender then names that fault.
     if left_out::fault_of_others(&primary, &report).is_some() {
@@ -50,7 +44,7 @@ pub(in crate::send) fn instructions(node: &Node, state: &State, vm: VmId) -> Opt
 }
 
 /// The disks that the VM has gained and that are past a limit, each with its refusal.
-pub(in crate::send) fn too_large(state: &State, primary: &Primary, report: &VmReport) -> BTreeMap<DiskTarget, Refusal> {
+pub(super) fn too_large(state: &State, primary: &Primary, report: &VmReport) -> BTreeMap<DiskTarget, Refusal> {
     // A disk with a fault has no size.
     let new =
         report.vm.disks.iter().filter(|disk| left_out::is_new(primary, &disk.target) && disk.bytes > ORDINARY_BYTES);
@@ -58,56 +52,9 @@ pub(in crate::send) fn too_large(state: &State, primary: &Primary, report: &VmRe
     new.filter_map(|disk| Some((disk.target.clone(), refusal(disk)?))).collect()
 }
 
-/// Has the VM service record the writes of `vm` from its start on, so that the first cycle reads nothing else.
-pub(crate) async fn track_from_start(node: &Node, vm: VmId, run: &RunFolder) -> Result<(), Refusal> {
-    track_as(node, vm, run.point().tip().root, || run.is_unwritten()).await
-}
-
-/// The same for a VM whose disks hold the content `root`, as long as they `are_unwritten`.
-pub(crate) async fn track_as(
-    node: &Node,
-    vm: VmId,
-    root: Root,
-    are_unwritten: impl Fn() -> bool,
-) -> Result<(), Refusal> {
-    if !node.vms.abilities().await?.reads_by_instants || !are_unwritten() {
-        return Ok(());
-    }
-    let (standstill, instant) = Standstill::slice(node.vms.service()?, vm).await?;
-    // Somebody may have started it since the look above.
-    let is_its_point = instant.frozen.method == FreezeMethod::Off && are_unwritten();
-    match is_its_point {
-        true => standstill.end_as(Mark(root), None).await.map(drop),
-        false => standstill.end().await.map(drop),
-    }
-}
-
-impl Sender {
-    pub(in crate::send) fn is_own(&self) -> bool {
-        is_own(&self.node.state(), &self.primary)
-    }
-
-    /// Takes the indexes of the newest point out of the replica's folder, which is on this host.
-    pub(in crate::send) async fn take_indexes(&self, line: &mut SenderState) -> Result<(), Refusal> {
-        let state = self.node.state();
-        let Some(replica) = state.replicas.get(&self.primary.vm.id) else { return Ok(()) };
-        let (mut store, sender_folder) = (self.replicas.forked(replica).await?, self.sender_folder.clone());
-        let newest = blocking(move || {
-            let _turn = sender_folder.enter();
-            sender_folder.take_indexes(&mut store)
-        });
-        line.record.scans.clear();
-        line.record.acknowledged = newest.await?.map(|point| PointContent {
-            tip: point.tip(),
-            disks: point.disks.into_iter().map(|disk| (disk.target, disk.root)).collect(),
-        });
-        Ok(())
-    }
-}
-
 impl Senders {
     /// Commits what has changed in the failed-over VMs of this host.
-    pub(in crate::send) fn describe_own(&self, state: &State) {
+    pub(super) fn describe_own(&self, state: &State) {
         let node = self.node();
         let all = state.failovers().filter(|_| state.level >= feature::FAILED_OVER_RECORDS);
         for now in all.filter_map(|vm| instructions(node, state, vm.id)) {
@@ -128,7 +75,7 @@ impl Senders {
     }
 
     /// Why the failed-over VMs of this host get no points, or points without a disk.
-    pub(in crate::send) fn notes_of_own(&self, state: &State) -> Vec<Note> {
+    pub(super) fn notes_of_own(&self, state: &State) -> Vec<Note> {
         let note = |vm: VmId| {
             let figures = self.any_figures(vm).filter(|_| state.makes_own_points(vm))?;
             let now = self.node().outside.clock.wall();
@@ -157,9 +104,7 @@ impl Senders {
         let forget = move || {
             let _turn = sender_folder.enter();
             sender_folder.remove_ahead();
-            landfall_replica::folder::leftover::remove(
-                &sender_folder.folder.join(crate::send::source::live_disks::FOLDER),
-            )?;
+            landfall_replica::folder::leftover::remove(&sender_folder.folder.join(live_disks::FOLDER))?;
             Backlog::remove(&sender_folder)?;
             if sender_folder.folder.exists() { sender_folder.give_up(&[]) } else { Ok(()) }
         };

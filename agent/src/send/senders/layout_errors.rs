@@ -24,12 +24,12 @@ impl Unfollowed {
     }
 
     /// Why a disk of `vm` is not followed, if it is too large.
-    pub(crate) fn for_its_size(&self, vm: VmId) -> Option<Refusal> {
+    pub(super) fn for_its_size(&self, vm: VmId) -> Option<Refusal> {
         self.0.lock().get(&vm).filter(|refusal| refusal.code == codes::DISK_SIZE).cloned()
     }
 
     /// The real cause behind the sender's `fault`. A grown disk is a problem only if the change cannot be followed.
-    pub(crate) fn behind(&self, vm: VmId, fault: Refusal) -> Refusal {
+    pub(super) fn behind(&self, vm: VmId, fault: Refusal) -> Refusal {
         let grown = Code::of(&fault) == Some(Code::DiskGrowing);
         self.0.lock().get(&vm).filter(|_| grown).cloned().unwrap_or(fault)
     }

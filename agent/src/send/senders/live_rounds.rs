@@ -116,7 +116,7 @@ impl Senders {
     }
 
     /// Removes the files of the failbacks that have ended, once nothing reads them.
-    pub(in crate::send) fn forget_live(&self, state: &State) {
+    pub(super) fn forget_live(&self, state: &State) {
         self.live.lock().retain(|vm, live| {
             let Some(mut live) = Arc::clone(live).try_lock_owned().ok().filter(|_| !serves_disks(state, *vm)) else {
                 return true;

@@ -1,23 +1,26 @@
-//! The VMs that this node sends, and one [`Sender`] for each.
+//! The VMs that this node sends, and one sender for each.
 
-pub(super) mod bitmap_cleanup;
-pub mod disk_layout;
-pub(crate) mod failed_over;
-pub mod layout_errors;
-pub(super) mod live_rounds;
-pub(super) mod placement;
-pub(super) mod roles;
+mod bitmap_cleanup;
+pub(crate) mod disk_layout;
+mod failed_over;
+mod index_requests;
+mod layout_errors;
+mod live_rounds;
+mod next_destination;
+mod placement;
+mod point_requests;
+mod roles;
+mod startup;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::vm::PassedOver;
 use landfall_api::shapes::words::Activity;
-use landfall_proto::client::BrokerClient;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{SenderFigures, Traffic};
@@ -29,65 +32,53 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 
-use super::source::live_disks::SharedDisks;
+use self::layout_errors::Unfollowed;
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::codes;
-use crate::node::targets::control_target;
 use crate::node::workers::Wake;
-use crate::node::{Node, question, vm_locations};
+use crate::node::{Node, vm_locations};
 use crate::replica_host::replicas::Replicas;
-use crate::send::Sender;
-use crate::send::schedule::demand::{Demand, WAITING};
-use crate::send::senders::failed_over;
-use crate::send::senders::layout_errors::Unfollowed;
+use crate::send::destination::Destination;
+use crate::send::schedule::demand::Demand;
+use crate::send::source::SourceKind;
+use crate::send::source::disk::reading_order::ReadingOrder;
+use crate::send::source::live_disks::SharedDisks;
 use crate::send::spool::folder::SenderFolder;
-use crate::send::statistics::tally::{Tallies, Tally};
+use crate::send::statistics::tally::Tallies;
 use crate::send::transport::bandwidth::{Limits, Pace};
 use crate::send::transport::session_slots::Places;
 use crate::send::transport::transfer_slots::Transfers;
 
 /// How often roles are checked although no change was reported.
-pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long another node may take to report what it has sent of a VM.
-const FIGURES_DEADLINE: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The senders of this node.
 #[derive(Clone)]
 pub struct Senders {
     node: Node,
-    pub(super) replicas: Replicas,
+    replicas: Replicas,
     /// The VMs whose failbacks read their own disks.
-    pub(super) live: Arc<Mutex<BTreeMap<VmId, SharedDisks>>>,
+    live: Arc<Mutex<BTreeMap<VmId, SharedDisks>>>,
     running: Arc<Mutex<BTreeMap<VmId, Running>>>,
     /// Those that send the points of failed-over VMs to their next destination.
-    pub(super) ahead: Arc<Mutex<BTreeMap<VmId, Running>>>,
+    ahead: Arc<Mutex<BTreeMap<VmId, Running>>>,
     claiming: Arc<Mutex<BTreeSet<VmId>>>,
-    pub(super) passed_over: Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>,
+    passed_over: Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>,
     unfollowed: Unfollowed,
     places: Places,
     transfers: Transfers,
     copies: Transfers,
-    reading_order: super::source::disk::reading_order::ReadingOrder,
+    reading_order: ReadingOrder,
     limits: Limits,
     /// The folder of each VM that was sent from here: a new sender takes turns with work that the old one left running.
     folders: Arc<Mutex<BTreeMap<VmId, SenderFolder>>>,
     tallies: Tallies,
 }
 
-/// What a sender reads.
-#[derive(Clone, Copy)]
-pub(super) enum Source {
-    /// The VM's disks.
-    Vm,
-    /// Its points on this host.
-    Points,
-}
-
-pub(super) struct Running {
-    pub(super) primary: Primary,
-    pub(super) task: AbortHandle,
-    pub(super) figures: watch::Receiver<SenderFigures>,
+struct Running {
+    primary: Primary,
+    task: AbortHandle,
+    figures: watch::Receiver<SenderFigures>,
     heard: watch::Sender<Option<Location>>,
     hurry: Arc<Notify>,
     nudge: Arc<Notify>,
@@ -128,7 +119,7 @@ impl Senders {
 
     /// Keeps roles and senders in step with the committed state and with what the VM service lists.
     pub fn start_workers(&self) {
-        super::senders::bitmap_cleanup::start(&self.node);
+        bitmap_cleanup::start(&self.node);
         self.node.start_worker("senders", Wake::on_change(CHECK_INTERVAL), self, |this, reported_before| {
             Box::pin(this.reconcile(reported_before))
         });
@@ -169,7 +160,7 @@ impl Senders {
     }
 
     /// Reserves a VM for one commit until [`Senders::end_step`]; `false` if a commit is under way.
-    pub(crate) fn begin_step(&self, vm: VmId) -> bool {
+    fn begin_step(&self, vm: VmId) -> bool {
         self.claiming.lock().insert(vm)
     }
 
@@ -183,7 +174,7 @@ impl Senders {
     }
 
     /// The changes of VMs that could not be followed.
-    pub(crate) fn unfollowed(&self) -> &Unfollowed {
+    fn unfollowed(&self) -> &Unfollowed {
         &self.unfollowed
     }
 
@@ -222,9 +213,10 @@ impl Senders {
             !ended.contains_key(vm)
         });
         for (vm, primary) in wanted {
-            let is_here = || failed_over::is_own(state, primary) || matches!(self.node.vms.here(vm), Some(Some(_)));
+            let is_here =
+                || !Destination::of(state, primary).is_peer() || matches!(self.node.vms.here(vm), Some(Some(_)));
             if !running.contains_key(&vm) && is_here() {
-                match self.start(state, primary, ended.remove(&vm), Source::Vm) {
+                match self.start(state, primary, ended.remove(&vm), SourceKind::Vm) {
                     Ok(sender) => drop(running.insert(vm, sender)),
                     Err(refusal) => tracing::warn!(%vm, %refusal, "failed to start replicating a VM"),
                 }
@@ -232,69 +224,7 @@ impl Senders {
         }
     }
 
-    pub(super) fn start(
-        &self,
-        state: &State,
-        primary: &Primary,
-        before: Option<SenderFigures>,
-        source: Source,
-    ) -> Result<Running, Refusal> {
-        let is_own = failed_over::is_own(state, primary);
-        let broker = match is_own {
-            true => BrokerClient::new(self.node.calls.clone(), primary.to.clone(), Vec::new()),
-            false => self.broker(state, &primary.to)?,
-        };
-        let mut before = before.filter(|before| before.epoch == primary.sender_epoch).unwrap_or_default();
-        before.reading.0.copy = None;
-        let first = SenderFigures {
-            epoch: primary.sender_epoch,
-            activity: Activity::Starting.word().to_owned(),
-            testing_interval_ms: self.node.config.testing.interval.map(|interval| interval.as_millis() as u64),
-            fault: None,
-            in_flight: None,
-            ..before
-        };
-        let (figures, shown) = watch::channel(first);
-        let (heard, hearing) = watch::channel(None);
-        let hurry = Arc::new(Notify::new());
-        let nudge = Arc::new(Notify::new());
-        let (demands, demanded) = mpsc::channel(WAITING);
-        let folder = self.sender_folder(primary.vm.id);
-        let (sender_folder, tally) = match source {
-            Source::Vm => (folder.clone(), self.tallies.of(primary)),
-            Source::Points => (folder.ahead(), Tally::new(primary)),
-        };
-        self.ask_what_was_sent(state, primary.vm.id, &tally);
-        let sender = Sender {
-            node: self.node.clone(),
-            primary: primary.clone(),
-            broker,
-            replicas: self.replicas.clone(),
-            sender_folder,
-            figures,
-            heard: hearing,
-            hurry: Arc::clone(&hurry),
-            demands: demanded,
-            places: self.places.clone(),
-            transfers: self.transfers.clone(),
-            copies: self.copies.clone(),
-            reading_order: self.reading_order.clone(),
-            pace: match is_own {
-                true => Pace::unlimited(),
-                false => self.pace(primary),
-            },
-            nudge: Arc::clone(&nudge),
-            tally,
-        };
-        tracing::info!(vm = %primary.vm.name, to = %primary.to, epoch = %primary.sender_epoch, "sending");
-        let task = match source {
-            Source::Vm => tokio::spawn(sender.run()).abort_handle(),
-            Source::Points => tokio::spawn(sender.run_ahead(folder)).abort_handle(),
-        };
-        Ok(Running { primary: primary.clone(), task, figures: shown, heard, nudge, hurry, demands })
-    }
-
-    pub(super) fn demands(&self, vm: VmId) -> Option<mpsc::Sender<Demand>> {
+    fn demands(&self, vm: VmId) -> Option<mpsc::Sender<Demand>> {
         Some(self.running.lock().get(&vm)?.demands.clone())
     }
 
@@ -353,9 +283,9 @@ impl Senders {
 
     /// What this node knows of a VM that it sends to another site.
     pub fn figures(&self, vm: VmId) -> Option<SenderFigures> {
-        let is_own = failed_over::is_own(&self.node.state(), &self.running.lock().get(&vm)?.primary);
+        let destination = Destination::of(&self.node.state(), &self.running.lock().get(&vm)?.primary);
         // The points of a failed-over VM must not pass for those of its reversal.
-        if is_own { None } else { self.any_figures(vm) }
+        if destination.is_peer() { self.any_figures(vm) } else { None }
     }
 
     /// The same, or of a failed-over VM that it sends into its own replica.
@@ -387,23 +317,6 @@ impl Senders {
         }
     }
 
-    /// Asks the other nodes, once, what they have sent of the VM of a sender that begins here.
-    fn ask_what_was_sent(&self, state: &State, vm: VmId, tally: &Tally) {
-        let others = state.members.values().filter(|member| !member.witness && member.id != self.node.me);
-        let targets: Vec<_> = others.filter_map(|member| control_target(state, member.id)).collect();
-        let (calls, tally) = (self.node.calls.clone(), tally.clone());
-        self.node.tasks.spawn(async move {
-            let asked = targets.iter().map(|target| async {
-                match question::figures(vm).ask(&calls, target, FIGURES_DEADLINE).await {
-                    Ok(Ok(figures)) => figures.traffic,
-                    _ => Traffic::default(),
-                }
-            });
-            let sent = join_all(asked).await.into_iter().fold(Traffic::default(), Traffic::and);
-            tally.sent_elsewhere(sent);
-        });
-    }
-
     /// Counts the statistics of a VM that this node sends from zero.
     pub fn reset_statistics(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.running.lock().contains_key(&vm) {
@@ -413,5 +326,25 @@ impl Senders {
         }
         self.tallies.reset(vm, self.node.outside.clock.wall());
         Ok(())
+    }
+
+    /// Why `vm` must not be shut down for its last changes now: it would be off until its sender has caught up.
+    pub(crate) fn backlog(&self, vm: VmId) -> Option<Refusal> {
+        let waits = self
+            .any_figures(vm)
+            .and_then(|figures| figures.fault)
+            .is_some_and(|fault| fault.code == codes::ZEROES_PENDING);
+        (waits || self.sender_folder(vm).is_behind.load(Ordering::Relaxed)).then(|| {
+            Refusal::new(
+                Class::Failed,
+                codes::NOT_SENT,
+                "a large backlog of the VM's changes is still being sent, so the VM has not been shut down yet",
+            )
+            .field("vm")
+            .remedy(format!(
+                "wait for the next recovery point, or shut the VM down yourself; run `landfall vm show {vm}` to \
+                 see the progress"
+            ))
+        })
     }
 }

@@ -17,7 +17,7 @@ const BROKER_DEADLINE: Duration = Duration::from_secs(20);
 
 impl Senders {
     /// A client of the broker at `to`, which must be a peer.
-    pub(in crate::send) fn broker(&self, state: &State, to: &Fqdn) -> Result<BrokerClient, Refusal> {
+    pub(crate) fn broker(&self, state: &State, to: &Fqdn) -> Result<BrokerClient, Refusal> {
         let peer = state.peers.get(to).ok_or_else(|| {
             Refusal::new(Class::NotFound, Code::UnknownPeer.word(), format!("this site is not paired with {to}"))
                 .field("to")

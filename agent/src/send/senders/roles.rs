@@ -6,12 +6,13 @@ use landfall_proto::model::{Command, Primary};
 use landfall_store::state::State;
 
 use super::{CHECK_INTERVAL, Senders};
-use crate::decide::send::sender::{self, Step};
+use crate::decide::send::sender;
+use crate::decide::send::sender::Step;
 use crate::node::vm_locations;
 
 impl Senders {
     /// Commits changes of this node's roles, each VM in its own task: a commit may take as long as a failover.
-    pub(in crate::send) fn reconcile_roles(&self, state: &State) {
+    pub(super) fn reconcile_roles(&self, state: &State) {
         let now = self.node().outside.clock.now();
         let view = self.node().view.borrow().clone();
         for primary in state.primaries.values() {

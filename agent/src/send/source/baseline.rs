@@ -13,24 +13,26 @@
 
 use std::collections::BTreeMap;
 
-use landfall_proto::Refusal;
+use landfall_api::events::Happening;
 use landfall_proto::id::DiskTarget;
+use landfall_proto::message::control::Compared;
 use landfall_proto::message::data::Tip;
-use landfall_proto::model::DiskSpec;
-use landfall_proto::planted::{self, Bug};
+use landfall_proto::model::{DiskSpec, LaunchImage, VmSpec};
+use landfall_proto::planted::Bug;
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Code, Refusal, planted};
 use landfall_replica::image::{BLOCK_BYTES, Blocks, Question};
 use landfall_vm::instant::Mark;
 
-use super::left_out;
+use super::{SourceReader, left_out};
 use crate::codes;
+use crate::decide::send::resync;
 use crate::decide::send::resync::Indexes;
 use crate::node::half_written::{half_written, is_half_written};
 use crate::node::zeroes;
-use crate::send::senders::disk_layout::format_change;
 use crate::send::spool::backlog::{Backlog, DiskBacklog};
-use crate::send::spool::disk_space;
+use crate::send::spool::{Spool, disk_space};
 use crate::send::transport::session::{Session, SessionError};
-use crate::send::{Sender, SenderState};
 
 /// For each disk that the sender knows, whether it has replaced that of the holder's point. It outlasts the disk's growth.
 type Replaced = BTreeMap<DiskTarget, bool>;
@@ -40,25 +42,21 @@ fn is_same(knows: Option<Tip>, newest: Option<Tip>) -> bool {
     knows.zip(newest).is_some_and(|(knows, newest)| knows.root == newest.root && knows.sequence <= newest.sequence)
 }
 
-impl Sender {
+impl SourceReader {
     /// The backlog against what the holder of `session` has. It has an index for each disk.
-    pub(in crate::send) async fn prepare(
-        &self,
-        line: &mut SenderState,
-        session: &mut Session,
-    ) -> Result<Backlog, SessionError> {
+    pub(super) async fn prepare(&mut self, spool: &mut Spool, session: &mut Session) -> Result<Backlog, SessionError> {
         self.refuse_unsendable()?;
         self.follow_ahead(session)?;
         *self.sender_folder.form.lock() = disk_space::index_form(self.node.state().level);
-        let mut saved = self.saved_backlog().await?;
+        let mut saved = spool.saved_backlog().await?;
         let goes_on = saved.as_ref().is_some_and(|saved| session.is_prepared || is_same(saved.base, session.newest));
-        line.borrowed |= goes_on;
-        if self.borrow_indexes(line, session.newest).await? {
+        self.borrowed |= goes_on;
+        if self.borrow_indexes(spool, session.newest).await? {
             saved = None;
-            self.drop_backlog(line).await?;
+            spool.drop_backlog().await?;
         }
         let is_empty = session.newest.is_none() && !session.comparable;
-        let known = saved.filter(|_| goes_on || !is_empty).or_else(|| self.of_last_point(line, session.newest));
+        let known = saved.filter(|_| goes_on || !is_empty).or_else(|| self.of_last_point(spool, session.newest));
         let judged = known.iter().flat_map(|known| &known.disks);
         let replaced: Replaced = judged.map(|disk| (disk.spec.target.clone(), disk.is_replaced)).collect();
         let (mut backlog, mut indexes) = match known {
@@ -77,52 +75,39 @@ impl Sender {
 
             self.record_comparison(session, indexes)?;
             backlog = self.with_all_disks(backlog, &replaced, session).await?;
-            self.show_source(if is_empty { "initial" } else { "compare" });
-            line.progress = None;
+            self.reporter.show_source(if is_empty { "initial" } else { "compare" });
+            spool.progress = None;
         } else if !backlog.is_saved {
-            self.show_source("index");
+            self.reporter.show_source("index");
         }
-        self.figures
+        self.reporter
+            .figures
             .send_if_modified(|figures| figures.fault.take_if(|fault| fault.code == codes::ZEROES_PENDING).is_some());
         session.is_prepared = true;
         Ok(backlog)
     }
 
-    fn show_source(&self, source: &str) {
-        self.figures.send_modify(|figures| figures.source = Some(source.to_owned()));
-    }
-
-    pub(in crate::send) fn refuse_unsendable(&self) -> Result<(), Refusal> {
+    pub(super) fn refuse_unsendable(&self) -> Result<(), Refusal> {
         let vm = &self.primary.vm;
-        if is_half_written(&self.node, vm.id) && !self.is_own() && !planted::is(Bug::HalfRestoredSent) {
+        if is_half_written(&self.node, vm.id) && self.destination.is_peer() && !planted::is(Bug::HalfRestoredSent) {
             return Err(half_written(vm.id));
         }
         self.node.vms.vm(vm.id).and_then(|now| format_change(vm, &now.vm)).map_or(Ok(()), Err)
     }
 
-    pub(in crate::send) async fn saved_backlog(&self) -> Result<Option<Backlog>, Refusal> {
-        let relationship = self.primary.created_at;
-        self.in_folder(move |folder| Ok(Backlog::load(folder, relationship))).await
-    }
-
-    pub(in crate::send) async fn drop_backlog(&self, line: &mut SenderState) -> Result<(), Refusal> {
-        line.progress = None;
-        self.in_folder(Backlog::remove).await
-    }
-
     /// The empty backlog of an ordinary cycle, if the holder's `newest` content is the point that was acknowledged.
     /// If it is one that was sent ahead of a reversal, the indexes only have to be aligned.
-    fn of_last_point(&self, line: &SenderState, newest: Option<Tip>) -> Option<Backlog> {
-        let point = line.record.acknowledged.as_ref()?;
+    fn of_last_point(&self, spool: &Spool, newest: Option<Tip>) -> Option<Backlog> {
+        let point = spool.record.acknowledged.as_ref()?;
         let is_aligned = is_same(Some(point.tip), newest);
-        let sent_ahead = self.sender_folder.sent_ahead.lock().filter(|_| line.record.points.is_empty());
+        let sent_ahead = self.sender_folder.sent_ahead.lock().filter(|_| spool.record.points.is_empty());
         if !is_aligned && newest.is_none_or(|newest| Some(newest.root) != sent_ahead) {
             return None;
         }
         let disk = |spec: &DiskSpec| {
             let (_, root) = point.disks.iter().find(|(target, _)| *target == spec.target)?;
             Some(DiskBacklog {
-                scan: line.record.scan(&spec.target).copied(),
+                scan: spool.record.scan(&spec.target).copied(),
                 is_aligned,
                 ..DiskBacklog::sent(spec.clone(), *root)
             })
@@ -140,42 +125,44 @@ impl Sender {
         let vm = self.primary.vm.id;
         // The VM is off then, or is about to be.
         let is_urgent = state.awaits_last_point(vm);
-        self.in_folder(move |folder| {
-            let mut found = Indexes::Whole;
-            let mut known = std::mem::take(&mut backlog.disks);
-            let has_same_disks = known.iter().map(|disk| &disk.spec).eq(&specs);
-            for spec in &specs {
-                let Some(disk) = known.extract_if(.., |disk| disk.spec == *spec).next() else { continue };
-                let index = if is_urgent {
-                    folder.indexes()?.find(&spec.target, &disk.root)?
-                } else {
-                    folder.find_converted(&disk)?
-                };
-                match index {
-                    Some(index) if index.disk_bytes() == spec.bytes => backlog.disks.push(disk),
-                    Some(_) => {}
-                    None => found = Indexes::Lost,
+        self.sender_folder
+            .run_locked(move |folder| {
+                let mut found = Indexes::Whole;
+                let mut known = std::mem::take(&mut backlog.disks);
+                let has_same_disks = known.iter().map(|disk| &disk.spec).eq(&specs);
+                for spec in &specs {
+                    let Some(disk) = known.extract_if(.., |disk| disk.spec == *spec).next() else { continue };
+                    let index = if is_urgent {
+                        folder.indexes()?.find(&spec.target, &disk.root)?
+                    } else {
+                        folder.find_converted(&disk)?
+                    };
+                    match index {
+                        Some(index) if index.disk_bytes() == spec.bytes => backlog.disks.push(disk),
+                        Some(_) => {}
+                        None => found = Indexes::Lost,
+                    }
                 }
-            }
-            if found == Indexes::Whole && backlog.disks.len() < specs.len() {
-                found = Indexes::Reshaped;
-            } else if found == Indexes::Whole && backlog.is_saved && !has_same_disks {
-                backlog.save(folder)?;
-            }
-            Ok((backlog, found))
-        })
-        .await
+                if found == Indexes::Whole && backlog.disks.len() < specs.len() {
+                    found = Indexes::Reshaped;
+                } else if found == Indexes::Whole && backlog.is_saved && !has_same_disks {
+                    backlog.save(folder)?;
+                }
+                Ok((backlog, found))
+            })
+            .await
     }
 
     /// The disk `spec` with an index of zeroes.
-    pub(in crate::send) async fn without_data(&self, spec: &DiskSpec) -> Result<DiskBacklog, Refusal> {
+    pub(super) async fn without_data(&self, spec: &DiskSpec) -> Result<DiskBacklog, Refusal> {
         let spec = spec.clone();
-        self.in_folder(move |folder| {
-            let _room = folder.reserve_empty_index(&spec)?;
-            let root = folder.indexes()?.keep_zeroes(&spec.target, spec.bytes)?;
-            Ok(DiskBacklog::sent(spec, root))
-        })
-        .await
+        self.sender_folder
+            .run_locked(move |folder| {
+                let _room = folder.reserve_empty_index(&spec)?;
+                let root = folder.indexes()?.keep_zeroes(&spec.target, spec.bytes)?;
+                Ok(DiskBacklog::sent(spec, root))
+            })
+            .await
     }
 
     /// Gives each disk that `backlog` lacks an index of zeroes, and saves it. Their old indexes go, so none is there twice.
@@ -208,15 +195,73 @@ impl Sender {
         }
         // Without a point to protect, nothing is gained by holding the VM for the differences.
         backlog.in_round |= !session.lists_points();
-        Ok(self.in_folder(move |folder| backlog.save(folder).map(|()| backlog)).await?)
+        Ok(self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await?)
+    }
+
+    /// Records why both sides are about to be compared. Refuses while the comparison waits for its window.
+    fn record_comparison(&self, session: &Session, indexes: Indexes) -> Result<(), Refusal> {
+        let (acknowledged, new_home) = {
+            let figures = self.reporter.figures.borrow();
+            let acknowledged = figures.acknowledged.as_ref();
+            let sent_last = figures.unconfirmed.as_ref().or(acknowledged);
+            let elsewhere = |receiver| sent_last.is_some_and(|point| !point.copies.contains(receiver));
+            let tip = acknowledged.map(|point| Tip { sequence: point.sequence, root: point.root });
+            (tip, figures.receiver.as_ref().is_some_and(elsewhere))
+        };
+        let asked = self.primary.resync.is_some_and(|asked| self.reporter.tally.is_to_resync(asked));
+        let (newest, comparable, listed) = (session.newest, session.comparable, session.lists_points());
+        let because = resync::because(asked, acknowledged, newest, comparable, new_home, listed, indexes);
+        let Some(because) = because else { return Ok(()) };
+        let now = self.node.outside.clock.wall();
+        let window = self.node.state().resolved_settings().auto_resync;
+        let (name, why) = (&self.primary.vm.name, because.sentence());
+        if because.waits() && self.destination.has_resync_window() && !resync::resync_due(now, window) {
+            let message = format!(
+                "{name} needs a resync because {why}; replication is on hold until auto_resync={window} allows it"
+            );
+            return Err(Refusal::new(Class::Refused, Code::ResyncRequired.word(), message)
+                .remedy(format!("to start the resync now, run `landfall vm resync {}`", self.primary.vm.id)));
+        }
+        let compared = Compared { code: because.code().to_owned(), message: why.to_owned(), at: now };
+        self.reporter.figures.send_modify(|figures| figures.compared = Some(compared));
+        let message = format!("{name} is being resynced because {why}");
+        let event = Happening::info("resync", message).vm(self.primary.vm.id).node(&self.node.name);
+        self.node.events.record(event.with("because", because.code()));
+        Ok(())
+    }
+
+    /// Has the first sender after a reversal show the comparison and the traffic of the points that went ahead.
+    fn follow_ahead(&self, session: &Session) -> Result<(), Refusal> {
+        let Some(traffic) = self.sender_folder.traffic_ahead.lock().take_if(|_| self.destination.is_peer()) else {
+            return Ok(());
+        };
+        self.reporter.tally.count_traffic(traffic.sent_bytes, traffic.wire_bytes);
+        self.record_comparison(session, Indexes::Whole)
     }
 }
 
 /// Whether the holder has only zeroes of `disk`, because it does not know that disk.
-pub(in crate::send) async fn is_new_there(session: &mut Session, disk: &DiskSpec) -> Result<bool, SessionError> {
+pub(super) async fn is_new_there(session: &mut Session, disk: &DiskSpec) -> Result<bool, SessionError> {
     if session.newest.is_none() && !session.comparable {
         return Ok(true);
     }
     let first_block = Question { node_bytes: BLOCK_BYTES as u32, first: 0, count: 1 };
     Ok(session.lacks_only_zeroes() && session.compare(&disk.target, &[first_block]).await?.iter().all(Vec::is_empty))
+}
+
+/// Refuses to follow a VM whose raw image is now reported in another format under the same name. After a migration the
+/// new node may have probed the image's format, and a guest controls what a probe finds. The VM service of the old node
+/// does not probe.
+pub(crate) fn format_change(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
+    let was_raw = |image: &&LaunchImage| {
+        let is_same = |old: &LaunchImage| old.raw && old.target == image.target && old.path == image.path;
+        !image.raw && before.launch.images.iter().any(is_same)
+    };
+    let image = now.launch.images.iter().find(was_raw)?;
+    let message = format!("image {} of disk '{}' was raw but now looks like qcow2", quoted(&image.path), image.target);
+    Some(Refusal::new(Class::Refused, codes::FORMAT_UNCLEAR, message).field("disk.format").remedy(format!(
+        "if the guest wrote the qcow2 header, add format = \"raw\" to this [[disk]] in vm.toml; if you converted \
+         the image, run `landfall vm enable {}` again with the original options",
+        now.id
+    )))
 }

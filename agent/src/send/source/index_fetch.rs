@@ -8,81 +8,46 @@ use std::time::Duration;
 use futures_util::future::select_ok;
 use landfall_proto::Refusal;
 use landfall_proto::endpoint::Target;
-use landfall_proto::id::{DiskTarget, Root, VmId};
-use landfall_proto::level::Form;
-use landfall_proto::message::control::ControlAnswer;
+use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::data::Tip;
 use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 use landfall_proto::model::DiskSpec;
 use landfall_replica::image::tree::content_root_of;
 
-use super::instant::capture::lost_index;
+use super::SourceReader;
 use crate::node::blocking::blocking;
 use crate::node::question;
 use crate::node::targets::control_target;
-use crate::send::senders::Senders;
-use crate::send::spool::disk_space;
-use crate::send::spool::record::{PointContent, Record};
-use crate::send::{Sender, SenderState};
+use crate::send::destination::Destination;
+use crate::send::spool::folder::lost_index;
+use crate::send::spool::record::PointContent;
+use crate::send::spool::{Spool, disk_space};
 
 /// How long the other node may take for one answer.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-impl Senders {
-    /// Answers the node that sends `vm` now.
-    pub async fn lend(&self, vm: VmId, asked: IndexRequest) -> ControlAnswer {
-        let unknown = move || Refusal::not_found("index", &vm.to_string());
-        let Some(relationship) = self.node().state().primaries.get(&vm).map(|primary| primary.created_at) else {
-            return ControlAnswer::Refused(unknown());
-        };
-        let sender_folder = self.sender_folder(vm);
-        let answer = blocking(move || {
-            let _turn = sender_folder.enter();
-            match asked {
-                IndexRequest::Roots(root) => {
-                    let content = Record::load(&sender_folder.folder, relationship).0.acknowledged;
-                    let content = content.filter(|content| content.tip.root == root).ok_or_else(unknown)?;
-                    Ok(IndexAnswer::Roots(content.disks))
-                }
-                IndexRequest::Regions { disk, root, first } => sender_folder
-                    .indexes()?
-                    .find(&disk, &root)?
-                    .ok_or_else(unknown)?
-                    .part(first)
-                    .map(IndexAnswer::Regions),
-            }
-        });
-        answer.await.map_or_else(ControlAnswer::Refused, |answer| ControlAnswer::Index(Form, answer))
-    }
-}
-
-impl Sender {
+impl SourceReader {
     /// Fetches the indexes of the holder's `newest` point if another node has sent that. Only before the first cycle: a
     /// later comparison is intended. Returns whether they have come.
-    pub(in crate::send) async fn borrow_indexes(
-        &self,
-        line: &mut SenderState,
-        newest: Option<Tip>,
-    ) -> Result<bool, Refusal> {
-        let own = line.record.acknowledged.as_ref().map(|content| content.tip.root);
-        let to_compare = self.primary.resync.is_some_and(|asked| self.tally.is_to_resync(asked));
+    pub(super) async fn borrow_indexes(&mut self, spool: &mut Spool, newest: Option<Tip>) -> Result<bool, Refusal> {
+        let own = spool.record.acknowledged.as_ref().map(|content| content.tip.root);
+        let to_compare = self.primary.resync.is_some_and(|asked| self.reporter.tally.is_to_resync(asked));
         let missing =
-            newest.filter(|newest| !line.borrowed && !to_compare && !newest.is_part() && own != Some(newest.root));
-        if missing.is_some() && self.is_own() {
-            self.take_indexes(line).await?;
+            newest.filter(|newest| !self.borrowed && !to_compare && !newest.is_part() && own != Some(newest.root));
+        if let (Some(_), Destination::LocalReplica) = (missing, &self.destination) {
+            self.take_indexes(spool).await?;
+            self.borrowed = true;
+            return Ok(spool.record.acknowledged.is_some());
         }
-        line.borrowed = true;
+        self.borrowed = true;
         let Some(tip) = missing else { return Ok(false) };
-        if self.is_own() {
-            return Ok(line.record.acknowledged.is_some());
-        }
         if !self.node.vms.abilities().await.is_ok_and(|able| able.reads_by_instants) {
             return Ok(false);
         }
         match self.fetch(tip.root).await {
             Ok(disks) => {
-                line.record.scans.clear();
-                line.record.acknowledged = Some(PointContent { tip, disks });
+                spool.record.scans.clear();
+                spool.record.acknowledged = Some(PointContent { tip, disks });
                 Ok(true)
             }
             Err(why) => {
@@ -142,6 +107,23 @@ impl Sender {
     async fn ask(&self, from: &Target, asked: IndexRequest) -> Result<IndexAnswer, String> {
         let reply = question::index(self.primary.vm.id, asked).ask(&self.node.calls, from, DEADLINE).await;
         reply.map_err(|error| error.to_string())?.map_err(|refusal| refusal.message)
+    }
+
+    /// Takes the indexes of the newest point out of the replica's folder, which is on this host.
+    pub(super) async fn take_indexes(&self, spool: &mut Spool) -> Result<(), Refusal> {
+        let state = self.node.state();
+        let Some(replica) = state.replicas.get(&self.primary.vm.id) else { return Ok(()) };
+        let (mut store, sender_folder) = (self.replicas.forked(replica).await?, self.sender_folder.clone());
+        let newest = blocking(move || {
+            let _turn = sender_folder.enter();
+            sender_folder.take_indexes(&mut store)
+        });
+        spool.record.scans.clear();
+        spool.record.acknowledged = newest.await?.map(|point| PointContent {
+            tip: point.tip(),
+            disks: point.disks.into_iter().map(|disk| (disk.target, disk.root)).collect(),
+        });
+        Ok(())
     }
 }
 

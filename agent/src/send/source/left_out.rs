@@ -9,7 +9,7 @@ use landfall_vm::service::VmReport;
 use crate::codes;
 
 /// Whether `disk` is neither sent nor excluded.
-pub(in crate::send) fn is_new(primary: &Primary, disk: &DiskTarget) -> bool {
+pub(crate) fn is_new(primary: &Primary, disk: &DiskTarget) -> bool {
     !primary.excluded.contains(disk) && primary.vm.disks.iter().all(|sent| sent.target != *disk)
 }
 
@@ -27,18 +27,18 @@ fn faulty_new_disks(primary: &Primary, report: &VmReport) -> Option<(Vec<DiskTar
 }
 
 /// Why a new disk is left out, if one is. Points go on without it, which must not pass for healthy.
-pub(in crate::send) fn reason(primary: &Primary, report: &VmReport) -> Option<Refusal> {
+pub(crate) fn reason(primary: &Primary, report: &VmReport) -> Option<Refusal> {
     faulty_new_disks(primary, report).map(|(_, fault)| fault)
 }
 
 /// The disks that are not sent: those that are excluded, and those that are left out.
-pub(in crate::send) fn unsent(primary: &Primary, report: &VmReport) -> Vec<DiskTarget> {
+pub(crate) fn unsent(primary: &Primary, report: &VmReport) -> Vec<DiskTarget> {
     let left_out = faulty_new_disks(primary, report).map(|(disks, _)| disks).unwrap_or_default();
     [primary.excluded.clone(), left_out].concat()
 }
 
 /// What keeps the other disks from being sent.
-pub(in crate::send) fn fault_of_others(primary: &Primary, report: &VmReport) -> Option<Refusal> {
+pub(crate) fn fault_of_others(primary: &Primary, report: &VmReport) -> Option<Refusal> {
     fault_of_sent(report.fault.clone(), &unsent(primary, report), &primary.vm)
 }
 

@@ -29,19 +29,19 @@ use landfall_vm::standstill::Standstill;
 
 use super::disk::busy_wait::BusyWait;
 use super::disk::slices::{Origin, Reading, Slices, changed, open_at};
-use super::instant::capture::lost_index;
-use super::instant::changes::end_marked;
+use super::marks::end_marked;
 use crate::codes;
 use crate::node::{Node, zeroes};
+use crate::send::spool::folder::lost_index;
 
 /// Its folder, within that of the VM's sender.
-pub(in crate::send) const FOLDER: &str = "live";
+pub(crate) const FOLDER: &str = "live";
 /// The most that is spooled, and that is usually read in one instant.
 const SPOOL_BYTES: u64 = 1 << 30;
 /// How often more than that is read in short slices, before one instant takes all that is left.
 const PASSES: u32 = 3;
 
-pub(in crate::send) type SharedDisks = Arc<tokio::sync::Mutex<LiveDisks>>;
+pub(crate) type SharedDisks = Arc<tokio::sync::Mutex<LiveDisks>>;
 
 struct LiveDisk {
     spec: DiskSpec,
@@ -57,16 +57,16 @@ struct LiveDisk {
 /// The disks of one VM. After a restart of the agent they are read again.
 #[derive(Default)]
 pub(crate) struct LiveDisks {
-    pub(in crate::send) folder: PathBuf,
+    pub(crate) folder: PathBuf,
     disks: Vec<LiveDisk>,
     mark: Option<Mark>,
     spool: Option<File>,
     /// The disk that was read last.
     open: Option<(u16, Box<Slices>)>,
     /// The instant that the indexes describe, if they do.
-    pub(in crate::send) offered: Option<OfferedPoint>,
+    pub(crate) offered: Option<OfferedPoint>,
     /// Whether no round has had that instant yet.
-    pub(in crate::send) is_new: bool,
+    pub(crate) is_new: bool,
 }
 
 /// Ends a reading when its failback ends.
@@ -113,7 +113,7 @@ impl LiveDisk {
 }
 
 impl LiveDisks {
-    pub(in crate::send) fn new(folder: PathBuf) -> Self {
+    pub(crate) fn new(folder: PathBuf) -> Self {
         Self { folder, ..Self::default() }
     }
 
@@ -122,17 +122,12 @@ impl LiveDisks {
     }
 
     /// Releases the VM, so that another instant can be taken. Blocks.
-    pub(in crate::send) fn release(&mut self) {
+    pub(crate) fn release(&mut self) {
         self.open.take().into_iter().for_each(|(_, reading)| reading.close());
     }
 
     /// Takes a new instant of the disks of `vm`. Blocks, the first time for as long as reading them takes.
-    pub(in crate::send) fn refresh(
-        &mut self,
-        node: &Node,
-        vm: VmSpec,
-        report: &VmReport,
-    ) -> Result<OfferedPoint, Refusal> {
+    pub(crate) fn refresh(&mut self, node: &Node, vm: VmSpec, report: &VmReport) -> Result<OfferedPoint, Refusal> {
         self.release();
         self.offered = None;
         let indexes = self.indexes()?;

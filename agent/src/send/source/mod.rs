@@ -1,11 +1,159 @@
-//! DESCRIBE
+//! The source stage: finds the blocks that the holder lacks, and reads them into the spool.
+//!
+//! `rounds` drives the stage. It gets a backlog from `baseline`, has `resync` find the changes that no dirty bitmap reports, and
+//! reads a large backlog in parts through `disk`. Finally, `instant` reads the rest from a point-in-time view of the VM.
 
 pub(super) mod baseline;
-pub mod disk;
-pub(super) mod index_fetch;
-pub mod instant;
+pub(super) mod disk;
+mod index_fetch;
+pub(crate) mod instant;
 pub(crate) mod left_out;
 pub(super) mod live_disks;
-pub(super) mod points;
-pub(super) mod resync;
+pub(crate) mod marks;
+mod points;
+mod resync;
 pub(super) mod rounds;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::id::Root;
+use landfall_proto::model::Primary;
+use landfall_replica::folder::PinnedPoint;
+use landfall_vm::service::Frozen;
+use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
+
+use self::disk::direct_reads::Offered;
+use self::disk::reading_order::ReadingOrder;
+use self::instant::disk_identity::Announcement;
+use self::instant::outdated_disks::Outdated;
+use crate::decide::send::application::History;
+use crate::decide::send::patience::Patience;
+use crate::decide::send::rounds::Rounds;
+use crate::decide::send::sharing::Sharing;
+use crate::node::Node;
+use crate::replica_host::replicas::Replicas;
+use crate::send::context::SenderContext;
+use crate::send::destination::Destination;
+use crate::send::spool::folder::SenderFolder;
+use crate::send::statistics::Reporter;
+use crate::send::transport::frames::Packaging;
+use crate::send::transport::session::SessionError;
+use crate::send::transport::transfer_slots::Transfers;
+
+/// What a sender reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SourceKind {
+    /// The VM's disks.
+    Vm,
+    /// Its points on this host.
+    Points,
+}
+
+/// The queues in which the senders of this host wait before they read whole disks.
+pub(crate) struct ReadQueues {
+    /// The slots for initial replications.
+    pub copies: Transfers,
+    /// The order of resyncs.
+    pub reading_order: ReadingOrder,
+}
+
+/// Reads one VM's changes, and remembers from one attempt to the next how its disks can be read.
+pub(crate) struct SourceReader {
+    node: Node,
+    primary: Arc<Primary>,
+    destination: Destination,
+    /// The time between two cycles.
+    interval: Duration,
+    kind: SourceKind,
+    /// This host's replicas, which hold the points and indexes of a failed-over VM.
+    replicas: Replicas,
+    queues: ReadQueues,
+    sender_folder: SenderFolder,
+    reporter: Reporter,
+    /// Whether a requested point needs the guest to be frozen in this cycle.
+    pub is_freeze_asked: bool,
+    /// Whether the one chance to fetch indexes from elsewhere has passed.
+    borrowed: bool,
+    /// The root hash of the last instant, if the VM service had tracked the writes before it.
+    tracked: Option<Root>,
+    /// Set if this host's disks were found to be older than the replica.
+    outdated: Option<Outdated>,
+    /// The latest disk identities for the destination.
+    announcement: Option<Announcement>,
+    /// The recent attempts at application-consistent points.
+    application: History,
+    /// Decides how long an instant may be held.
+    patience: Patience,
+    /// Decides when a backlog is small enough for one last change set.
+    rounds: Rounds,
+    /// How extents are spooled for the current holder.
+    packaging: Packaging,
+    /// This VM's slot among the host's initial replications.
+    first_copy: Option<OwnedSemaphorePermit>,
+    /// The state of the VM when this sender set the mark of its backlog.
+    marked: Option<Frozen>,
+    /// The disks that can be read directly.
+    offered: Option<Offered>,
+    /// Decides the pauses between slices.
+    sharing: Arc<Mutex<Sharing>>,
+    /// The point that is being read, for [`SourceKind::Points`].
+    point: Option<Arc<PinnedPoint>>,
+}
+
+impl SourceReader {
+    pub(super) fn new(
+        context: &SenderContext,
+        kind: SourceKind,
+        replicas: Replicas,
+        queues: ReadQueues,
+        sender_folder: SenderFolder,
+        reporter: Reporter,
+    ) -> Self {
+        Self {
+            node: context.node.clone(),
+            primary: Arc::clone(&context.primary),
+            destination: context.destination.clone(),
+            interval: context.interval,
+            kind,
+            replicas,
+            queues,
+            sender_folder,
+            reporter,
+            is_freeze_asked: false,
+            borrowed: false,
+            tracked: None,
+            outdated: None,
+            announcement: None,
+            application: History::default(),
+            patience: Patience::default(),
+            rounds: Rounds::default(),
+            packaging: Packaging::default(),
+            first_copy: None,
+            marked: None,
+            offered: None,
+            sharing: Arc::default(),
+            point: None,
+        }
+    }
+
+    /// Lets another VM start its initial replication.
+    pub(super) fn release_copy_slot(&mut self) {
+        self.first_copy = None;
+    }
+
+    /// Gives up what a try has held that ended in `error`.
+    pub(super) fn failed(&mut self, error: &SessionError) {
+        self.first_copy = None;
+        if matches!(error, SessionError::Here(_)) {
+            self.end_reading();
+        }
+    }
+
+    /// Forgets how the disks were read, so that the next try asks the VM anew.
+    fn end_reading(&mut self) {
+        self.marked = None;
+        self.offered = None;
+    }
+}

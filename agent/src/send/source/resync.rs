@@ -14,15 +14,15 @@ use landfall_replica::image::{Blocks, Budget, Hash, Proven, Question, Readable, 
 use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
 
+use super::SourceReader;
 use super::disk::direct_reads::Pass;
 use crate::codes;
 use crate::decide::send::rounds::CYCLE_MOST;
 use crate::send::spool::backlog::{Backlog, DiskBacklog};
-use crate::send::spool::disk_space;
 use crate::send::spool::folder::SenderFolder;
+use crate::send::spool::{Spool, disk_space};
 use crate::send::statistics::progress::Progress;
 use crate::send::transport::session::{Session, SessionError};
-use crate::send::{Sender, SenderState};
 
 /// How much of a disk is searched between two looks at the clock.
 const SEARCH_STEP: u64 = 1 << 30;
@@ -35,39 +35,40 @@ fn ended() -> Refusal {
     Refusal::new(Class::Failed, codes::SESSION_ENDED, "the connection to the replica host was closed")
 }
 
-impl Sender {
+impl SourceReader {
     /// Brings `backlog` to where each index describes the holder's content, and `left` is all that differs.
-    pub(in crate::send) async fn survey(
-        &self,
-        line: &mut SenderState,
+    pub(super) async fn survey(
+        &mut self,
+        spool: &mut Spool,
         session: &mut Session,
         mut backlog: Backlog,
     ) -> Result<Backlog, SessionError> {
         if backlog.unread_bytes() > 0 {
-            backlog = self.read_unread(line, backlog).await?;
+            backlog = self.read_unread(spool, backlog).await?;
         }
         while let Some(place) = backlog.disks.iter().position(|disk| !disk.is_aligned) {
-            self.activity(Activity::Comparing);
-            backlog = self.align(line, session, backlog, place).await?;
+            self.reporter.activity(Activity::Comparing);
+            backlog = self.align(spool, session, backlog, place).await?;
         }
         Ok(backlog)
     }
 
-    async fn read_unread(&self, line: &mut SenderState, mut backlog: Backlog) -> Result<Backlog, Refusal> {
+    async fn read_unread(&mut self, spool: &mut Spool, mut backlog: Backlog) -> Result<Backlog, Refusal> {
         tracing::info!(vm = %self.primary.vm.name, "scanning the VM's disks for changes");
-        self.activity(Activity::Comparing);
-        line.progress = None;
-        let progress = Arc::new(Progress::of(self, backlog.unread_bytes()));
-        let pass = Pass::begin(self, &self.offered(line).await?, backlog.base.is_some());
+        self.reporter.activity(Activity::Comparing);
+        spool.progress = None;
+        let progress = Arc::new(Progress::of(&self.reporter, backlog.unread_bytes()));
+        let offered = self.offered().await?;
+        let pass = Pass::begin(self, &offered, backlog.base.is_some());
         while let Some(place) = backlog.disks.iter().position(|disk| disk.unread_from.is_some()) {
-            let mut source = self.disk_source(line, &pass, &backlog.disks[place].spec).await?;
+            let mut source = self.disk_source(&pass, &backlog.disks[place].spec).await?;
             if backlog.disks[place].is_aligned {
                 // The VM has had points until now, and gets none until this ends.
                 source.origin = source.origin.at_full_speed();
             }
             let clock = Arc::clone(&self.node.outside.clock);
             let progress = Arc::downgrade(&progress);
-            let read = self.in_folder(move |folder| {
+            let read = self.sender_folder.run_locked(move |folder| {
                 let content = source.origin.open()?;
                 if backlog.disks[place].unread_from == Some(0) {
                     backlog.disks[place].scan = source.last_scan(&content, clock.as_ref())?;
@@ -84,7 +85,7 @@ impl Sender {
     /// Aligns the index of the disk at `place`. The thread that works on it asks through `session`.
     async fn align(
         &self,
-        line: &SenderState,
+        spool: &Spool,
         session: &mut Session,
         mut backlog: Backlog,
         place: usize,
@@ -93,8 +94,8 @@ impl Sender {
         let (ask, mut asked) = mpsc::channel(1);
         let (answer, answers) = mpsc::channel(1);
         let mut holder = Remote { ask, answers, grows_by_zeroes: session.lacks_only_zeroes() };
-        let distrusts_prints = line.wrong_roots > 1;
-        let aligning = self.in_folder(move |folder| {
+        let distrusts_prints = spool.wrong_roots > 1;
+        let aligning = self.sender_folder.run_locked(move |folder| {
             let mut alignment = Alignment::new(&mut holder);
             alignment.distrusts_prints = distrusts_prints;
             align(folder, &mut backlog, place, alignment).map(|()| backlog)

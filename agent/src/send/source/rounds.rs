@@ -2,173 +2,131 @@
 //!
 //! A part is read into the spool at the disk's speed, and sent once the VM is released. So no job waits for the line.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use landfall_api::shapes::words::Activity;
-use landfall_proto::id::VmId;
-use landfall_proto::level::Level;
+use landfall_proto::Refusal;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::data::{ChangeSet, Extent, Tip};
-use landfall_proto::message::part::{self};
+use landfall_proto::message::part;
 use landfall_proto::seam::{Clock, Time};
-use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::image::room::available;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{Budget, ChangeSetWriter, Proven, durable, extent, scan_part};
 use landfall_replica::pack::Packer;
+use landfall_vm::service::Image;
 
 use super::disk::direct_reads::Pass;
 use super::disk::selection::DiskSource;
-use super::instant::capture::discard;
-use crate::codes;
+use super::{SourceKind, SourceReader};
 use crate::decide::send::rounds::{CYCLE_MOST, Closing, reads_ahead};
-use crate::send::senders::Senders;
-use crate::send::spool::backlog::{Backlog, Portion};
-use crate::send::spool::disk_space;
-use crate::send::spool::folder::SenderFolder;
+use crate::node::blocking::blocking;
+use crate::replica_host::replicas::inventory::files::allocated;
+use crate::send::spool::backlog::{Backlog, DiskBacklog, Portion};
+use crate::send::spool::folder::{SenderFolder, discard};
+use crate::send::spool::{Spool, disk_space};
 use crate::send::statistics::progress::Progress;
 use crate::send::transport::frames::Packaging;
 use crate::send::transport::session::{Session, SessionError};
-use crate::send::{Sender, SenderState};
 
-impl Senders {
-    /// Why `vm` must not be shut down for its last changes now: it would be off until its sender has caught up.
-    pub(crate) fn backlog(&self, vm: VmId) -> Option<Refusal> {
-        let waits = self
-            .any_figures(vm)
-            .and_then(|figures| figures.fault)
-            .is_some_and(|fault| fault.code == codes::ZEROES_PENDING);
-        (waits || self.sender_folder(vm).is_behind.load(Ordering::Relaxed)).then(|| {
-            Refusal::new(
-                Class::Failed,
-                codes::NOT_SENT,
-                "a large backlog of the VM's changes is still being sent, so the VM has not been shut down yet",
-            )
-            .field("vm")
-            .remedy(format!(
-                "wait for the next recovery point, or shut the VM down yourself; run `landfall vm show {vm}` to \
-                 see the progress"
-            ))
-        })
-    }
-}
-
-impl Sender {
+impl SourceReader {
     /// Spools the next part, or the change set of a point.
-    pub(in crate::send) async fn take_flight(
-        &self,
-        line: &mut SenderState,
-        session: &mut Session,
-    ) -> Result<(), SessionError> {
-        line.packaging = self.packaging(session);
+    pub(crate) async fn take_flight(&mut self, spool: &mut Spool, session: &mut Session) -> Result<(), SessionError> {
+        self.packaging = session.packaging(&self.node.state(), &self.destination);
         // An older holder takes the pieces of a first copy, too.
-        let has_rounds = self.takes_parts(session) || !session.lists_points();
+        let has_rounds = session.takes_parts(&self.node.state(), &self.destination) || !session.lists_points();
         if !has_rounds {
             let now = self.node.outside.clock.now();
-            let checked = self.in_folder(move |folder| folder.room.check(&folder.folder, now)).await;
+            let checked = self.sender_folder.run_locked(move |folder| folder.room.check(&folder.folder, now)).await;
             checked.map_err(|refusal| disk_space::with_upgrade(refusal, &self.primary.to))?;
         }
-        self.refuse_known_older_disks(line)?;
-        if !session.lists_points() && line.first_copy.is_none() {
+        self.refuse_known_older_disks()?;
+        if !session.lists_points() && self.first_copy.is_none() {
             // First copies queue, so that they take no bandwidth from those that are nearer to their first point.
-            self.activity(Activity::Queued);
-            line.first_copy = self.copies.enter().await;
+            self.reporter.activity(Activity::Queued);
+            self.first_copy = self.queues.copies.enter().await;
         }
-        if line.reads_points {
-            return Box::pin(self.take_flight_of_point(line, session)).await;
+        if self.kind == SourceKind::Points {
+            return Box::pin(self.take_flight_of_point(spool, session)).await;
         }
-        let mut backlog = self.prepare(line, session).await?;
+        let mut backlog = self.prepare(spool, session).await?;
         // If the mark is lost, reading on would be in vain.
-        let is_resumed = line.marked.is_none() && backlog.unread_bytes() > 0;
+        let is_resumed = self.marked.is_none() && backlog.unread_bytes() > 0;
         if backlog.needs_mark || (is_resumed && self.node.vms.abilities().await?.reads_by_instants) {
-            backlog = self.renew_mark(line, backlog).await?;
+            backlog = self.renew_mark(spool, backlog).await?;
         }
-        while line.flight.is_none() {
-            backlog = Box::pin(self.survey(line, session, backlog)).await?;
+        while spool.flight.is_none() {
+            backlog = Box::pin(self.survey(spool, session, backlog)).await?;
             if has_rounds && backlog.in_round && backlog.left_bytes() > 0 {
-                self.activity(if session.lists_points() { Activity::Capturing } else { Activity::Copying });
-                backlog = Box::pin(self.take_part(line, backlog)).await?;
+                self.reporter.activity(if session.lists_points() { Activity::Capturing } else { Activity::Copying });
+                backlog = Box::pin(self.take_part(spool, backlog)).await?;
                 continue;
             }
-            self.activity(Activity::Capturing);
-            line.progress = None;
-            line.rounds.end(self.node.outside.clock.now());
+            self.reporter.activity(Activity::Capturing);
+            spool.progress = None;
+            self.rounds.end(self.node.outside.clock.now());
             backlog.in_round = false;
             backlog.sent_bytes = 0;
-            let available = self.available().await?;
-            let closing = if has_rounds { line.rounds.closing(available) } else { Closing::Only };
-            backlog = Box::pin(self.take_instant(line, backlog, closing, available)).await?;
+            let available = spool.available().await?;
+            let closing = if has_rounds { self.rounds.closing(available) } else { Closing::Only };
+            backlog = Box::pin(self.take_instant(spool, backlog, closing, available)).await?;
         }
         Ok(())
     }
 
-    pub(in crate::send) async fn available(&self) -> Result<u64, Refusal> {
-        self.in_folder(|folder| available(&folder.folder)).await
-    }
-
-    /// What the holder of `session` speaks, and its copies too.
-    pub(in crate::send) fn level_of(&self, session: &Session) -> Level {
-        let state = self.node.state();
-        let of_peer = state.peers.get(&self.primary.to).map(|peer| peer.list.level.0).unwrap_or_default();
-        session.level().min(if self.is_own() { state.level } else { of_peer })
-    }
-
-    /// Whether they take parts.
-    pub(in crate::send) fn takes_parts(&self, session: &Session) -> bool {
-        self.level_of(session) >= feature::PARTS || session.newest.is_some_and(|top| top.is_part())
-    }
-
     /// Reads the next part. It is in flight afterwards, unless none of its blocks differ.
-    pub(in crate::send) async fn take_part(
-        &self,
-        line: &mut SenderState,
-        backlog: Backlog,
-    ) -> Result<Backlog, Refusal> {
-        if line.progress.is_none() {
-            line.progress = Some(Progress::of_round(self, &backlog).await?);
+    pub(super) async fn take_part(&mut self, spool: &mut Spool, backlog: Backlog) -> Result<Backlog, Refusal> {
+        if spool.progress.is_none() {
+            spool.progress = Some(self.round_progress(&backlog).await?);
         }
-        self.offered(line).await?;
+        self.offered().await?;
         let began = self.node.outside.clock.now();
-        let (backlog, part) = self.read_part(line, backlog, self.sender_folder.spool()).await?;
-        line.put_in_flight(part, began);
+        let (backlog, part) = self.read_part(spool, backlog, self.sender_folder.spool()).await?;
+        self.put_in_flight(spool, part, began);
         Ok(backlog)
     }
 
     async fn read_part(
         &self,
-        line: &SenderState,
+        spool: &Spool,
         mut backlog: Backlog,
         path: PathBuf,
     ) -> Result<(Backlog, Option<Part>), Refusal> {
-        let pass = Pass::begin(self, &line.offered.clone().unwrap_or_default(), false);
+        let pass = Pass::begin(self, &self.offered.clone().unwrap_or_default(), false);
         let mut sources = Vec::new();
         for disk in &backlog.disks {
-            sources.push(self.disk_source(line, &pass, &disk.spec).await?);
+            sources.push(self.disk_source(&pass, &disk.spec).await?);
         }
         let clock = Arc::clone(&self.node.outside.clock);
-        let number = part::next_number(line.next_point(backlog.base), backlog.base);
-        let packaging = line.packaging;
-        self.in_folder(move |folder| {
-            let reader = PartReader { folder, path: &path, packaging, sources, clock, number };
-            let part = reader.spool(&mut backlog).inspect_err(|_| drop(discard(&path)))?;
-            Ok((backlog, part))
-        })
-        .await
+        let number = part::next_number(spool.next_point(backlog.base), backlog.base);
+        let packaging = self.packaging;
+        self.sender_folder
+            .run_locked(move |folder| {
+                let reader = PartReader { folder, path: &path, packaging, sources, clock, number };
+                let part = reader.spool(&mut backlog).inspect_err(|_| drop(discard(&path)))?;
+                Ok((backlog, part))
+            })
+            .await
+    }
+
+    /// Returns true if the next part may be read while another is sent through `session`.
+    pub(crate) fn may_read_ahead(&self, session: &Session) -> bool {
+        session.is_prepared && session.takes_parts(&self.node.state(), &self.destination)
     }
 
     /// Reads the part after the one in flight, if there is room for both. The saved backlog then counts on the one in flight:
     /// if that never lands, the indexes are aligned, which puts its blocks back.
-    pub(in crate::send) async fn read_ahead(&self, line: &SenderState) -> Result<Option<Part>, Refusal> {
+    pub(crate) async fn read_ahead(&self, spool: &Spool) -> Result<Option<Part>, Refusal> {
         let Some((flight, portion)) =
-            line.flight.clone().filter(|flight| flight.tip.is_part()).zip(line.portion.clone())
+            spool.flight.clone().filter(|flight| flight.tip.is_part()).zip(spool.portion.clone())
         else {
             return Ok(None);
         };
         self.refuse_unsendable()?;
         let relationship = self.primary.created_at;
-        let ahead = self.in_folder(move |folder| {
+        let ahead = self.sender_folder.run_locked(move |folder| {
             let Some(mut backlog) = Backlog::load(folder, relationship) else { return Ok(None) };
             backlog.advance(&flight, &portion);
             backlog.base = Some(flight.tip);
@@ -178,61 +136,61 @@ impl Sender {
             backlog.save(folder).map(|()| Some(backlog))
         });
         let Some(backlog) = ahead.await? else { return Ok(None) };
-        Ok(self.read_part(line, backlog, self.sender_folder.next_spool()).await?.1)
+        Ok(self.read_part(spool, backlog, self.sender_folder.next_spool()).await?.1)
     }
 
     /// Puts the part that was read ahead in the place of the one that has landed.
-    pub(in crate::send) async fn take_next(&self, line: &mut SenderState, next: Part) -> Result<(), Refusal> {
-        line.flight = None;
-        self.in_folder(|folder| durable::rename(&folder.next_spool(), &folder.spool())).await?;
-        line.put_in_flight(Some(next), self.node.outside.clock.now());
-        self.show_rounds(line).await
+    pub(crate) async fn take_next(&mut self, spool: &mut Spool, next: Part) -> Result<(), Refusal> {
+        spool.flight = None;
+        self.sender_folder.run_locked(|folder| durable::rename(&folder.next_spool(), &folder.spool())).await?;
+        self.put_in_flight(spool, Some(next), self.node.outside.clock.now());
+        self.show_rounds(spool).await
     }
 
-    /// Records that the holder has the part in flight, and that its content is `top` now.
-    pub(in crate::send) async fn part_landed(&self, line: &mut SenderState, top: Option<Tip>) -> Result<(), Refusal> {
-        let Some(part) = line.flight.take() else { return Ok(()) };
-        let portion = line.portion.take().unwrap_or_default();
-        let relationship = self.primary.created_at;
-        self.in_folder(move |folder| {
-            let is_its =
-                |saved: &Backlog| saved.disks.iter().map(|disk| &disk.spec).eq(part.disks.iter().map(|(spec, _)| spec));
-            // First, so that the index can grow into its room. After a crash here, the index is aligned.
-            discard(&folder.spool())?;
-            discard(&folder.next_spool())?;
-            let Some(mut backlog) = Backlog::load(folder, relationship).filter(is_its) else { return Ok(()) };
-            if backlog.base == Some(part.tip) {
-                return Ok(());
-            }
-            backlog.advance(&part, &portion);
-            backlog.base = top;
-
-            backlog.save(folder)
-        })
-        .await?;
-        self.show_rounds(line).await
-    }
-
-    async fn show_rounds(&self, line: &SenderState) -> Result<(), Refusal> {
-        let fault = line.rounds.fault(self.primary.vm.id, self.available().await?);
-        self.figures.send_modify(|figures| figures.fault = fault);
+    async fn show_rounds(&self, spool: &Spool) -> Result<(), Refusal> {
+        let fault = self.rounds.fault(self.primary.vm.id, spool.available().await?);
+        self.reporter.figures.send_modify(|figures| figures.fault = fault);
         Ok(())
+    }
+
+    /// Starts to show the progress of the round of `backlog`. No more is sent than the images hold.
+    async fn round_progress(&self, backlog: &Backlog) -> Result<Progress, Refusal> {
+        let Ok(mut images) = self.report().map(|report| report.images) else {
+            // The points of a VM that was migrated away are sent without it.
+            return Ok(
+                Progress::of(&self.reporter, backlog.sent_bytes + backlog.left_bytes()).starting_at(backlog.sent_bytes)
+            );
+        };
+        images.retain(|image| backlog.disks.iter().any(|disk| disk.spec.target == image.target));
+        let held = |image: &Image| allocated(image).map_or(image.bytes, |bytes| bytes.min(image.bytes));
+        let held: BTreeMap<_, _> =
+            blocking(move || Ok(images.iter().map(|image| (image.target.clone(), held(image))).collect())).await?;
+        let left = |disk: &DiskBacklog| disk.left.bytes().min(held.get(&disk.spec.target).copied().unwrap_or_default());
+        let total_bytes = backlog.sent_bytes + backlog.disks.iter().map(left).sum::<u64>();
+        Ok(Progress::of(&self.reporter, total_bytes.min(held.values().sum())).starting_at(backlog.sent_bytes))
+    }
+
+    /// Records that the holder has the part in flight, and reports whether the rounds are catching up.
+    pub(crate) async fn part_landed(&self, spool: &mut Spool, top: Option<Tip>) -> Result<(), Refusal> {
+        if spool.flight.is_none() {
+            return Ok(());
+        }
+        spool.part_landed(top).await?;
+        self.show_rounds(spool).await
+    }
+
+    /// Counts a `part` whose reading `began` then. There is none if no block has differed.
+    fn put_in_flight(&mut self, spool: &mut Spool, part: Option<Part>, began: Time) {
+        self.rounds.count(part.as_ref().map_or(0, |part| part.portion.bytes), began);
+        (spool.flight, spool.portion) = part.map(|part| (part.change_set, part.portion)).unzip();
+        spool.is_packed = true;
     }
 }
 
 /// A part in its spool.
-pub(in crate::send) struct Part {
+pub(crate) struct Part {
     change_set: ChangeSet,
     portion: Portion,
-}
-
-impl SenderState {
-    /// Counts a `part` whose reading `began` then. There is none if no block has differed.
-    fn put_in_flight(&mut self, part: Option<Part>, began: Time) {
-        self.rounds.count(part.as_ref().map_or(0, |part| part.portion.bytes), began);
-        (self.flight, self.portion) = part.map(|part| (part.change_set, part.portion)).unzip();
-        self.is_packed = true;
-    }
 }
 
 /// Reads one part. Everything blocks.

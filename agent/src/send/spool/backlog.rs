@@ -24,7 +24,7 @@ const TITLE: &[u8] = b"LFBL2\n";
 
 /// The backlog of one VM.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(in crate::send) struct Backlog {
+pub(crate) struct Backlog {
     relationship: UnixMillis,
     /// The last request for a comparison before it began.
     pub resync: Option<Position>,
@@ -44,7 +44,7 @@ pub(in crate::send) struct Backlog {
 
 /// The backlog of one disk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(in crate::send) struct DiskBacklog {
+pub(crate) struct DiskBacklog {
     pub spec: DiskSpec,
     /// The name of its index.
     pub root: Root,
@@ -64,7 +64,7 @@ pub(in crate::send) struct DiskBacklog {
 
 /// What a part takes off its backlog. If a restart has lost this, the part's blocks are read once more.
 #[derive(Clone, Debug, Default)]
-pub(in crate::send) struct Portion {
+pub(crate) struct Portion {
     /// For each disk, the offset before which nothing is left.
     pub ends: Vec<u64>,
     /// For each disk, its [`DiskBacklog::scan`].

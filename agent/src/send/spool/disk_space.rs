@@ -9,12 +9,12 @@ use landfall_proto::level::Level;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Time;
 use landfall_proto::{Code, Refusal, feature};
-use landfall_replica::image::room::{self, Reservation};
-use landfall_replica::image::{ChangeSetReader, HashIndex, IndexForm, Readable, data_bytes, durable};
+use landfall_replica::image::room::Reservation;
+use landfall_replica::image::{ChangeSetReader, HashIndex, IndexForm, Readable, data_bytes, durable, room};
 use parking_lot::Mutex;
 
+use super::folder::SenderFolder;
 use crate::decide::send::rounds::part_bytes;
-use crate::send::spool::folder::SenderFolder;
 
 /// An estimate that takes less than this share of the available room need not be exact.
 const PLENTY: u64 = 8;
@@ -25,10 +25,10 @@ const LACK_LASTS: Duration = Duration::from_secs(15 * 60);
 
 /// The name of a spool in the folder of its sender.
 pub const SPOOL: &str = "spool";
-pub(in crate::send) const NEXT_SPOOL: &str = "spool.next";
+pub(super) const NEXT_SPOOL: &str = "spool.next";
 
 /// The data that one byte of an index of blocks describes.
-pub(in crate::send) const DATA_FOR_A_BYTE: u64 = 128;
+pub(crate) const DATA_FOR_A_BYTE: u64 = 128;
 
 #[derive(Clone, Copy, Debug)]
 struct Lack {
@@ -59,7 +59,7 @@ impl Room {
 }
 
 /// Adds to a lack of room that an upgrade of the site `holder` would end it.
-pub(in crate::send) fn with_upgrade(refusal: Refusal, holder: &Fqdn) -> Refusal {
+pub(crate) fn with_upgrade(refusal: Refusal, holder: &Fqdn) -> Refusal {
     if Code::of(&refusal) != Some(Code::DiskFull) {
         return refusal;
     }
@@ -70,7 +70,7 @@ pub(in crate::send) fn with_upgrade(refusal: Refusal, holder: &Fqdn) -> Refusal 
 }
 
 /// Reserves the room of one part of a VM whose disks have `vm_bytes`. Blocks.
-pub(in crate::send) fn reserve_part(folder: &Path, vm_bytes: u64) -> Result<Reservation, Refusal> {
+pub(crate) fn reserve_part(folder: &Path, vm_bytes: u64) -> Result<Reservation, Refusal> {
     room::reserve(folder, "a change set", part_bytes(room::available(folder)?, vm_bytes))
 }
 
@@ -81,18 +81,14 @@ pub(crate) fn index_form(level: Level) -> IndexForm {
 
 impl SenderFolder {
     /// Reserves the room for another index of `content`. Only its data counts, but finding that out takes time. Blocks.
-    pub(in crate::send) fn reserve_index_of(
-        &self,
-        target: &DiskTarget,
-        content: &dyn Readable,
-    ) -> Result<Reservation, Refusal> {
+    pub(crate) fn reserve_index_of(&self, target: &DiskTarget, content: &dyn Readable) -> Result<Reservation, Refusal> {
         let bytes = content.bytes();
         let is_plenty = self.form().bytes(bytes, bytes) <= room::available(&self.folder)? / PLENTY;
         reserve(&self.folder, target, self.form().bytes(bytes, if is_plenty { bytes } else { data_bytes(content)? }))
     }
 
     /// Refuses to begin a copy of `content` if its `index` could not grow to describe it. The caller has `reserved` some room.
-    pub(in crate::send) fn check_growth_of(
+    pub(crate) fn check_growth_of(
         &self,
         target: &DiskTarget,
         index: &HashIndex,
@@ -115,12 +111,12 @@ impl SenderFolder {
     }
 
     /// Reserves the room for the index of `disk` while that is all zeroes.
-    pub(in crate::send) fn reserve_empty_index(&self, disk: &DiskSpec) -> Result<Reservation, Refusal> {
+    pub(crate) fn reserve_empty_index(&self, disk: &DiskSpec) -> Result<Reservation, Refusal> {
         reserve(&self.folder, &disk.target, self.form().bytes(disk.bytes, 0))
     }
 
     /// Reserves the room for the hashes of so many `bytes` of the disk `target`.
-    pub(in crate::send) fn reserve_index(&self, target: &DiskTarget, bytes: u64) -> Result<Reservation, Refusal> {
+    pub(crate) fn reserve_index(&self, target: &DiskTarget, bytes: u64) -> Result<Reservation, Refusal> {
         reserve(&self.folder, target, self.form().bytes(bytes, bytes))
     }
 }

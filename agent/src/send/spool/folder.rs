@@ -3,24 +3,24 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
 use landfall_proto::message::control::Traffic;
+use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{PointEntry, ReplicaStore};
 use landfall_replica::image::durable::fault;
 use landfall_replica::image::{HashIndex, IndexFolder, IndexForm};
 use landfall_vm::aside::wait;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, DiskBacklog};
+use super::disk_space::{DATA_FOR_A_BYTE, NEXT_SPOOL, Room, SPOOL};
 use super::record::{PointContent, Record};
-use crate::send::source::instant::capture::{discard, lost_index};
-use crate::send::spool::backlog::DiskBacklog;
-use crate::send::spool::disk_space::{DATA_FOR_A_BYTE, NEXT_SPOOL, Room, SPOOL};
+use crate::codes;
+use crate::node::blocking::blocking;
 
 /// Where the senders of one VM keep its indexes and its spool.
 #[derive(Clone, Debug)]
@@ -35,15 +35,15 @@ pub struct SenderFolder {
     /// If the VM was off at the last instant: its run, and the first point that was taken while it was off.
     off: Arc<parking_lot::Mutex<Option<(u64, u64)>>>,
     /// Whether long work comes before the next point: parts, a whole reading, or a conversion.
-    pub(in crate::send) is_behind: Arc<AtomicBool>,
+    pub(crate) is_behind: Arc<AtomicBool>,
     /// The form of new indexes.
-    pub(in crate::send) form: Arc<parking_lot::Mutex<IndexForm>>,
+    pub(crate) form: Arc<parking_lot::Mutex<IndexForm>>,
     /// The turn of the folder in it from which points are sent ahead.
     turn_ahead: Arc<Mutex<()>>,
     /// The content of the last of those points, once no more are to be sent.
-    pub(in crate::send) sent_ahead: Arc<parking_lot::Mutex<Option<Root>>>,
+    pub(crate) sent_ahead: Arc<parking_lot::Mutex<Option<Root>>>,
     /// What those points have cost, until the next sender of the VM has counted it.
-    pub(in crate::send) traffic_ahead: Arc<parking_lot::Mutex<Option<Traffic>>>,
+    pub(crate) traffic_ahead: Arc<parking_lot::Mutex<Option<Traffic>>>,
 }
 
 impl SenderFolder {
@@ -64,12 +64,12 @@ impl SenderFolder {
     }
 
     /// The folder of the sender that sends the VM's points ahead of a reversal.
-    pub(in crate::send) fn ahead(&self) -> Self {
+    pub(crate) fn ahead(&self) -> Self {
         Self { turn: Arc::clone(&self.turn_ahead), ..Self::new(self.folder.join("ahead")) }
     }
 
     /// Removes what that sender has left. Blocks.
-    pub(in crate::send) fn remove_ahead(&self) {
+    pub(crate) fn remove_ahead(&self) {
         let ahead = self.ahead();
         let _turn = ahead.enter();
         if let Err(refusal) = ahead.remove() {
@@ -78,7 +78,7 @@ impl SenderFolder {
     }
 
     /// Removes the folder with all its files. Blocks.
-    pub(in crate::send) fn remove(&self) -> Result<(), Refusal> {
+    pub(crate) fn remove(&self) -> Result<(), Refusal> {
         match std::fs::remove_dir_all(&self.folder) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(fault("remove", &self.folder, &error)),
             _ => Ok(()),
@@ -86,7 +86,7 @@ impl SenderFolder {
     }
 
     /// Takes the indexes of the newest point out of `store`, and returns that point. Blocks.
-    pub(in crate::send) fn take_indexes(&self, store: &mut ReplicaStore) -> Result<Option<PointEntry>, Refusal> {
+    pub(crate) fn take_indexes(&self, store: &mut ReplicaStore) -> Result<Option<PointEntry>, Refusal> {
         let reserved = Cell::new(None);
         let check_room = |disk: &_, bytes| {
             // The index before it is written by now.
@@ -107,12 +107,12 @@ impl SenderFolder {
         Ok(IndexFolder::open(&self.folder.join("index"))?.with_form(self.form()))
     }
 
-    pub(in crate::send) fn form(&self) -> IndexForm {
+    pub(super) fn form(&self) -> IndexForm {
         *self.form.lock()
     }
 
     /// The index of `disk`, if there is one. One of blocks is converted, as soon as there is room for that.
-    pub(in crate::send) fn find_converted(&self, disk: &DiskBacklog) -> Result<Option<HashIndex>, Refusal> {
+    pub(crate) fn find_converted(&self, disk: &DiskBacklog) -> Result<Option<HashIndex>, Refusal> {
         let indexes = self.indexes()?;
         let target = &disk.spec.target;
         let Some(index) = indexes.find(target, &disk.root)? else { return Ok(None) };
@@ -132,12 +132,12 @@ impl SenderFolder {
     }
 
     /// The index of `disk`, in a form that can be updated. No update may be open, because its log would be removed.
-    pub(in crate::send) fn index_of(&self, disk: &DiskBacklog) -> Result<HashIndex, Refusal> {
+    pub(crate) fn index_of(&self, disk: &DiskBacklog) -> Result<HashIndex, Refusal> {
         self.indexes()?.find_to_update(&disk.spec.target, &disk.root)?.ok_or_else(|| lost_index(&disk.spec.target))
     }
 
     /// Removes the files of an abandoned capture, except the indexes of `disks`.
-    pub(in crate::send) fn give_up(&self, disks: &[(DiskTarget, Root)]) -> Result<(), Refusal> {
+    pub(crate) fn give_up(&self, disks: &[(DiskTarget, Root)]) -> Result<(), Refusal> {
         discard(&self.spool())?;
         discard(&self.next_spool())?;
         self.indexes()?.retain(disks)
@@ -158,19 +158,19 @@ impl SenderFolder {
     }
 
     /// The spool of the part that is read while another is sent.
-    pub(in crate::send) fn next_spool(&self) -> PathBuf {
+    pub(crate) fn next_spool(&self) -> PathBuf {
         self.folder.join(NEXT_SPOOL)
     }
 
     /// Whether the VM service could not report the writes to `disk` since a mark that it had just set. Then it never
     /// can in that `run` of the VM, and the disk is read whole each time.
-    pub(in crate::send) fn is_untracked(&self, disk: &DiskTarget, run: u64) -> bool {
+    pub(crate) fn is_untracked(&self, disk: &DiskTarget, run: u64) -> bool {
         let (of_run, disks) = &*self.untracked.lock();
         *of_run == run && disks.contains(disk)
     }
 
     /// Records that the point `sequence` was taken while the VM was off in the run `off`, or while it ran.
-    pub(in crate::send) fn record_instant(&self, sequence: u64, off: Option<u64>) {
+    pub(crate) fn record_instant(&self, sequence: u64, off: Option<u64>) {
         let mut known = self.off.lock();
         *known = off.map(|run| known.filter(|(before, _)| *before == run).unwrap_or((run, sequence)));
     }
@@ -181,11 +181,34 @@ impl SenderFolder {
     }
 
     /// Records the disks whose changes are `unknown`, and whether the mark was just set.
-    pub(in crate::send) fn note_unknown(&self, unknown: BTreeSet<DiskTarget>, run: u64, just_set: bool) {
+    pub(crate) fn note_unknown(&self, unknown: BTreeSet<DiskTarget>, run: u64, just_set: bool) {
         let mut untracked = self.untracked.lock();
         match just_set {
             true => *untracked = (run, unknown),
             false => untracked.1.retain(|disk| unknown.contains(disk)),
         }
     }
+
+    /// Does `work` on the sender's files, once no other thread does.
+    pub(crate) async fn run_locked<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let folder = self.clone();
+        blocking(move || {
+            let _turn = folder.enter();
+            work(&folder)
+        })
+        .await
+    }
+}
+
+pub(crate) fn lost_index(target: &DiskTarget) -> Refusal {
+    Refusal::new(Class::Failed, codes::INDEX_LOST, format!("the checksum index of disk '{target}' is missing"))
+        .remedy("Landfall rebuilds the index automatically with a resync")
+}
+
+/// Removes a spool that is no longer needed. Blocks.
+pub(crate) fn discard(path: &Path) -> Result<(), Refusal> {
+    landfall_replica::image::durable::remove(path)
 }

@@ -18,7 +18,8 @@ use landfall_store::State;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::decide::send::window::{self, Ended, Window};
+use crate::decide::send::window;
+use crate::decide::send::window::{Ended, Window};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 
@@ -47,7 +48,7 @@ pub struct Tally {
 }
 
 impl Tally {
-    pub(in crate::send) fn new(primary: &Primary) -> Self {
+    pub(crate) fn new(primary: &Primary) -> Self {
         let kept = Kept { relationship: primary.created_at, sender: primary.sender_epoch, ..Kept::default() };
         Self { kept: Arc::new(Mutex::new(kept)), loaded: Arc::default() }
     }

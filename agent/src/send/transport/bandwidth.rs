@@ -14,11 +14,12 @@ use landfall_store::State;
 use landfall_store::settings::Zone;
 use parking_lot::Mutex;
 
-use crate::decide::send::pacing::{self, Bucket};
+use crate::decide::send::pacing;
+use crate::decide::send::pacing::Bucket;
 
 /// A limit and its usage.
 #[derive(Debug, Default)]
-struct SenderState {
+struct RateLimit {
     /// Bytes a second.
     rate: Option<u64>,
     bucket: Bucket,
@@ -27,15 +28,15 @@ struct SenderState {
 /// The limits of this node's senders.
 #[derive(Clone, Debug, Default)]
 pub struct Limits {
-    node: Arc<Mutex<SenderState>>,
-    vms: Arc<Mutex<BTreeMap<VmId, Arc<Mutex<SenderState>>>>>,
+    node: Arc<Mutex<RateLimit>>,
+    vms: Arc<Mutex<BTreeMap<VmId, Arc<Mutex<RateLimit>>>>>,
 }
 
 /// One sender's limits.
 #[derive(Clone, Debug)]
 pub struct Pace {
-    node: Arc<Mutex<SenderState>>,
-    vm: Arc<Mutex<SenderState>>,
+    node: Arc<Mutex<RateLimit>>,
+    vm: Arc<Mutex<RateLimit>>,
 }
 
 impl Limits {
@@ -85,7 +86,7 @@ impl Pace {
     /// Charges `bytes` to the limits. Returns how long to wait before writing them.
     pub fn take(&self, clock: &dyn Clock, bytes: usize) -> Duration {
         let (now, bytes) = (clock.now(), bytes as u64);
-        let wait = |line: &Mutex<SenderState>| {
+        let wait = |line: &Mutex<RateLimit>| {
             let mut line = line.lock();
             line.rate.map_or(Duration::ZERO, |rate| line.bucket.take(now, bytes, rate))
         };

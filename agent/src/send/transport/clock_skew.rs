@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use landfall_proto::endpoint::Target;
 
+use super::Transport;
 use crate::node::question;
-use crate::send::{Sender, SenderState};
 
 /// How often the other side is asked: clocks drift by seconds in days, and are set wrong by people at any time.
 const ASK_INTERVAL: Duration = Duration::from_secs(600);
@@ -13,26 +13,26 @@ const ASK_INTERVAL: Duration = Duration::from_secs(600);
 /// How long the answer may take: a slower one makes the offset too imprecise.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
 
-impl Sender {
+impl Transport {
     /// Asks for the other side's clock if that is due. The answer was read about half-way between question and answer.
-    pub(in crate::send) async fn compare_clocks(&self, line: &mut SenderState) {
+    pub(crate) async fn compare_clocks(&mut self) {
         let clock = &self.node.outside.clock;
         let asked = clock.now();
-        if line.clock_asked.is_some_and(|before| asked.since(before) < ASK_INTERVAL) {
+        if self.clock_asked.is_some_and(|before| asked.since(before) < ASK_INTERVAL) {
             return;
         }
-        let Some(at) = &line.at else { return };
+        let Some(at) = &self.location else { return };
         let state = self.node.state();
         let Some(member) = state.peers.get(&self.primary.to).and_then(|peer| peer.list.by_id(at.member)) else {
             return;
         };
-        line.clock_asked = Some(asked);
+        self.clock_asked = Some(asked);
         let target = Target { cap: self.primary.to.clone(), address: member.control, key: Some(member.key) };
         let answer = question::clock().ask(&self.node.calls, &target, ASK_DEADLINE).await;
         let Ok(Ok(theirs)) = answer else { return };
         let half = clock.now().since(asked) / 2;
         let ours = clock.wall().0.saturating_sub(u64::try_from(half.as_millis()).unwrap_or(u64::MAX));
         let ahead = i64::try_from(i128::from(theirs.0) - i128::from(ours)).unwrap_or(i64::MAX);
-        self.figures.send_modify(|figures| figures.clock_skew_ms = Some(ahead));
+        self.reporter.figures.send_modify(|figures| figures.clock_skew_ms = Some(ahead));
     }
 }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::message::data::DataRequest;
 use landfall_proto::{Class, Refusal, frame};
-use landfall_replica::image::ChangeSetReader;
-use landfall_replica::image::extent::{self, Proof};
+use landfall_replica::image::extent::Proof;
+use landfall_replica::image::{ChangeSetReader, extent};
 use landfall_replica::pack::{Carried, Packer};
 use landfall_store::settings::Compression;
 
@@ -25,7 +25,7 @@ pub enum Purpose {
 
 /// The form in which extents travel to one holder.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::send) struct Packaging {
+pub(crate) struct Packaging {
     pub proof: Proof,
     pub compression: Compression,
 }

@@ -9,81 +9,80 @@ use landfall_proto::client::ReplicaRequest;
 use landfall_proto::id::Epoch;
 use landfall_proto::message::broker::Location;
 use landfall_proto::model::Primary;
+use tokio::sync::watch;
 
+use super::Transport;
 use super::session::SessionError;
+use crate::decide::send::cycle::Failure;
 use crate::node::assignment;
-use crate::send::{Sender, SenderState};
+use crate::send::destination::Destination;
+use crate::send::spool::Spool;
 
 /// How long a question to the CAP may take, retries included.
 const BROKER_DEADLINE: Duration = Duration::from_secs(15);
 
-impl Sender {
+impl Transport {
     /// Follows a new notice. An old one is not followed again: if it led nowhere, the CAP has the better answer.
-    pub(in crate::send) fn listen(&mut self, line: &mut SenderState) {
-        let Some(heard) = self.heard.borrow().clone() else { return };
-        if line.heard.is_some_and(|known| heard.epoch <= known) {
+    pub(crate) fn listen(&mut self) {
+        let Some(heard) = self.notices.borrow().clone() else { return };
+        if self.followed_epoch.is_some_and(|known| heard.epoch <= known) {
             return;
         }
-        line.heard = Some(heard.epoch);
-        if line.at.as_ref().is_none_or(|at| at.epoch < heard.epoch) {
-            line.session = None;
-            line.at = Some(heard);
+        self.followed_epoch = Some(heard.epoch);
+        if self.location.as_ref().is_none_or(|at| at.epoch < heard.epoch) {
+            self.session = None;
+            self.location = Some(heard);
         }
     }
 
-    pub(in crate::send) fn follow(&self, line: &mut SenderState, to: Location) {
-        if line.at.as_ref().is_none_or(|at| at.epoch <= to.epoch) {
-            line.at = Some(to);
+    pub(crate) fn follow(&mut self, to: Location) {
+        if self.location.as_ref().is_none_or(|at| at.epoch <= to.epoch) {
+            self.location = Some(to);
         }
     }
 
     /// The last known location of the replica, else the CAP's answer.
-    pub(in crate::send) async fn locate(&mut self, line: &mut SenderState) -> Result<Location, SessionError> {
-        if let Some(at) = &line.at {
+    pub(crate) async fn locate(&mut self, spool: &Spool) -> Result<Location, SessionError> {
+        if let Some(at) = &self.location {
             return Ok(at.clone());
         }
-        self.activity(Activity::Locating);
-        if self.is_own() {
+        self.reporter.activity(Activity::Locating);
+        if let Destination::LocalReplica = self.destination {
             let (state, vm) = (self.node.state(), self.primary.vm.id);
             let replica = state.replicas.get(&vm).ok_or(SessionError::NotHere)?;
-            return Ok(line.at.insert(assignment::location(&state, replica)?).clone());
+            return Ok(self.location.insert(assignment::location(&state, replica)?).clone());
         }
         if let Some(peer) = self.node.state().peers.get(&self.primary.to) {
             let agents: Vec<_> = peer.list.members.iter().map(|member| member.control).collect();
             self.broker.set_agents(&agents);
         }
         let vm = self.primary.vm.id;
-        let located = match line.doubt {
+        let located = match self.is_holder_unconfirmed {
             true => self.broker.locate_newest(vm, BROKER_DEADLINE).await,
             false => self.broker.locate(vm, self.broker.position(), BROKER_DEADLINE).await,
         };
         let at = match located {
             // If there is no other node, the silent one is tried again.
-            Ok(at) if line.silent == Some(at.epoch) && !self.has_landed_any(line).await? => {
+            Ok(at) if self.unreachable_epoch == Some(at.epoch) && !spool.has_landed_any().await? => {
                 self.place_again(Some(at.epoch)).await.unwrap_or(at)
             }
             Ok(at) => at,
             Err(refusal) if Code::of(&refusal) == Some(Code::NoReplica) => self.place_again(None).await?,
             Err(refusal) => return Err(SessionError::Refused(refusal)),
         };
-        line.at = Some(at.clone());
+        self.location = Some(at.clone());
         let message =
             format!("{} reports that {} is the replica host of {}", self.primary.to, at.node, self.primary.vm.name);
         let event = Happening::info("replica_located", message).vm(self.primary.vm.id).node(&self.node.name);
         self.node.events.record(event.with("epoch", &at.epoch));
-        self.received_at(&at);
+        self.reporter.received_at(&at);
         Ok(at)
-    }
-
-    /// Whether a move would lose a point or a part. Days of a first copy must outlast a break in the line.
-    async fn has_landed_any(&self, line: &SenderState) -> Result<bool, SessionError> {
-        Ok(!line.record.points.is_empty() || self.saved_backlog().await?.is_some_and(|saved| saved.base.is_some()))
     }
 
     /// Places the replica anew, because the other side keeps none or its node does not answer.
     async fn place_again(&mut self, instead_of: Option<Epoch>) -> Result<Location, SessionError> {
-        self.activity(Activity::Placing);
-        let Primary { vm, frequency, recovery_points, .. } = &self.primary;
+        self.reporter.activity(Activity::Placing);
+        let Primary { vm, frequency, recovery_points, .. } = &*self.primary;
         let wish = ReplicaRequest {
             vm: vm.clone(),
             frequency: *frequency,
@@ -93,5 +92,53 @@ impl Sender {
         };
         let placed = self.broker.place(wish, BROKER_DEADLINE).await;
         placed.map(|(at, _)| at).map_err(SessionError::Refused)
+    }
+
+    /// Returns the last known location of the replica.
+    pub(crate) fn location(&self) -> Option<&Location> {
+        self.location.as_ref()
+    }
+
+    /// Makes the next attempt locate the replica again.
+    pub(crate) fn forget_location(&mut self) {
+        self.location = None;
+    }
+
+    /// Remembers whether the last attempt failed because the holder was unreachable.
+    pub(crate) fn record_failure(&mut self, failure: Failure) {
+        self.unreachable_epoch = self.location.as_ref().map(|at| at.epoch).filter(|_| failure == Failure::NoNode);
+    }
+
+    /// Returns a receiver of the notices that the replica has moved, for [`unless_moved`].
+    pub(crate) fn notices(&self) -> watch::Receiver<Option<Location>> {
+        self.notices.clone()
+    }
+
+    /// Waits for a notice that has not been followed yet, or until no more notices can arrive.
+    pub(crate) async fn wait_for_notice(&mut self) {
+        let is_new = |notice: &Location| self.followed_epoch.is_none_or(|known| known < notice.epoch);
+        drop(self.notices.wait_for(|notice| notice.as_ref().is_some_and(is_new)).await);
+    }
+}
+
+/// Does `work` with the node at `at`, and cancels it as soon as the replica is reported to have moved. Otherwise a dead
+/// node would block the work until its connection times out.
+pub(crate) async fn unless_moved<T>(
+    mut heard: watch::Receiver<Option<Location>>,
+    at: &Location,
+    work: impl Future<Output = Result<T, SessionError>>,
+) -> Result<T, SessionError> {
+    let moved = async {
+        let newer = heard.wait_for(|heard| heard.as_ref().is_some_and(|heard| heard.epoch > at.epoch)).await;
+        let newer = newer.ok().and_then(|heard| heard.clone());
+        match newer {
+            Some(to) => to,
+            // No more notices can come, so only the work ends the wait.
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        done = work => done,
+        to = moved => Err(SessionError::Moved(Box::new(to))),
     }
 }

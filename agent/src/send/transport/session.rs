@@ -23,13 +23,13 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
+use super::bandwidth::Pace;
 use super::frames::Parcel;
+use super::session_slots::Place;
+use super::transfer_slots::Turn;
 use crate::codes;
 use crate::decide::send::cycle::Failure;
 use crate::send::statistics::tally::Tally;
-use crate::send::transport::bandwidth::Pace;
-use crate::send::transport::session_slots::Place;
-use crate::send::transport::transfer_slots::Turn;
 
 /// How long the other side may take to answer, or to take one more frame, without reporting progress. One sync on a slow
 /// disk fits; a holder that is silent for longer counts as gone.
@@ -73,7 +73,7 @@ impl SessionError {
     }
 
     /// Where the try failed.
-    pub(in crate::send) fn failure(&self) -> Failure {
+    pub(crate) fn failure(&self) -> Failure {
         match self {
             Self::NoNode(_) => Failure::NoNode,
             Self::Here(_) => Failure::Here,
@@ -121,7 +121,7 @@ pub struct Session {
     /// Whether the holder confirmed that it still is the holder.
     pub confirmed: bool,
     /// Whether the saved backlog was made to fit this holder.
-    pub(in crate::send) is_prepared: bool,
+    pub(crate) is_prepared: bool,
     meter: Meter,
 }
 

@@ -11,7 +11,7 @@ use super::Restore;
 use super::record::{Job, PEER_DEADLINE};
 use crate::failover::Failover;
 use crate::node::rewind;
-use crate::send::senders::failed_over;
+use crate::send::source::marks;
 use crate::send::spool::record::PointContent;
 
 impl Failover {
@@ -57,7 +57,7 @@ impl Failover {
         let relisting = timeout(2 * PEER_DEADLINE, rewind::tell(&self.node, primary, RestoreRequest::Relist(target)));
         let tracking = async {
             self.node.vms.service()?.forget_marks(job.vm).await?;
-            failed_over::track_as(&self.node, job.vm, target.root, || true).await
+            marks::track_as(&self.node, job.vm, target.root, || true).await
         };
         let (relisted, tracked) = tokio::join!(relisting, tracking);
         if relisted != Ok(Ok(())) || tracked.is_err() {

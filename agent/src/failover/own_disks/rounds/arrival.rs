@@ -28,7 +28,7 @@ use crate::failover::running::{ending, giving_back, network};
 use crate::node::blocking::blocking;
 use crate::node::half_written::{folder_of, is_half_written};
 use crate::node::vm_locations;
-use crate::send::senders::failed_over;
+use crate::send::source::marks;
 use crate::send::spool::record::PointContent;
 
 /// The file with what is decided of the adapters.
@@ -168,7 +168,7 @@ impl Failover {
             self.release_images(vm).await?;
             // Without this the first cycle reads the disks whole.
             if let Some(root) = known
-                && let Err(refusal) = failed_over::track_as(&self.node, vm, root, || true).await
+                && let Err(refusal) = marks::track_as(&self.node, vm, root, || true).await
             {
                 tracing::info!(%vm, %refusal, "could not start change tracking after the failback; the first replication cycle will read \
                      the VM's disks in full");

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use super::reading_order::Ticket;
 use crate::decide::send::yielding::{Speed, Yielding};
 use crate::node::Node;
-use crate::send::Sender;
+use crate::send::source::SourceReader;
 
 /// How often the guest is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -41,7 +41,7 @@ pub struct Offered {
 
 impl Offered {
     /// What `instant` offers of the disks that are `sent`.
-    pub(in crate::send) fn at(instant: &Instant, sent: impl Fn(&DiskTarget) -> bool) -> Self {
+    pub(crate) fn at(instant: &Instant, sent: impl Fn(&DiskTarget) -> bool) -> Self {
         let views = instant.views.iter().filter(|view| sent(&view.target));
         let files: BTreeMap<_, _> =
             views.filter_map(|view| Some((view.target.clone(), view.direct.clone()?))).collect();
@@ -50,7 +50,7 @@ impl Offered {
     }
 
     /// Whether it has no disk.
-    pub(in crate::send) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.files.is_empty()
     }
 
@@ -74,15 +74,15 @@ enum Order {
 }
 
 /// The direct reading of one VM. Its readers fail once it is dropped.
-pub(in crate::send) struct Pass {
+pub(crate) struct Pass {
     readers: BTreeMap<DiskTarget, Direct>,
     _watching: JoinSet<()>,
 }
 
 impl Pass {
     /// A comparison `takes_turns` with those of other VMs. A first copy has its own queue, and the line limits it.
-    pub(in crate::send) fn begin(sender: &Sender, offered: &Offered, takes_turns: bool) -> Self {
-        let (node, vm) = (&sender.node, sender.primary.vm.id);
+    pub(crate) fn begin(source: &SourceReader, offered: &Offered, takes_turns: bool) -> Self {
+        let (node, vm) = (&source.node, source.primary.vm.id);
         let (orders, told) = watch::channel(Order::Wait);
         let has_read = Arc::new(AtomicBool::new(false));
         let reader = |file: &DirectFile| Direct {
@@ -96,7 +96,8 @@ impl Pass {
         let readers = offered.files.iter().map(|(target, file)| (target.clone(), reader(file))).collect();
         let mut watching = JoinSet::new();
         if !offered.files.is_empty() {
-            let join = || sender.reading_order.join(vm, node.state().site.boot(vm).order, node.outside.clock.now());
+            let join =
+                || source.queues.reading_order.join(vm, node.state().site.boot(vm).order, node.outside.clock.now());
             let ticket = takes_turns.then(join);
             watching
                 .spawn(Watcher { node: node.clone(), vm, offered: offered.clone(), ticket, has_read, orders }.run());
@@ -105,7 +106,7 @@ impl Pass {
     }
 
     /// The reader of `disk`, if that is read directly.
-    pub(in crate::send) fn reader(&self, disk: &DiskTarget) -> Option<Direct> {
+    pub(super) fn reader(&self, disk: &DiskTarget) -> Option<Direct> {
         self.readers.get(disk).cloned()
     }
 }
@@ -153,7 +154,7 @@ impl Watcher {
 
 /// One disk that is read directly. Everything blocks.
 #[derive(Clone)]
-pub(in crate::send) struct Direct {
+pub(crate) struct Direct {
     file: DirectFile,
     told: watch::Receiver<Order>,
     has_read: Arc<AtomicBool>,

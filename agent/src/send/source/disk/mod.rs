@@ -1,7 +1,8 @@
-//! DESCRIBE
+//! Reads large amounts of a disk while its VM runs. The data is not consistent until a later instant adds the writes made
+//! in the meantime.
 
-pub(super) mod busy_wait;
+pub(crate) mod busy_wait;
 pub(super) mod direct_reads;
-pub mod reading_order;
+pub(crate) mod reading_order;
 pub(super) mod selection;
-pub(super) mod slices;
+pub(crate) mod slices;

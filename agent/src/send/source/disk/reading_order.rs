@@ -24,14 +24,14 @@ pub struct ReadingOrder(Arc<Mutex<BTreeMap<Rank, Time>>>);
 
 /// A VM's place in that order, until it is dropped.
 #[derive(Debug)]
-pub(in crate::send) struct Ticket {
+pub(crate) struct Ticket {
     order: ReadingOrder,
     rank: Rank,
 }
 
 impl ReadingOrder {
     /// `vm` comes after all that are there with the same `boot_order` or an earlier one.
-    pub(in crate::send) fn join(&self, vm: VmId, boot_order: u8, now: Time) -> Ticket {
+    pub(crate) fn join(&self, vm: VmId, boot_order: u8, now: Time) -> Ticket {
         let rank = Rank { boot_order, since: now, vm };
         self.0.lock().insert(rank, now);
         Ticket { order: self.clone(), rank }
@@ -40,7 +40,7 @@ impl ReadingOrder {
 
 impl Ticket {
     /// Whether the VM may read now. `has_read`: whether it has since it last asked.
-    pub(in crate::send) fn has_turn(&self, has_read: bool, now: Time) -> bool {
+    pub(super) fn has_turn(&self, has_read: bool, now: Time) -> bool {
         let mut all = self.order.0.lock();
         let has_turn = all.range(..self.rank).all(|(_, seen)| now.since(*seen) > STALLED);
         if has_read || !has_turn {

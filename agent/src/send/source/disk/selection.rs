@@ -14,10 +14,10 @@ use super::direct_reads::{Offered, Pass};
 use super::slices::{Origin, Reading};
 use crate::codes;
 use crate::send::source::instant::capture::nanos;
-use crate::send::{Sender, SenderState};
+use crate::send::source::{SourceKind, SourceReader};
 
 /// Where a disk is read, and how its VM was found.
-pub(in crate::send) struct DiskSource {
+pub(crate) struct DiskSource {
     pub origin: Origin,
     run: u64,
     stopped: bool,
@@ -31,9 +31,9 @@ impl DiskSource {
     }
 }
 
-impl Sender {
+impl SourceReader {
     /// The VM as its service has last reported it.
-    pub(in crate::send) fn report(&self) -> Result<VmReport, Refusal> {
+    pub(crate) fn report(&self) -> Result<VmReport, Refusal> {
         let gone = || {
             Refusal::new(
                 Class::Failed,
@@ -45,38 +45,33 @@ impl Sender {
     }
 
     /// The disks that can be read directly. Only an instant without a mark to start from offers all of them.
-    pub(in crate::send) async fn offered(&self, line: &mut SenderState) -> Result<Offered, Refusal> {
-        if line.reads_points {
+    pub(crate) async fn offered(&mut self) -> Result<Offered, Refusal> {
+        if self.kind == SourceKind::Points {
             return Ok(Offered::default());
         }
         let is_sent = |target: &_| self.primary.vm.disks.iter().any(|disk| disk.target == *target);
         let report = self.report()?;
         let mut guests = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
         let may_have_some = report.state != VmState::Stopped && guests.any(|image| image.format == ImageFormat::Raw);
-        if line.offered.is_none() && may_have_some && self.node.vms.abilities().await?.reads_by_instants {
+        if self.offered.is_none() && may_have_some && self.node.vms.abilities().await?.reads_by_instants {
             let service = self.node.vms.service()?;
             let (standstill, instant) =
                 self.busy_wait().until_free(|| Standstill::slice(service, report.vm.id)).await?;
             drop(standstill.end().await);
-            line.offered = Some(Offered::at(&instant, is_sent));
+            self.offered = Some(Offered::at(&instant, is_sent));
         }
-        Ok(line.offered.clone().unwrap_or_default())
+        Ok(self.offered.clone().unwrap_or_default())
     }
 
-    pub(in crate::send) async fn disk_source(
-        &self,
-        line: &SenderState,
-        pass: &Pass,
-        disk: &DiskSpec,
-    ) -> Result<DiskSource, Refusal> {
+    pub(crate) async fn disk_source(&self, pass: &Pass, disk: &DiskSpec) -> Result<DiskSource, Refusal> {
         // A point can be sent also if somebody has migrated its VM away.
-        if let Some(point) = &line.point {
+        if let Some(point) = &self.point {
             let origin = Origin::Point(Arc::clone(point), disk.target.clone());
             return Ok(DiskSource { origin, run: Default::default(), stopped: false });
         }
         let report = self.report()?;
         let origin = Origin::of(&self.node, &report, disk, self.busy_wait()).await?;
-        let origin = origin.within(&line.sharing).or_direct(pass, disk);
+        let origin = origin.within(&self.sharing).or_direct(pass, disk);
         Ok(DiskSource { origin, run: report.run, stopped: report.state == VmState::Stopped })
     }
 }

@@ -25,11 +25,11 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::busy_wait::BusyWait;
+use super::direct_reads::{Direct, Pass};
 use crate::codes;
 use crate::decide::send::sharing::Sharing;
 use crate::node::Node;
-use crate::send::source::disk::busy_wait::BusyWait;
-use crate::send::source::disk::direct_reads::{Direct, Pass};
 use crate::send::source::instant::capture::image_of;
 
 /// For how long a slice is read. It is held for two seconds more, so that a read that has begun can end.
@@ -42,7 +42,7 @@ const TRIES: u32 = 4;
 const SLOW_READ: Duration = Duration::from_millis(10);
 
 /// Opens `disk` as it was at an instant: from the server that shows it, else from its image.
-pub(in crate::send) fn open_at(images: &[Image], views: &[View], disk: &DiskSpec) -> Result<Source, Refusal> {
+pub(crate) fn open_at(images: &[Image], views: &[View], disk: &DiskSpec) -> Result<Source, Refusal> {
     let image = image_of(images, disk)?;
     let named = |source| name_disk(source, &disk.target);
     let Some(view) = views.iter().find(|view| view.target == disk.target) else {
@@ -53,7 +53,7 @@ pub(in crate::send) fn open_at(images: &[Image], views: &[View], disk: &DiskSpec
 }
 
 /// What was written to `disk` since the mark of the instant at which `source` was opened, if that is known.
-pub(in crate::send) fn changed(source: &Source, views: &[View], disk: &DiskSpec) -> Result<Option<Blocks>, Refusal> {
+pub(crate) fn changed(source: &Source, views: &[View], disk: &DiskSpec) -> Result<Option<Blocks>, Refusal> {
     match views.iter().any(|view| view.target == disk.target && view.unchanged) {
         true => Ok(Some(Blocks::default())),
         false => source.changed_blocks(),
@@ -62,7 +62,7 @@ pub(in crate::send) fn changed(source: &Source, views: &[View], disk: &DiskSpec)
 
 /// Where a disk is read while its VM may run.
 #[derive(Clone)]
-pub(in crate::send) enum Origin {
+pub(crate) enum Origin {
     /// Its image.
     Image(Image),
     /// Its VM service.
@@ -75,7 +75,7 @@ pub(in crate::send) enum Origin {
 
 /// What it takes to ask for instants.
 #[derive(Clone)]
-pub(in crate::send) struct Instants {
+pub(crate) struct Instants {
     pub service: Arc<dyn VmService>,
     pub clock: Arc<dyn Clock>,
     pub runtime: Handle,
@@ -147,7 +147,7 @@ impl Origin {
 }
 
 /// A disk that is being read.
-pub(in crate::send) enum Reading {
+pub(crate) enum Reading {
     Image(Source),
     Slices(Box<Slices>),
     Point(Box<dyn Readable>),
@@ -205,7 +205,7 @@ impl Readable for Reading {
 }
 
 /// A disk in slices.
-pub(in crate::send) struct Slices {
+pub(crate) struct Slices {
     instants: Instants,
     now: Mutex<Option<Slice>>,
 }
@@ -226,7 +226,7 @@ impl Slices {
     }
 
     /// Releases the VM.
-    pub(in crate::send) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.end(&mut self.now.lock());
     }
 
@@ -235,7 +235,7 @@ impl Slices {
     }
 
     /// Reads in the present slice, or in a new one if that is over. One read at a time leaves the guest its share.
-    pub(in crate::send) fn read<T>(&self, work: &mut dyn FnMut(&Source) -> Result<T, Refusal>) -> Result<T, Refusal> {
+    pub(crate) fn read<T>(&self, work: &mut dyn FnMut(&Source) -> Result<T, Refusal>) -> Result<T, Refusal> {
         let (mut now, mut tries) = (self.now.lock(), 0);
         loop {
             if now.as_ref().is_some_and(|slice| slice.until <= self.instants.clock.now()) {

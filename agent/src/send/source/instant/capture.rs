@@ -1,6 +1,5 @@
 //! Taking one instant of a VM: freeze, scan every disk against what the holder has, spool the differences, thaw.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,16 +16,16 @@ use landfall_vm::instant::Mark;
 use landfall_vm::service::{FreezeMethod, Frozen, Image};
 use landfall_vm::standstill::Standstill;
 
-use super::disk_identity::Announcement;
+use super::changes::refuse_torn;
 use super::scan::{Found, Job, Outcome, Scanned};
 use crate::codes;
 use crate::decide::send::disk_size;
 use crate::node::blocking::blocking;
-use crate::send::Sender;
-use crate::send::source::instant::changes::{end_marked, refuse_torn};
+use crate::send::source::SourceReader;
+use crate::send::source::marks::end_marked;
 
 /// What has become of an instant.
-pub(in crate::send) enum Capture {
+pub(super) enum Capture {
     Point(Captured),
     /// Only a new `mark`, up to which this was `written` to each disk.
     Deferred {
@@ -54,17 +53,17 @@ pub struct Captured {
     pub scans: Vec<(DiskTarget, LastScan)>,
 }
 
-impl Sender {
+impl SourceReader {
     /// Does `job`, and ends its instant. The change set of point `sequence` is in the spool then, unless it is deferred.
-    /// The other site gets the `announcement` of its disks first.
-    pub(in crate::send) async fn capture(
-        &self,
+    /// The other site gets the announcement of its disks first.
+    pub(super) async fn capture(
+        &mut self,
         job: Job,
         standstill: Standstill,
         sequence: u64,
-        announcement: Option<&mut Announcement>,
     ) -> Result<Capture, Refusal> {
-        let Self { node, primary, sender_folder, .. } = self;
+        let Self { node, primary, sender_folder, announcement, .. } = self;
+        let announcement = announcement.as_mut().filter(|_| job.identifies);
         let Frozen { method, run, consistency, .. } = job.instant.frozen;
         let backlog = Arc::clone(&job.backlog);
         let taken_at = node.outside.clock.wall();
@@ -135,16 +134,6 @@ pub fn image_of<'a>(images: &'a [Image], disk: &DiskSpec) -> Result<&'a Image, R
 }
 
 /// The wall clock in nanoseconds since 1970, as the times of files are.
-pub(in crate::send) fn nanos(clock: &dyn Clock) -> i128 {
+pub(crate) fn nanos(clock: &dyn Clock) -> i128 {
     i128::from(clock.wall().0) * 1_000_000
-}
-
-pub(in crate::send) fn lost_index(target: &DiskTarget) -> Refusal {
-    Refusal::new(Class::Failed, codes::INDEX_LOST, format!("the checksum index of disk '{target}' is missing"))
-        .remedy("Landfall rebuilds the index automatically with a resync")
-}
-
-/// Removes a spool that is no longer needed. Blocks.
-pub fn discard(path: &Path) -> Result<(), Refusal> {
-    landfall_replica::image::durable::remove(path)
 }

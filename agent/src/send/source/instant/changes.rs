@@ -4,13 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_api::events::Happening;
 use landfall_proto::id::{DiskTarget, Root, VmId};
-use landfall_proto::message::control::Compared;
 use landfall_proto::model::DiskSpec;
-use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Code, Refusal};
-use landfall_vm::instant::{Asked, Instant, Mark};
+use landfall_proto::planted::Bug;
+use landfall_proto::{Code, Refusal, planted};
+use landfall_vm::instant::{Asked, Instant};
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{FreezeMethod, Frozen, Image, ImageFormat};
 use landfall_vm::standstill::Standstill;
@@ -22,40 +20,19 @@ use crate::decide::send::patience::has_expired;
 use crate::decide::send::rounds::Closing;
 use crate::node::blocking::blocking;
 use crate::node::{Node, vm_locations};
+use crate::send::source::SourceReader;
 use crate::send::source::disk::direct_reads::Offered;
+use crate::send::source::marks::set_mark;
 use crate::send::spool::backlog::Backlog;
-use crate::send::spool::disk_space;
+use crate::send::spool::{Spool, disk_space};
 use crate::send::transport::frames::Packaging;
 use crate::send::transport::session::SessionError;
-use crate::send::{Sender, SenderState};
 
 /// A disk that is read whole in less than a slice, on a worn hard disk: nothing is gained by reading it in several.
 const SMALL_BYTES: u64 = 512 << 20;
 
 /// How old an answer of the other hosts may be before disks are read. They are asked anew afterwards.
-pub(in crate::send) const RECENT: Duration = Duration::from_secs(2);
-
-/// Has the VM service of `node` set a mark before the disks of `vm` are read; does nothing if images are read.
-/// The mark `keep` stays.
-pub(in crate::send) async fn set_mark(node: &Node, vm: VmId, keep: Option<Mark>) -> Result<Option<Mark>, Refusal> {
-    if !node.vms.abilities().await?.reads_by_instants {
-        return Ok(None);
-    }
-    let (standstill, _) = Standstill::slice(node.vms.service()?, vm).await?;
-    end_marked(node, standstill, keep).await.map(Some)
-}
-
-/// Ends an instant that makes no point, and returns its mark.
-pub(in crate::send) async fn end_marked(
-    node: &Node,
-    standstill: Standstill,
-    keep: Option<Mark>,
-) -> Result<Mark, Refusal> {
-    let mut number = Root([0; 32]);
-    node.outside.random.fill(&mut number.0);
-    standstill.end_as(Mark(number), keep).await?;
-    Ok(Mark(number))
-}
+pub(super) const RECENT: Duration = Duration::from_secs(2);
 
 /// Whether nothing has happened to the VM from `then` until `now` that explains the loss of a mark.
 fn is_same_run(then: &Frozen, now: &Frozen) -> bool {
@@ -65,12 +42,7 @@ fn is_same_run(then: &Frozen, now: &Frozen) -> bool {
 }
 
 /// Refuses disks that are read as off while another host runs their VM. That host answered at most `age` ago.
-pub(in crate::send) async fn refuse_torn(
-    node: &Node,
-    vm: VmId,
-    method: FreezeMethod,
-    age: Duration,
-) -> Result<(), Refusal> {
+pub(crate) async fn refuse_torn(node: &Node, vm: VmId, method: FreezeMethod, age: Duration) -> Result<(), Refusal> {
     if method != FreezeMethod::Off || !node.vms.defines_vms().await? || planted::is(Bug::OffReadWhileItRuns) {
         return Ok(());
     }
@@ -79,23 +51,19 @@ pub(in crate::send) async fn refuse_torn(
     vm_locations::refuse_running_elsewhere(node, vm, age).await.map_err(busy)
 }
 
-impl Sender {
+impl SourceReader {
     /// Gives `backlog` a mark that covers all its disks, and takes in what was written until then.
-    pub(in crate::send) async fn renew_mark(
-        &self,
-        line: &mut SenderState,
-        backlog: Backlog,
-    ) -> Result<Backlog, SessionError> {
-        let hold = line.patience.hold(&self.primary.vm.disks);
-        let (standstill, instant) = self.begin(line, Asked::since(backlog.since), hold, false).await?;
+    pub(crate) async fn renew_mark(&mut self, spool: &mut Spool, backlog: Backlog) -> Result<Backlog, SessionError> {
+        let hold = self.patience.hold(&self.primary.vm.disks);
+        let (standstill, instant) = self.begin(spool, Asked::since(backlog.since), hold, false).await?;
         let job = self.job(instant, backlog, Closing::Never);
-        Ok(self.finish(line, job, standstill, hold, 0).await?)
+        Ok(self.finish(spool, job, standstill, hold, 0).await?)
     }
 
     /// Takes an instant. Either its change set is in flight then, or its writes have joined `backlog`.
-    pub(in crate::send) async fn take_instant(
-        &self,
-        line: &mut SenderState,
+    pub(crate) async fn take_instant(
+        &mut self,
+        spool: &mut Spool,
         mut backlog: Backlog,
         closing: Closing,
         available: u64,
@@ -103,32 +71,34 @@ impl Sender {
         if planted::is(Bug::BitmapArmedLate) && backlog.is_saved {
             backlog.since = set_mark(&self.node, self.primary.vm.id, backlog.kept_mark()).await?;
         }
-        let disks = &self.primary.vm.disks;
         let mut asked = Asked::since(backlog.since);
-        asked.application = closing != Closing::Never && self.wants_application(line).await;
-        asked.skips_unchanged = !asked.application && self.may_skip_unchanged(line.tracked.take(), &backlog).await?;
-        let hold = line.patience.hold(disks);
-        let (standstill, instant) = self.begin(line, asked, hold, backlog.is_saved).await?;
-        let just_marked = line.marked.as_ref().is_some_and(|then| is_same_run(then, &instant.frozen));
+        asked.application = closing != Closing::Never && self.wants_application(spool).await;
+        asked.skips_unchanged = !asked.application && {
+            let tracked = self.tracked.take();
+            self.may_skip_unchanged(tracked, &backlog).await?
+        };
+        let hold = self.patience.hold(&self.primary.vm.disks);
+        let (standstill, instant) = self.begin(spool, asked, hold, backlog.is_saved).await?;
+        let just_marked = self.marked.as_ref().is_some_and(|then| is_same_run(then, &instant.frozen));
         self.record_lost_tracking(&instant, just_marked);
         let unknown = instant.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
         self.sender_folder.note_unknown(unknown.collect(), instant.frozen.run, just_marked);
-        let doubt = self.doubt(line, &instant, &backlog).await?;
+        let doubt = self.doubt(spool, &instant, &backlog).await?;
         // What a search finds may well fit into one spool.
-        let searches = disks.iter().any(|disk| self.must_be_searched(&instant, disk));
+        let searches = self.primary.vm.disks.iter().any(|disk| self.must_be_searched(&instant, disk));
         backlog.in_round = !searches;
         let mut job = self.job(instant.clone(), backlog, if searches { Closing::Never } else { closing });
         job.skips_unchanged = asked.skips_unchanged;
         if !searches && !job.backlog.is_saved && !asked.skips_unchanged {
             job.check = self.slice_to_check(&instant).await?;
         }
-        let finished = self.finish(line, job, standstill, hold, available).await;
-        if asked.application && (finished.is_err() || line.flight.is_some()) {
-            self.record_application(line, &instant);
+        let finished = self.finish(spool, job, standstill, hold, available).await;
+        if asked.application && (finished.is_err() || spool.flight.is_some()) {
+            self.record_application(&instant);
         }
         let backlog = finished?;
         if let Some(doubt) = doubt {
-            self.refuse_older_disks(line, doubt).await?;
+            self.refuse_older_disks(spool, doubt).await?;
         }
         Ok(backlog)
     }
@@ -149,8 +119,8 @@ impl Sender {
 
     /// Does `job` within `hold`, and records what has come of it.
     async fn finish(
-        &self,
-        line: &mut SenderState,
+        &mut self,
+        spool: &mut Spool,
         mut job: Job,
         standstill: Standstill,
         hold: Duration,
@@ -160,50 +130,49 @@ impl Sender {
         let instant = job.instant.clone();
         let closing = job.closing;
         // A VM that stands still must not wait for the compression.
-        line.is_packed = instant.frozen.method != FreezeMethod::Stopped;
+        spool.is_packed = instant.frozen.method != FreezeMethod::Stopped;
         job.packaging =
-            if line.is_packed { line.packaging } else { Packaging { proof: line.packaging.proof, ..job.packaging } };
+            if spool.is_packed { self.packaging } else { Packaging { proof: self.packaging.proof, ..job.packaging } };
         let checked = job.check.as_ref().map(|slice| slice.then.clone());
-        let sequence = line.next_point(backlog.base);
-        let announcement = self.announcement(&mut line.announcement, &instant);
-        job.identifies = announcement.is_some();
+        let sequence = spool.next_point(backlog.base);
+        job.identifies = self.announcement(&instant).is_some();
         let began = self.node.outside.clock.now();
-        let capture = self.capture(job, standstill, sequence, announcement).await;
+        let capture = self.capture(job, standstill, sequence).await;
         let took = self.node.outside.clock.now().since(began);
         let mut backlog = Arc::unwrap_or_clone(backlog);
         match capture {
             Ok(Capture::Point(captured)) => {
-                line.rounds.closed(captured.bytes, available);
-                self.record_point(line, &instant, captured);
+                self.rounds.closed(captured.bytes, available);
+                self.record_point(spool, &instant, captured);
                 if let Some(cursor) = checked {
-                    self.in_folder(move |folder| cursor.save(&folder.folder)).await?;
+                    self.sender_folder.run_locked(move |folder| cursor.save(&folder.folder)).await?;
                 }
                 Ok(backlog)
             }
             Ok(Capture::Deferred { written, mark }) => {
                 backlog.absorb(&written, mark);
                 let is_sent = |target: &DiskTarget| backlog.disks.iter().any(|disk| disk.spec.target == *target);
-                line.offered = Some(Offered::at(&instant, is_sent)).filter(|offered| !offered.is_empty());
-                line.marked = Some(instant.frozen);
-                self.in_folder(move |folder| backlog.save(folder).map(|()| backlog)).await
+                self.offered = Some(Offered::at(&instant, is_sent)).filter(|offered| !offered.is_empty());
+                self.marked = Some(instant.frozen);
+                self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await
             }
             Err(why) if closing == Closing::Only => {
-                Err(line.patience.explain(disk_space::with_upgrade(why, &self.primary.to), hold, took))
+                Err(self.patience.explain(disk_space::with_upgrade(why, &self.primary.to), hold, took))
             }
             Err(why) => {
                 if has_expired(hold, took) || matches!(closing, Closing::Largest(_)) {
-                    line.rounds.failed();
+                    self.rounds.failed();
                 }
-                Err(line.patience.explain(why, hold, took))
+                Err(self.patience.explain(why, hold, took))
             }
         }
     }
 
     /// Puts what was `captured` at `instant` in flight.
-    fn record_point(&self, line: &mut SenderState, instant: &Instant, captured: Captured) {
+    fn record_point(&mut self, spool: &mut Spool, instant: &Instant, captured: Captured) {
         let is_tracked = instant.views.iter().any(|view| view.is_tracked());
-        captured.missed.iter().for_each(|(disk, bytes)| self.record_missed(disk, *bytes));
-        self.figures.send_modify(|figures| {
+        captured.missed.iter().for_each(|(disk, bytes)| self.reporter.record_missed(disk, *bytes));
+        self.reporter.figures.send_modify(|figures| {
             figures.freeze = Some(match captured.method {
                 FreezeMethod::Cloned if is_tracked => "tracked".to_owned(),
                 FreezeMethod::Cloned => "cloned".to_owned(),
@@ -216,28 +185,19 @@ impl Sender {
                 figures.reading.0.frozen_micros += captured.stood_still_micros;
             }
         });
-        line.record.scans = captured.scans;
-        line.tracked = is_tracked.then_some(captured.change_set.tip.root);
-        line.flight = Some(captured.change_set);
-        line.first_copy = None;
-        line.sharing = Arc::default();
-        line.end_reading();
-    }
-
-    fn record_missed(&self, disk: &DiskTarget, bytes: u64) {
-        let message = format!(
-            "change tracking missed {bytes} bytes on disk {disk} of {}; they are being replicated now. Run \
-             `landfall vm resync {}` to check all of the VM's disks",
-            self.primary.vm.name, self.primary.vm.id
-        );
-        self.node.events.record(Happening::warning("tracking_wrong", message).vm(self.primary.vm.id));
+        spool.record.scans = captured.scans;
+        self.tracked = is_tracked.then_some(captured.change_set.tip.root);
+        spool.flight = Some(captured.change_set);
+        self.first_copy = None;
+        self.sharing = Arc::default();
+        self.end_reading();
     }
 
     /// Whether this cycle needs nothing of a disk that was not written. The holder's point must be the one that this
     /// sender has `tracked` last: then the disks have the sizes of their indexes.
     async fn may_skip_unchanged(&self, tracked: Option<Root>, backlog: &Backlog) -> Result<bool, Refusal> {
-        let is_own = !backlog.is_saved && backlog.base.is_some_and(|newest| Some(newest.root) == tracked);
-        if !is_own || self.node.state().vm(self.primary.vm.id).is_locked() {
+        let follows_tracked = !backlog.is_saved && backlog.base.is_some_and(|newest| Some(newest.root) == tracked);
+        if !follows_tracked || self.node.state().vm(self.primary.vm.id).is_locked() {
             return Ok(false);
         }
         let (folder, now) = (self.sender_folder.folder.clone(), self.node.outside.clock.wall());
@@ -247,7 +207,7 @@ impl Sender {
     /// Records why tracked disks are about to be read whole, if they are.
     fn record_lost_tracking(&self, instant: &Instant, just_marked: bool) {
         let was_tracked = |target: &DiskTarget| {
-            let figures = self.figures.borrow();
+            let figures = self.reporter.figures.borrow();
             let before = figures.reading.0.disks.iter().find(|disk| disk.target == *target);
             let image = instant.frozen.images.iter().find(|image| image.target == *target);
             let is_usual = |image: &Image| image.format == ImageFormat::Qcow2 || image.bytes > SMALL_BYTES;
@@ -263,35 +223,31 @@ impl Sender {
                 "change tracking was lost for {disks}, which happens after a QEMU or host crash, or for a raw \
                  disk after a shutdown or migration"
             );
-            self.record_whole_reading("tracking_lost", why);
+            self.reporter.record_whole_reading("tracking_lost", why);
         }
-    }
-
-    fn record_whole_reading(&self, code: &str, message: String) {
-        let whole = Compared { code: code.to_owned(), message, at: self.node.outside.clock.wall() };
-        self.figures.send_modify(|figures| figures.reading.0.read_whole = Some(whole));
     }
 
     /// Takes an instant. If disks were already read for it, waits until other programs are done with the VM.
     async fn begin(
-        &self,
-        line: &mut SenderState,
+        &mut self,
+        spool: &Spool,
         asked: Asked,
         hold: Duration,
         patient: bool,
     ) -> Result<(Standstill, Instant), Refusal> {
-        let (service, vm) = (self.node.vms.service()?, &self.primary.vm);
-        let begin = || Standstill::hold(service, vm.id, hold, asked);
+        let service = Arc::clone(self.node.vms.service()?);
+        let vm = self.primary.vm.id;
+        let begin = || Standstill::hold(&service, vm, hold, asked);
         loop {
             let (standstill, instant) = if patient { self.busy_wait().until_free(begin).await } else { begin().await }?;
-            refuse_torn(&self.node, vm.id, instant.frozen.method, RECENT).await?;
+            refuse_torn(&self.node, vm, instant.frozen.method, RECENT).await?;
             if instant.has_migrated && !planted::is(Bug::OffReadWhileItRuns) {
-                vm_locations::refuse_migrated(&self.node, vm.id, RECENT).await?;
+                vm_locations::refuse_migrated(&self.node, vm, RECENT).await?;
             }
-            if let Some(standstill) = Box::pin(self.check_other_hosts(line, standstill, &instant)).await? {
+            if let Some(standstill) = Box::pin(self.check_other_hosts(spool, standstill, &instant)).await? {
                 return Ok((standstill, instant));
             }
-            line.end_reading();
+            self.end_reading();
         }
     }
 
@@ -305,11 +261,11 @@ impl Sender {
         }
         let (folder, now) = (self.sender_folder.folder.clone(), self.node.outside.clock.wall());
         let cursor = blocking(move || Cursor::load(&folder, now)).await?;
-        let slice = cursor.slice(&tracked, self.interval(), now);
+        let slice = cursor.slice(&tracked, self.interval, now);
         if slice.is_some() && !cursor.is_open() {
             let why = "the weekly check reads part of the disks in each cycle to verify that change tracking has \
                  missed no writes";
-            self.record_whole_reading("weekly_check", why.to_owned());
+            self.reporter.record_whole_reading("weekly_check", why.to_owned());
         }
         Ok(slice)
     }

@@ -1,21 +1,21 @@
 //! Tells the other site which images a point is read from, so that it knows which of its disks earlier points have.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::level::Form;
 use landfall_proto::message::rewind::RewindRequest;
 use landfall_proto::model::{ImageName, Primary, SeenDisk, StayStep};
-use landfall_proto::{Refusal, feature};
 use landfall_vm::instant::Instant;
 use landfall_vm::launching::is_disk_of_guest;
 
 use crate::decide::vms::verb::stay_command;
 use crate::node::{Node, rewind};
-use crate::send::Sender;
-use crate::send::senders::failed_over;
+use crate::send::destination::Destination;
+use crate::send::source::SourceReader;
 
 /// The disks of a point, as the other site is told them.
 #[derive(Clone, Debug)]
-pub(in crate::send) struct Announcement {
+pub(crate) struct Announcement {
     /// Each counts as keeping its data, until a scan shows otherwise.
     disks: Vec<SeenDisk>,
     /// Whether a disk has come or gone since the last announcement.
@@ -23,17 +23,13 @@ pub(in crate::send) struct Announcement {
     is_made: bool,
 }
 
-impl Sender {
-    /// Replaces the `last` announcement if `instant` has other disks. Returns it if it is still to be made.
-    pub(in crate::send) fn announcement<'a>(
-        &self,
-        last: &'a mut Option<Announcement>,
-        instant: &Instant,
-    ) -> Option<&'a mut Announcement> {
-        let state = self.node.state();
-        if !self.is_own() {
-            state.peers.get(&self.primary.to).filter(|peer| peer.list.level.0 >= feature::DISK_IDENTITIES)?;
+impl SourceReader {
+    /// Replaces the last announcement if `instant` has other disks. Returns it if it is still to be made.
+    pub(super) fn announcement(&mut self, instant: &Instant) -> Option<&mut Announcement> {
+        if !self.destination.records_disk_identities(&self.node.state()) {
+            return None;
         }
+        let last = &mut self.announcement;
         let images = match instant.originals.is_empty() {
             true => self.node.vms.vm(self.primary.vm.id).map(|report| report.images).unwrap_or_default(),
             false => instant.originals.clone(),
@@ -61,7 +57,7 @@ impl Sender {
 impl Announcement {
     /// Announces the point `sequence`. Refused only if that point must not be sent without it: if every disk goes on
     /// from the point before, the next cycle may announce them.
-    pub(in crate::send) async fn make(
+    pub(super) async fn make(
         &mut self,
         node: &Node,
         primary: &Primary,
@@ -82,14 +78,9 @@ impl Announcement {
     }
 }
 
-pub(in crate::send) async fn announce(
-    node: &Node,
-    primary: &Primary,
-    point: u64,
-    seen: Vec<SeenDisk>,
-) -> Result<(), Refusal> {
+pub(crate) async fn announce(node: &Node, primary: &Primary, point: u64, seen: Vec<SeenDisk>) -> Result<(), Refusal> {
     let (state, vm) = (node.state(), primary.vm.id);
-    if !failed_over::is_own(&state, primary) {
+    if Destination::of(&state, primary).is_peer() {
         return rewind::ask(node, primary, RewindRequest::Disks(Form, point, seen)).await.map(drop);
     }
     if state.are_new_disks(vm, point, &seen) {

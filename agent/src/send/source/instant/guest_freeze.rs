@@ -7,27 +7,28 @@ use landfall_proto::message::reading::{GUEST_FREEZES_MAX, GuestFreeze};
 use landfall_vm::instant::Instant;
 use landfall_vm::service::FreezeMethod;
 
-use crate::send::{Sender, SenderState};
+use crate::send::source::SourceReader;
+use crate::send::spool::Spool;
 
-impl Sender {
+impl SourceReader {
     /// The interval of this VM's application-consistent points. Without older points the next cycle would replace each.
     fn application_interval(&self) -> Option<Duration> {
         self.node.state().resolved_settings().application_points.filter(|_| self.primary.recovery_points > 0)
     }
 
     /// Whether the guest is to be frozen for the next instant.
-    pub(in crate::send) async fn wants_application(&self, line: &mut SenderState) -> bool {
-        if line.is_freeze_asked {
+    pub(super) async fn wants_application(&mut self, spool: &Spool) -> bool {
+        if self.is_freeze_asked {
             return self.node.vms.abilities().await.is_ok_and(|able| able.application_points);
         }
         let Some(every) = self.application_interval() else {
-            line.application.failed = None;
-            self.figures.send_modify(|figures| figures.reading.0.application_overdue = None);
+            self.application.failed = None;
+            self.reporter.figures.send_modify(|figures| figures.reading.0.application_overdue = None);
             return false;
         };
-        let newest = line.record.known().into_iter().rfind(|point| point.consistency == Consistency::Application);
-        line.application.made = newest.map(|point| point.taken_at).or(line.application.made);
-        if !line.application.is_due(every, self.interval(), self.node.outside.clock.wall())
+        let newest = spool.record.known().into_iter().rfind(|point| point.consistency == Consistency::Application);
+        self.application.made = newest.map(|point| point.taken_at).or(self.application.made);
+        if !self.application.is_due(every, self.interval, self.node.outside.clock.wall())
             || !self.node.vms.abilities().await.is_ok_and(|able| able.application_points)
         {
             return false;
@@ -36,7 +37,6 @@ impl Sender {
         let level = self.node.state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
         if level < Consistency::APPLICATION_SINCE {
             self.record_freeze(
-                line,
                 0,
                 Some(format!(
                     "{to} runs a version of Landfall without application-consistent recovery points (level {level})"
@@ -47,20 +47,20 @@ impl Sender {
     }
 
     /// Records an instant for which the guest was to be frozen.
-    pub(in crate::send) fn record_application(&self, line: &mut SenderState, instant: &Instant) {
+    pub(super) fn record_application(&mut self, instant: &Instant) {
         if instant.frozen.method == FreezeMethod::Off {
-            line.application.failed = None;
-            self.figures.send_modify(|figures| figures.reading.0.application_overdue = None);
+            self.application.failed = None;
+            self.reporter.figures.send_modify(|figures| figures.reading.0.application_overdue = None);
         } else {
-            self.record_freeze(line, instant.at_rest_micros, instant.not_at_rest.clone());
+            self.record_freeze(instant.at_rest_micros, instant.not_at_rest.clone());
         }
     }
 
-    fn record_freeze(&self, line: &mut SenderState, micros: u64, failure: Option<String>) {
+    fn record_freeze(&mut self, micros: u64, failure: Option<String>) {
         let at = self.node.outside.clock.wall();
-        line.application.tried(failure.is_none(), at);
-        let overdue = self.application_interval().is_some_and(|every| line.application.is_overdue(every, at));
-        self.figures.send_modify(|figures| {
+        self.application.tried(failure.is_none(), at);
+        let overdue = self.application_interval().is_some_and(|every| self.application.is_overdue(every, at));
+        self.reporter.figures.send_modify(|figures| {
             let reading = &mut figures.reading.0;
             reading.frozen_micros += micros;
             reading.application_overdue = failure.clone().filter(|_| overdue);

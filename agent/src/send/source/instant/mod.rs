@@ -1,10 +1,13 @@
-//! DESCRIBE
+//! Reads a VM's changes from an instant: a point-in-time view of all its disks.
+//!
+//! `changes` takes the instant, `scan` spools the blocks that differ, and `capture` seals the change set. The other modules
+//! freeze the guest, identify its disks, and check that the instant can be trusted.
 
-pub mod capture;
-pub mod changes;
+pub(crate) mod capture;
+pub(crate) mod changes;
 pub(super) mod disk_identity;
-pub(super) mod guest_freeze;
-pub(super) mod other_hosts;
-pub(crate) mod outdated_disks;
-pub(super) mod scan;
-pub(super) mod tracking_check;
+mod guest_freeze;
+mod other_hosts;
+pub(super) mod outdated_disks;
+mod scan;
+mod tracking_check;

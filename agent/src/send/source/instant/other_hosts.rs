@@ -16,7 +16,8 @@ use super::changes::RECENT;
 use crate::decide::send::other_hosts::{Observation, OtherHosts};
 use crate::node::blocking::blocking;
 use crate::node::vm_locations;
-use crate::send::{Sender, SenderState};
+use crate::send::source::SourceReader;
+use crate::send::spool::Spool;
 
 /// The file in the sender's folder with the last [`Observation`].
 const OBSERVATION: &str = "observation.json";
@@ -28,21 +29,21 @@ fn has_unwatched_volume(instant: &Instant) -> bool {
         && instant.originals.iter().any(|image| image.format == ImageFormat::Raw && is_volume(&image.path))
 }
 
-impl Sender {
+impl SourceReader {
     /// Returns `standstill` if the changes that `instant` reports can be trusted. Otherwise it ends the instant and deletes the
     /// VM's marks, so that the next instant resyncs the disks.
-    pub(in crate::send) async fn check_other_hosts(
+    pub(super) async fn check_other_hosts(
         &self,
-        line: &SenderState,
+        spool: &Spool,
         standstill: Standstill,
         instant: &Instant,
     ) -> Result<Option<Standstill>, Refusal> {
-        if self.is_own() || !(instant.has_local_front || has_unwatched_volume(instant)) {
-            return self.refuse_possibly_stale(line, instant).await.map(|()| Some(standstill));
+        if !self.destination.allows_other_hosts() || !(instant.has_local_front || has_unwatched_volume(instant)) {
+            return self.refuse_possibly_stale(spool, instant).await.map(|()| Some(standstill));
         }
         let now = self.observe(instant).await;
         let before = self.load_observation().await?;
-        if let Err(refusal) = self.refuse_possibly_stale(line, instant).await {
+        if let Err(refusal) = self.refuse_possibly_stale(spool, instant).await {
             let doubtful = Observation { other_hosts: OtherHosts::Unreachable, departure: None, ..now };
             if before != Some(doubtful) {
                 self.save_observation(doubtful).await?;
@@ -101,7 +102,7 @@ impl Sender {
 
     /// Refuses to make a point of a VM that is off here if another host may have newer data. Such a point would look fresh, and
     /// would displace the last trusted one.
-    async fn refuse_possibly_stale(&self, line: &SenderState, instant: &Instant) -> Result<(), Refusal> {
+    async fn refuse_possibly_stale(&self, spool: &Spool, instant: &Instant) -> Result<(), Refusal> {
         let vm = self.primary.vm.id;
         if instant.may_be_outdated {
             vm_locations::refuse_second_definition(&self.node, vm, RECENT).await?;
@@ -110,10 +111,12 @@ impl Sender {
         // An operator has asked for these very disks: by enabling replication, or by a failover or a restore.
         let is_requested = state.is_locked(vm)
             || state.site.run_of(vm).is_some_and(|(run, _)| run.goal != Goal::Drill)
-            || (line.record.points.is_empty()
-                && line.record.told.iter().all(|point| point.taken_at < self.primary.created_at));
-        // A failed-over VM is barred on all other hosts.
-        if is_requested || self.is_own() || !(instant.may_be_outdated || has_unwatched_volume(instant)) {
+            || (spool.record.points.is_empty()
+                && spool.record.told.iter().all(|point| point.taken_at < self.primary.created_at));
+        if is_requested
+            || !self.destination.allows_other_hosts()
+            || !(instant.may_be_outdated || has_unwatched_volume(instant))
+        {
             return Ok(());
         }
         vm_locations::refuse_unreachable_host(&self.node, vm, RECENT).await
@@ -126,7 +129,7 @@ impl Sender {
 
     async fn save_observation(&self, observation: Observation) -> Result<(), Refusal> {
         let bytes = serde_json::to_vec(&observation).unwrap_or_default();
-        self.in_folder(move |folder| durable::replace(&folder.folder.join(OBSERVATION), &bytes)).await
+        self.sender_folder.run_locked(move |folder| durable::replace(&folder.folder.join(OBSERVATION), &bytes)).await
     }
 
     fn warn_of_local_front(&self) {

@@ -10,18 +10,19 @@ use landfall_vm::launching::is_disk_of_guest;
 
 use crate::codes;
 use crate::node::blocking::blocking;
+use crate::send::source::SourceReader;
+use crate::send::spool::Spool;
 use crate::send::spool::backlog::Backlog;
 use crate::send::transport::session::SessionError;
-use crate::send::{Sender, SenderState};
 
 /// A refusal, which holds until its VM runs again. To find it once more would take another comparison.
-pub(in crate::send) struct Outdated {
+pub(crate) struct Outdated {
     run: u64,
     refusal: Refusal,
 }
 
 /// Disks that nobody has written since another host took the newest point. They must equal that point.
-pub(in crate::send) struct Doubt {
+pub(crate) struct Doubt {
     run: u64,
     /// When that point was taken.
     taken_at: UnixMillis,
@@ -37,28 +38,28 @@ fn are_older_than(images: &[Image], time: UnixMillis) -> bool {
     images.iter().all(|image| stamp(image).is_some_and(|stamp| stamp.mtime_nanos / 1_000_000 < i128::from(time.0)))
 }
 
-impl Sender {
-    /// Repeats the refusal of [`Sender::refuse_older_disks`] while that holds.
-    pub(in crate::send) fn refuse_known_older_disks(&self, line: &SenderState) -> Result<(), Refusal> {
+impl SourceReader {
+    /// Repeats the refusal of [`Self::refuse_older_disks`] while that holds.
+    pub(crate) fn refuse_known_older_disks(&self) -> Result<(), Refusal> {
         let run = self.node.vms.vm(self.primary.vm.id).map(|report| report.run);
-        match &line.outdated {
+        match &self.outdated {
             Some(outdated) if Some(outdated.run) == run => Err(outdated.refusal.clone()),
             _ => Ok(()),
         }
     }
 
     /// What must not have changed at `instant`. `None` unless another host has sent the point that `backlog` starts from.
-    pub(in crate::send) async fn doubt(
+    pub(super) async fn doubt(
         &self,
-        line: &SenderState,
+        spool: &Spool,
         instant: &Instant,
         backlog: &Backlog,
     ) -> Result<Option<Doubt>, Refusal> {
         let is_confirmed = self.primary.resync.is_some_and(|asked| asked > self.primary.sender_epoch.0);
         let Some(newest) = backlog.base.filter(|_| instant.may_be_outdated && !is_confirmed) else { return Ok(None) };
-        let mut of_others = line.record.told.iter().filter(|point| point.taken_at > self.primary.created_at);
+        let mut of_others = spool.record.told.iter().filter(|point| point.taken_at > self.primary.created_at);
         let point = of_others.find(|point| match newest.is_part() {
-            true => point.sequence == line.record.last(),
+            true => point.sequence == spool.record.last(),
             false => point.sequence == newest.sequence && point.root == newest.root,
         });
         let Some(taken_at) = point.map(|point| point.taken_at) else { return Ok(None) };
@@ -75,20 +76,16 @@ impl Sender {
     }
 
     /// Drops the change set in flight and refuses, if it changes what is in `doubt`.
-    pub(in crate::send) async fn refuse_older_disks(
-        &self,
-        line: &mut SenderState,
-        doubt: Doubt,
-    ) -> Result<(), SessionError> {
+    pub(super) async fn refuse_older_disks(&mut self, spool: &mut Spool, doubt: Doubt) -> Result<(), SessionError> {
         let Doubt { run, taken_at, has_differences, roots } = doubt;
-        let mut captured = line.flight.iter().flat_map(|set| &set.disks);
+        let mut captured = spool.flight.iter().flat_map(|set| &set.disks);
         let differs =
             captured.any(|(disk, now)| roots.iter().any(|(target, root)| *target == disk.target && root != now));
         if !has_differences && !differs {
             return Ok(());
         }
-        self.drop_flight(line).await?;
-        self.drop_backlog(line).await?;
+        spool.drop_flight().await?;
+        spool.drop_backlog().await?;
         let vm = self.primary.vm.id;
         let message = format!(
             "replication is on hold because the VM's disks on {} are older than the point that another host \
@@ -101,7 +98,7 @@ impl Sender {
              disks, run `landfall vm resync {vm}`"
         );
         let refusal = Refusal::new(Class::Refused, codes::OLDER_DISKS, message).field("vm").remedy(remedy);
-        line.outdated = Some(Outdated { run, refusal: refusal.clone() });
+        self.outdated = Some(Outdated { run, refusal: refusal.clone() });
         Err(SessionError::Here(refusal))
     }
 }

@@ -1,14 +1,15 @@
 //! Scans the disks of an instant against what the holder has, into a spool. Everything blocks.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::data::Extent;
 use landfall_proto::message::reading::DiskReading;
 use landfall_proto::model::DiskSpec;
-use landfall_proto::planted::{self, Bug};
+use landfall_proto::planted::Bug;
 use landfall_proto::seam::Clock;
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Code, Refusal, planted};
 use landfall_replica::image::room::{Reservation, reserve};
 use landfall_replica::image::{
     Baseline, Blocks, Budget, ChangeSetWriter, LastScan, Proven, Source, cut_end_outside, extent, may_skip, scan,
@@ -27,45 +28,45 @@ use crate::send::spool::backlog::{Backlog, DiskBacklog};
 use crate::send::spool::folder::SenderFolder;
 use crate::send::transport::frames::Packaging;
 
-pub(in crate::send) struct Job {
-    pub(in crate::send) sender_folder: SenderFolder,
-    pub(in crate::send) clock: Arc<dyn Clock>,
-    pub(in crate::send) instant: Instant,
-    pub(in crate::send) backlog: Arc<Backlog>,
-    pub(in crate::send) closing: Closing,
-    pub(in crate::send) packaging: Packaging,
+pub(super) struct Job {
+    pub(super) sender_folder: SenderFolder,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) instant: Instant,
+    pub(super) backlog: Arc<Backlog>,
+    pub(super) closing: Closing,
+    pub(super) packaging: Packaging,
     /// What this cycle reads to check the tracking.
-    pub(in crate::send) check: Option<Slice>,
+    pub(super) check: Option<Slice>,
     /// Whether a disk that is reported as unchanged keeps its root without being opened.
-    pub(in crate::send) skips_unchanged: bool,
+    pub(super) skips_unchanged: bool,
     /// Whether [`Found::replaced`] is wanted.
-    pub(in crate::send) identifies: bool,
+    pub(super) identifies: bool,
 }
 
 /// What a scan comes to.
-pub(in crate::send) enum Outcome {
+pub(super) enum Outcome {
     Spooled(Box<Scanned>),
     /// It is too much for the spool. This was written to each disk, as far as that is known.
     Deferred(Vec<Option<Blocks>>),
 }
 
-pub(in crate::send) struct Scanned {
+pub(super) struct Scanned {
     // Dropped in this order, so that the writer flushes its buffer before the next sender's turn.
-    pub(in crate::send) writer: ChangeSetWriter,
-    pub(in crate::send) turn: OwnedMutexGuard<()>,
-    pub(in crate::send) found: Found,
+    pub(super) writer: ChangeSetWriter,
+    pub(super) turn: OwnedMutexGuard<()>,
+    pub(super) found: Found,
 }
 
 /// What was found of the disks.
 #[derive(Default)]
-pub(in crate::send) struct Found {
-    pub(in crate::send) readings: Vec<DiskReading>,
-    pub(in crate::send) disks: Vec<(DiskSpec, Root)>,
-    pub(in crate::send) scans: Vec<(DiskTarget, LastScan)>,
+pub(super) struct Found {
+    pub(super) readings: Vec<DiskReading>,
+    pub(super) disks: Vec<(DiskSpec, Root)>,
+    pub(super) scans: Vec<(DiskTarget, LastScan)>,
     /// The bytes that differ although the VM service did not report them.
-    pub(in crate::send) missed: Vec<(DiskTarget, u64)>,
+    pub(super) missed: Vec<(DiskTarget, u64)>,
     /// The disks that have next to nothing of what the holder has under their names.
-    pub(in crate::send) replaced: Vec<DiskTarget>,
+    pub(super) replaced: Vec<DiskTarget>,
 }
 
 /// One disk at the instant.
@@ -81,7 +82,7 @@ struct Disk<'a> {
 }
 
 /// Takes the extents that differ, while they fit.
-struct Spool {
+struct SpoolWriter {
     writer: ChangeSetWriter,
     /// Without it, the writer reserves as it grows, and counts what does not fit, so that its refusal has the figure.
     room: Option<Reservation>,
@@ -89,7 +90,7 @@ struct Spool {
     packer: Packer,
 }
 
-impl Spool {
+impl SpoolWriter {
     fn append(&mut self, extent: Extent) -> Result<(), Refusal> {
         let bytes = extent::data_length(&extent);
         self.is_full = self.room.as_ref().is_some_and(|room| room.bytes() < bytes);
@@ -107,14 +108,14 @@ impl Spool {
 }
 
 impl Job {
-    pub(in crate::send) fn run(self) -> Result<Outcome, Refusal> {
+    pub(super) fn run(self) -> Result<Outcome, Refusal> {
         let turn = self.sender_folder.enter();
         let mut disks = self.backlog.disks.iter().map(|disk| self.open(disk)).collect::<Result<Vec<_>, _>>()?;
         if let Some(mut spool) = self.spool_for(&mut disks)? {
             let mut found = Found::default();
             let scanned =
                 (0u16..).zip(&disks).try_for_each(|(number, disk)| self.scan(number, disk, &mut spool, &mut found));
-            let Spool { writer, is_full, .. } = spool;
+            let SpoolWriter { writer, is_full, .. } = spool;
             let Err(refusal) = scanned else { return Ok(Outcome::Spooled(Box::new(Scanned { writer, turn, found }))) };
             drop(writer);
             // An incomplete spool is useless and takes room.
@@ -157,7 +158,7 @@ impl Job {
     }
 
     /// Begins the spool, unless `disks` are known to have too much for it. Adds the slice that is checked.
-    fn spool_for(&self, disks: &mut [Disk<'_>]) -> Result<Option<Spool>, Refusal> {
+    fn spool_for(&self, disks: &mut [Disk<'_>]) -> Result<Option<SpoolWriter>, Refusal> {
         let known: u64 = disks.iter().filter_map(|disk| disk.to_read.as_ref()).map(Blocks::bytes).sum();
         let most = match self.closing {
             Closing::Never => return Ok(None),
@@ -179,7 +180,7 @@ impl Job {
         };
         let writer = ChangeSetWriter::create(&self.sender_folder.spool(), None)?;
         let writer = if room.is_some() { writer } else { writer.leaving(0) };
-        Ok(Some(Spool { writer, room, is_full: false, packer: Packer::new(self.packaging.compression) }))
+        Ok(Some(SpoolWriter { writer, room, is_full: false, packer: Packer::new(self.packaging.compression) }))
     }
 
     fn checked(&self, disk: &Disk<'_>) -> Option<&Slice> {
@@ -187,7 +188,7 @@ impl Job {
     }
 
     /// The changes of `disk` go into `spool`, and its index is kept under its root.
-    fn scan(&self, number: u16, disk: &Disk<'_>, spool: &mut Spool, found: &mut Found) -> Result<(), Refusal> {
+    fn scan(&self, number: u16, disk: &Disk<'_>, spool: &mut SpoolWriter, found: &mut Found) -> Result<(), Refusal> {
         let DiskBacklog { ref spec, mut root, mut is_replaced, .. } = *disk.backlog;
         let target = &spec.target;
         let mut read_bytes = disk.read_bytes();
@@ -197,7 +198,7 @@ impl Job {
             let indexes = self.sender_folder.indexes()?;
             let index = self.sender_folder.index_of(disk.backlog)?;
             let take = |extent: Extent| {
-                differing.insert(crate::send::extent_range(&extent));
+                differing.insert(extent_range(&extent));
                 spool.append(extent)
             };
             let mut sink = Proven { proof: self.packaging.proof, take };
@@ -238,4 +239,9 @@ impl Disk<'_> {
     fn read_bytes(&self) -> u64 {
         self.to_read.as_ref().map_or(u64::MAX, Blocks::bytes).min(self.backlog.spec.bytes)
     }
+}
+
+/// The bytes that an extent covers.
+fn extent_range(extent: &Extent) -> Range<u64> {
+    extent.offset..extent.offset + extent::length(extent)
 }

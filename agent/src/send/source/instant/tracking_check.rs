@@ -22,7 +22,7 @@ const SLICE_BYTES: Range<u64> = 64 << 20..2 << 30;
 
 /// How far the check is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::send) struct Cursor {
+pub(crate) struct Cursor {
     began: UnixMillis,
     /// Where it goes on; `None` once it has ended.
     at: Option<(DiskTarget, u64)>,
@@ -36,12 +36,12 @@ pub struct Slice {
     /// Its bytes.
     pub range: Range<u64>,
     /// The cursor behind it.
-    pub(in crate::send) then: Cursor,
+    pub(super) then: Cursor,
 }
 
 impl Cursor {
     /// The cursor in a sender's folder. Without one, the first check is a week from `now`. Blocks.
-    pub(in crate::send) fn load(folder: &Path, now: UnixMillis) -> Result<Self, Refusal> {
+    pub(crate) fn load(folder: &Path, now: UnixMillis) -> Result<Self, Refusal> {
         let text = std::fs::read_to_string(folder.join(FILE)).unwrap_or_default();
         let mut words = text.split_whitespace();
         let Some(began) = words.next().and_then(|word| word.parse().ok()) else {
@@ -53,23 +53,23 @@ impl Cursor {
     }
 
     /// Blocks.
-    pub(in crate::send) fn save(&self, folder: &Path) -> Result<(), Refusal> {
+    pub(crate) fn save(&self, folder: &Path) -> Result<(), Refusal> {
         let at = self.at.as_ref().map(|(disk, offset)| format!(" {disk} {offset}")).unwrap_or_default();
         durable::replace(&folder.join(FILE), format!("{}{at}", self.began.0).as_bytes())
     }
 
     /// Whether a check is under way.
-    pub(in crate::send) fn is_open(&self) -> bool {
+    pub(super) fn is_open(&self) -> bool {
         self.at.is_some()
     }
 
     /// Whether a check is under way, or is to begin.
-    pub(in crate::send) fn is_due(&self, now: UnixMillis) -> bool {
+    pub(super) fn is_due(&self, now: UnixMillis) -> bool {
         self.is_open() || now.0.saturating_sub(self.began.0) >= EVERY_MS
     }
 
     /// The slice for a cycle of `interval`, if a check is due or under way. `disks` are the tracked ones, by target.
-    pub(in crate::send) fn slice(&self, disks: &[&DiskSpec], interval: Duration, now: UnixMillis) -> Option<Slice> {
+    pub(crate) fn slice(&self, disks: &[&DiskSpec], interval: Duration, now: UnixMillis) -> Option<Slice> {
         let first = &disks.first()?.target;
         let (began, target, offset) = match &self.at {
             Some((target, offset)) => (self.began, target, *offset),

@@ -13,7 +13,8 @@
 //! | an empty bitmap | `capture::idle` | it is one of the above, and the image's time or size is unchanged |
 //! | file times and device counters | [`untouched`] | they are unchanged, and the VM has not started on this host |
 //!
-//! None of these shows what another host has written to a shared volume. The agent's `send::other_hosts` checks that.
+//! None of these shows what another host has written to a shared volume. The agent's `send/source/instant/other_hosts.rs`
+//! checks that.
 
 pub(super) mod change_over;
 pub(super) mod checkpoints;

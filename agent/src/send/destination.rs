@@ -1,0 +1,70 @@
+//! Where a sender sends its VM, and everything that depends on that.
+
+use landfall_proto::feature;
+use landfall_proto::id::{Fqdn, MemberId};
+use landfall_proto::level::Level;
+use landfall_proto::model::{Compression, Member, Primary};
+use landfall_store::State;
+
+/// The site that stores a sender's replica.
+///
+/// It is fixed for the life of a sender: a site never changes its name, and a sender is restarted when its VM gets another
+/// destination.
+#[derive(Clone, Debug)]
+pub(crate) enum Destination {
+    /// A paired site. This is ordinary replication.
+    Peer(Fqdn),
+    /// The replica on this host from which a failed-over VM was started.
+    LocalReplica,
+}
+
+impl Destination {
+    /// Returns the destination that `primary` names.
+    pub(super) fn of(state: &State, primary: &Primary) -> Self {
+        if state.cap() == Some(&primary.to) { Self::LocalReplica } else { Self::Peer(primary.to.clone()) }
+    }
+
+    /// Returns true if the destination is another site.
+    pub(super) fn is_peer(&self) -> bool {
+        matches!(self, Self::Peer(_))
+    }
+
+    /// Returns the protocol level that all hosts of the destination site support.
+    pub(super) fn level(&self, state: &State) -> Level {
+        match self {
+            Self::Peer(site) => state.peers.get(site).map(|peer| peer.list.level.0).unwrap_or_default(),
+            Self::LocalReplica => state.level,
+        }
+    }
+
+    /// Looks up a host of the destination site.
+    pub(super) fn member<'a>(&self, state: &'a State, id: MemberId) -> Option<&'a Member> {
+        match self {
+            Self::Peer(site) => state.peers.get(site).and_then(|peer| peer.list.by_id(id)),
+            Self::LocalReplica => state.members.get(&id),
+        }
+    }
+
+    /// Returns the compression for change sets. Data that stays on this host is not compressed.
+    pub(super) fn compression(&self, state: &State) -> Compression {
+        match self {
+            Self::Peer(_) => state.resolved_settings().compression,
+            Self::LocalReplica => Compression::Off,
+        }
+    }
+
+    /// Returns true if the destination can record which image each disk of a point was read from.
+    pub(super) fn records_disk_identities(&self, state: &State) -> bool {
+        !self.is_peer() || self.level(state) >= feature::DISK_IDENTITIES
+    }
+
+    /// Returns true if a resync may have to wait for the `auto_resync` window, which protects the link between sites.
+    pub(super) fn has_resync_window(&self) -> bool {
+        self.is_peer()
+    }
+
+    /// Returns true if other hosts of this site may run the VM. A failed-over VM is barred on all of them.
+    pub(super) fn allows_other_hosts(&self) -> bool {
+        self.is_peer()
+    }
+}

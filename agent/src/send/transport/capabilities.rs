@@ -1,0 +1,31 @@
+//! Which protocol features a sender may use with the holder of a session and its second copy.
+
+use landfall_proto::feature;
+use landfall_proto::level::Level;
+use landfall_replica::image::extent::Proof;
+use landfall_store::State;
+
+use super::frames::Packaging;
+use super::session::Session;
+use crate::send::destination::Destination;
+
+impl Session {
+    /// Returns the protocol level that both the holder and its second copy support.
+    fn common_level(&self, state: &State, destination: &Destination) -> Level {
+        self.level().min(destination.level(state))
+    }
+
+    /// Returns true if the holder and its second copy support transfers in parts.
+    pub(crate) fn takes_parts(&self, state: &State, destination: &Destination) -> bool {
+        self.common_level(state, destination) >= feature::PARTS || self.newest.is_some_and(|top| top.is_part())
+    }
+
+    /// Returns how extents are hashed and compressed for the holder.
+    pub(crate) fn packaging(&self, state: &State, destination: &Destination) -> Packaging {
+        let proves_blocks = self.common_level(state, destination) >= feature::PROOFS_BY_BLOCKS;
+        Packaging {
+            proof: if proves_blocks { Proof::Blocks } else { Proof::Bytes },
+            compression: destination.compression(state),
+        }
+    }
+}
