@@ -158,7 +158,7 @@ mod tests {
             in_sync: in_sync.iter().map(|number| id(*number)).collect(),
             acknowledged: true,
             storage: "default".parse().unwrap(),
-            ..crate::keep::copies::sample()
+            ..crate::replica_host::copies::sample()
         }
     }
 

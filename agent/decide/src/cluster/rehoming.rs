@@ -137,7 +137,7 @@ mod tests {
             in_sync: in_sync.iter().map(|n| id(*n)).collect(),
             seeding: seeding.map(id),
             acknowledged,
-            ..crate::keep::copies::sample()
+            ..crate::replica_host::copies::sample()
         }
     }
 

@@ -140,7 +140,7 @@ fn room_is_promised_to_what_is_on_its_way_and_to_nothing_else() {
         storage: storage.clone(),
         holder,
         in_sync: [holder].into(),
-        ..crate::keep::copies::sample()
+        ..crate::replica_host::copies::sample()
     };
     let promised = |replica: &Replica| promised_bytes([replica], vm(1), here, &storage);
     assert_eq!(promised(&replica(2, here)), 0, "what was acknowledged has its room");

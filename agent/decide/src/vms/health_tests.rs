@@ -222,7 +222,7 @@ fn replica() -> Replica {
         vm: vm(),
         epoch: Epoch::from_number(4),
         seeding: Some(MemberId::from_number(2)),
-        ..crate::keep::copies::sample()
+        ..crate::replica_host::copies::sample()
     }
 }
 

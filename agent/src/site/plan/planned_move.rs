@@ -32,7 +32,7 @@ use crate::site::run::batching::{for_request, in_turns, scaled};
 use crate::site::{ask_peer, is_new_enough};
 use crate::vms::actions::lost_runs::require_run;
 use crate::vms::actions::old_copy::Prospect;
-use crate::vms::actions::{failover, planned};
+use crate::vms::actions::planned;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
 use crate::vms::status::notes;
@@ -263,7 +263,8 @@ pub(in crate::site) async fn blockers(context: &AgentContext, state: &State, row
     let mut found = match (vm.promotion, vm.primary) {
         (Some(promotion), _) if promotion.state.is_over() => known(State::not_final(promotion).into_iter().collect()),
         (_, Some(primary)) if primary.to == *to => {
-            let mut blockers = failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await;
+            let mut blockers =
+                crate::vms::actions::failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await;
             // The half of such a site has no admission.
             if admission::peer::too_old(state, to).is_some() {
                 blockers.extend(Box::pin(admission::peer::ask(&context.node, state, primary, true)).await.obstacles);

@@ -35,7 +35,7 @@ use crate::node::{member_view, question};
 use crate::site::plan::failover;
 use crate::site::protection::destination;
 use crate::site::{ask_node, ask_peer, commit};
-use crate::vms::actions::{failover, proofs, resolving};
+use crate::vms::actions::{proofs, resolving};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 
@@ -289,9 +289,13 @@ impl<'p> Driver<'p> {
         let replica =
             failover::source(self.context, state, vm).await.ok_or_else(|| crate::decide::vms::verb::no_replica(vm))?;
         let action = if is_drill { FailoverAction::Test } else { FailoverAction::Unplanned };
-        let chosen =
-            failover::held_point(self.context, vm, action, choices_of(&self.context.node.state(), run).may_run_twice)
-                .await;
+        let chosen = crate::vms::actions::failover::held_point(
+            self.context,
+            vm,
+            action,
+            choices_of(&self.context.node.state(), run).may_run_twice,
+        )
+        .await;
         let point = failover::point_of(self.context, state, &replica, run.options.before, chosen).await?;
         // One that has arrived between the plan and its commit loses less. An older one is never taken.
         let planned = row.progress.point.map_or(0, |point| point.sequence);
@@ -300,7 +304,7 @@ impl<'p> Driver<'p> {
         let skip_verify = is_drill || run.options.skip_verify;
         let force = may_go_back(state, run, vm);
         let request = FailoverRequest { point: Some(point.sequence), skip_verify, force, ..action.into() };
-        let (step, instead) = failover::step_of_run(self.context, vm, &request).await?;
+        let (step, instead) = crate::vms::actions::failover::step_of_run(self.context, vm, &request).await?;
         let holder = Some(name(state, node.state().replicas.get(&vm).unwrap_or(&replica).holder));
         let (taken_at, starting) =
             (Some(dating::instant(state, vm, &point)), row.progress.at(RunStep::Starting, node.outside.clock.wall()));
@@ -317,7 +321,8 @@ impl<'p> Driver<'p> {
     async fn go_back(&self, row: &RunVm) -> Result<(), Refusal> {
         let node = &self.context.node;
         let planned = row.progress.point.ok_or_else(|| failover::no_point(None))?;
-        let rewind = failover::history::rewind(self.context, row.vm, planned.sequence, true).await?;
+        let rewind =
+            crate::vms::actions::failover::history::rewind(self.context, row.vm, planned.sequence, true).await?;
         if rewind.point != planned {
             return Err(crate::decide::site::way_back::other_content(planned.sequence));
         }
