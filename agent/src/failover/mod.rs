@@ -39,25 +39,24 @@ mod reversal;
 pub mod running;
 pub mod split_brain;
 mod tasks;
+mod vm_tasks;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_api::shapes::words::Step;
-use landfall_proto::Refusal;
-use landfall_proto::id::VmId;
-use landfall_proto::message::control::RunFigures;
-use landfall_proto::model::{Command, FailoverStep, Outcome, PromotionId};
 pub(crate) use own_disks::pending_starts::settle as end_pending_start;
-use parking_lot::Mutex;
 pub(crate) use reversal::where_it_ran::last_written;
 pub(crate) use reversal::where_it_runs::ask_to_keep;
 pub use running::runs::test_vm;
 pub(crate) use running::staying_off::set_stays_off;
-use tokio::sync::Semaphore;
 
-use crate::decide::failover::next_task::Task;
+use crate::failover::admission::Admissions;
+use crate::failover::hosts::LocalVms;
+use crate::failover::own_disks::OwnImages;
+use crate::failover::own_disks::failback::Failbacks;
+use crate::failover::own_disks::restore::Restores;
+use crate::failover::running::FailedOverVms;
+use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
@@ -72,62 +71,46 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long the VM service may take for one call: it stops processes, and waits for them.
 const SERVICE_DEADLINE: Duration = Duration::from_secs(30);
 
-/// How many VMs it is asked about at a time. With hundreds, their deadlines would pass in its queue.
-const SERVICE_TURNS: usize = 24;
-
-/// What this node does for failovers.
+/// Chooses the next task of each VM, and hands it to the component that does such work.
+///
+/// Each component owns its state, and uses only the components that are listed before it.
 #[derive(Clone)]
 pub struct Failover {
     node: Node,
     replicas: Replicas,
     senders: Senders,
-    busy: Arc<Mutex<BTreeSet<VmId>>>,
-    /// The VMs whose next turn a request waits for.
-    awaited: Arc<Mutex<BTreeMap<VmId, Weak<()>>>>,
-    /// The task whose fault each VM shows.
-    fault_owners: Arc<Mutex<BTreeMap<VmId, Task>>>,
-    /// Runs that are in their wanted state, and whether they are final.
-    settled: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
-    /// Completed failovers elsewhere whose point alone is listed here, too.
-    kept: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,
-    turns: Arc<Semaphore>,
-    /// One large round at a time has the room for logs.
-    log_turn: Arc<Semaphore>,
-    verdicts: admission::host::Verdicts,
-    locks: hosts::locks::Locks,
-    strays: hosts::strays::Strays,
     telling: split_brain::divergence::Telling,
-    homecomings: own_disks::failback::Homecomings,
-    asked_to_stop: own_disks::pending_starts::AskedToStop,
-    guards: running::blockcommit_guard::Guards,
-    first_starts: running::giving_back::FirstStarts,
-    /// The test networks of drills.
-    pub test_networks: running::drill_network::TestNetworks,
+    tasks: Arc<VmTasks>,
+    pub(crate) local: Arc<LocalVms>,
+    pub(crate) disks: Arc<OwnImages>,
+    pub(crate) admissions: Arc<Admissions>,
+    pub(crate) restores: Arc<Restores>,
+    pub(crate) failbacks: Arc<Failbacks>,
+    pub(crate) failed_over: Arc<FailedOverVms>,
 }
 
 impl Failover {
-    /// Nothing is done yet; [`Failover::start_workers`] does it.
+    /// Nothing is done yet; [`Self::start_workers`] does it.
     pub fn new(node: Node, replicas: Replicas, senders: Senders) -> Self {
+        let tasks = VmTasks::new(&node);
+        let local = LocalVms::new(&node, &tasks);
+        let disks = OwnImages::new(&node, &replicas, &senders, &tasks, &local);
+        let admissions = Admissions::new(&node, &replicas, &local, &disks);
+        let restores = Restores::new(&node, &senders, &tasks, &local, &disks);
+        let failbacks = Failbacks::new(&node, &replicas, &senders, &tasks, &local, &disks, &admissions);
+        let failed_over = FailedOverVms::new(&node, &replicas, &senders, &tasks, &local, &disks, &restores, &failbacks);
         Self {
             node,
             replicas,
             senders,
-            busy: Arc::default(),
-            awaited: Arc::default(),
-            fault_owners: Arc::default(),
-            settled: Arc::default(),
-            kept: Arc::default(),
-            turns: Arc::new(Semaphore::new(SERVICE_TURNS)),
-            log_turn: Arc::new(Semaphore::new(1)),
-            locks: Default::default(),
-            strays: Default::default(),
             telling: Default::default(),
-            homecomings: Arc::default(),
-            verdicts: Arc::default(),
-            asked_to_stop: Arc::default(),
-            guards: Default::default(),
-            first_starts: Arc::default(),
-            test_networks: Default::default(),
+            tasks,
+            local,
+            disks,
+            admissions,
+            restores,
+            failbacks,
+            failed_over,
         }
     }
 
@@ -137,39 +120,15 @@ impl Failover {
             // A witness has no VM and keeps none.
             return;
         }
-        self.node.start_loop("old-tests", self, |this| async move { this.end_old_tests().await });
-        self.start_finding_obstacles();
-        self.start_sweeping();
+        self.node.start_loop("old-tests", self, |this| async move { this.failed_over.end_old_tests().await });
+        self.admissions.start_finding_obstacles();
+        self.failed_over.start_sweeping();
         self.start_watching_bars();
-        self.start_watching_points();
-        self.start_barring_replicas();
-        self.start_forking();
+        self.failed_over.start_watching_points();
+        self.local.start_barring_replicas();
+        self.failed_over.start_forking();
         split_brain::old_copies::start(&self.node);
         self.node
             .start_worker("failovers", Wake::on_commit(CHECK_INTERVAL), self, |this, ()| Box::pin(this.reconcile()));
-    }
-
-    /// This node's part in the failover of a VM; without a failover, what would keep the VM from running here.
-    pub fn figures(&self, vm: VmId) -> Option<RunFigures> {
-        let obstacle = || Some(RunFigures { fault: Some(self.replicas.obstacles.of(vm)?), ..RunFigures::default() });
-        self.node.runs.lock().get(&vm).cloned().or_else(obstacle)
-    }
-
-    /// Makes a call of the VM service, whose deadline begins with its turn. `what` follows "to".
-    async fn in_turn(&self, what: &str, call: impl Future<Output = Result<(), Refusal>>) -> Result<(), Refusal> {
-        let _turn = self.turns.acquire().await;
-        tokio::time::timeout(SERVICE_DEADLINE, call).await.unwrap_or_else(|_| Err(running::runs::silent(what)))
-    }
-
-    fn step(&self, vm: VmId, step: Step, run_vm: Option<VmId>) {
-        let mut figures = self.node.runs.lock();
-        let figures = figures.entry(vm).or_default();
-        step.word().clone_into(&mut figures.step);
-        figures.run_vm = run_vm;
-    }
-
-    async fn commit(&self, vm: VmId, step: FailoverStep) -> Result<Outcome, Refusal> {
-        let command = Command::Failover { vm, step: Box::new(step) };
-        self.node.proposer.commit(command).await.map(|(outcome, _)| outcome)
     }
 }

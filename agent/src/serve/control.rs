@@ -114,7 +114,7 @@ impl AgentContext {
             ControlRequest::AwaitRegistered { term, vm, epoch, position } => {
                 done(await_registered(node, term, vm, epoch, position).await)
             }
-            ControlRequest::Run(vm) => ControlAnswer::Run(self.failover.figures_now(vm).await.map(Box::new)),
+            ControlRequest::Run(vm) => ControlAnswer::Run(self.failover.admissions.figures_now(vm).await.map(Box::new)),
             ControlRequest::ResetStatistics(vm) => done(self.senders.reset_statistics(vm)),
             ControlRequest::Moved { .. }
             | ControlRequest::Members(_)

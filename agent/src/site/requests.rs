@@ -46,7 +46,7 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
             MemberAnswer::Bytes(screenshots::part(&context.node, run, vm, offset).await?)
         }
         MemberRequest::Frames(drill, frames) => {
-            context.failover.test_networks.take(drill, &frames);
+            context.failover.failed_over.test_networks.take(drill, &frames);
             return Ok(None);
         }
         MemberRequest::History(vm) => MemberAnswer::History(charts::here(context, vm)),
@@ -54,7 +54,7 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
         MemberRequest::Files(asked) => MemberAnswer::Files(files(context, asked).await?),
         MemberRequest::Choose(vm) => MemberAnswer::Chosen(context.replicas.choose_newest(vm).await?),
         MemberRequest::OldImages(_, vm, disks) => {
-            MemberAnswer::Notes(Form, context.failover.plan_homecoming(vm, disks).await?)
+            MemberAnswer::Notes(Form, context.failover.failbacks.plan_homecoming(vm, disks).await?)
         }
         MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(context.replicas.seen_by(vm, time)?),
         MemberRequest::Former(_, vm) => {
@@ -65,7 +65,9 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
             MemberAnswer::Notes(Form, context.replicas.export_branch(vm, id, folder.into()).await?)
         }
         MemberRequest::BeginFrom(_, vm, id, run) => context.replicas.begin_from(vm, id, run).await.map(|()| done())?,
-        MemberRequest::GiveUpRun(_, vm, to) => Box::pin(context.failover.give_up_run(vm, to)).await.map(|()| done())?,
+        MemberRequest::GiveUpRun(_, vm, to) => {
+            Box::pin(context.failover.failed_over.give_up_run(vm, to)).await.map(|()| done())?
+        }
         MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, context.replicas.branches_of(vm).await?),
         MemberRequest::RemovePoints(_, vm, points) => {
             MemberAnswer::Freed(Form, removal::here(context, vm, points).await?)
@@ -84,26 +86,26 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
             MemberAnswer::Rewind(Form, Box::pin(rewinding::here(context, vm, asked)).await?)
         }
         MemberRequest::Departure(_, vm, to) => {
-            let (load, needs) = context.failover.needs_of_departure(vm, to).await?;
+            let (load, needs) = context.failover.disks.needs_of_departure(vm, to).await?;
             MemberAnswer::Departure(Form, load, needs)
         }
         MemberRequest::Verdict(_, vm, freshness) => {
-            MemberAnswer::Verdict(Form, Box::new(context.failover.verdict(vm, freshness).await))
+            MemberAnswer::Verdict(Form, Box::new(context.failover.admissions.verdict(vm, freshness).await))
         }
         MemberRequest::Arrival(_, load, from) => {
-            MemberAnswer::Arrival(Form, context.failover.needs_of_arrival(load, from).await?)
+            MemberAnswer::Arrival(Form, context.failover.disks.needs_of_arrival(load, from).await?)
         }
         MemberRequest::TakesRounds(_, vm, disks) => {
-            Box::pin(context.failover.check_rounds(vm, disks)).await.map(|()| done())?
+            Box::pin(context.failover.failbacks.check_rounds(vm, disks)).await.map(|()| done())?
         }
         MemberRequest::IsFree(_, vm) => pauses::check_free(context, vm).await.map(|()| done())?,
         MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| done())?,
         MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimate::usage_here(context, vm)).await?),
-        MemberRequest::CheckStorage(_, vm) => context.failover.check_storage(vm).await.map(|()| done())?,
+        MemberRequest::CheckStorage(_, vm) => context.failover.disks.check_storage(vm).await.map(|()| done())?,
         MemberRequest::LastRun(_, vm) => super::plan::last_run::here(&context.node, vm).await?,
-        MemberRequest::ImageUsers(_, vm, files) => context.failover.image_users(vm, files).await?,
+        MemberRequest::ImageUsers(_, vm, files) => context.failover.disks.image_users(vm, files).await?,
         MemberRequest::HasTestFiles(_, vm, id) => {
-            MemberAnswer::HasTestFiles(Form, context.failover.has_test_files(vm, id).await?)
+            MemberAnswer::HasTestFiles(Form, context.failover.failed_over.has_test_files(vm, id).await?)
         }
         _ => return Err(unknown_request()),
     }))

@@ -35,7 +35,8 @@ impl AgentContext {
     /// What this node knows of one VM.
     pub async fn figures(&self, vm: VmId) -> Figures {
         let mut holder = self.replicas.figures(vm).await;
-        if let Some((holder, fault)) = holder.as_mut().zip(failed_return(self.failover.figures(vm).as_ref())) {
+        if let Some((holder, fault)) = holder.as_mut().zip(failed_return(self.failover.admissions.figures(vm).as_ref()))
+        {
             holder.fault = Some(fault.to_string());
         }
         Figures {

@@ -18,13 +18,14 @@ use super::Start;
 use crate::codes;
 use crate::decide::failover::admission::take;
 use crate::decide::site::capacity;
+use crate::failover::SERVICE_DEADLINE;
+use crate::failover::admission::Admissions;
 use crate::failover::running::runs::silent;
-use crate::failover::{Failover, SERVICE_DEADLINE};
 
 /// The last verdict of the VM service on each VM.
 pub(in crate::failover) type Verdicts = Arc<Mutex<BTreeMap<VmId, Verdict>>>;
 
-impl Failover {
+impl Admissions {
     /// The replica of `vm`, if this host has a copy from which it may have to start the VM.
     pub(in crate::failover) fn standby<'a>(&self, state: &'a State, vm: VmId) -> Option<&'a Replica> {
         let runs_here = state.vm(vm).promotion.is_some_and(|promotion| promotion.holder == self.node.me);
@@ -64,7 +65,7 @@ impl Failover {
 
     /// Until a failback has fetched the VM's definition, home has nothing to try. It knows what the old copy lacks.
     async fn verdict_on_old_copy(&self, vm: VmId) -> Verdict {
-        let fetched = self.homecomings.lock().get(&vm).and_then(|home| home.candidate.clone());
+        let fetched = self.disks.homecomings.lock().get(&vm).and_then(|home| home.candidate.clone());
         if let Some(candidate) = fetched {
             return self.try_candidate(vm, &candidate).await.unwrap_or_else(|why| Verdict::pending(why.message));
         }
@@ -81,7 +82,8 @@ impl Failover {
     /// Whether a run or an earlier command is about to start `vm` here.
     fn is_on_its_way(&self, state: &State, vm: VmId) -> bool {
         let is_restarted = state.planned_restart(vm).is_some_and(|planned| planned.to == self.node.me);
-        (is_restarted || self.homecomings.lock().get(&vm).is_some_and(|home| home.will_start)) && !self.has_memory(vm)
+        (is_restarted || self.disks.homecomings.lock().get(&vm).is_some_and(|home| home.will_start))
+            && !self.has_memory(vm)
     }
 
     async fn try_candidate(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
@@ -102,7 +104,7 @@ impl Failover {
             Verdict::default()
         } else {
             let folder = self.replicas.folder(&replica.storage, vm)?;
-            let candidate = Candidate::new(command, self.terms(replica).await?, folder, freshness);
+            let candidate = Candidate::new(command, self.local.terms(replica).await?, folder, freshness);
             self.try_candidate(vm, &candidate).await?
         };
         // That a service knows no trials is for a plan to say, not for `doctor`.

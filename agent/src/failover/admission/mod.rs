@@ -6,6 +6,7 @@
 pub(super) mod host;
 pub mod peer;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -17,11 +18,14 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_vm::admission::untried;
 use tokio::time::{Instant, timeout_at};
 
-use super::Failover;
 use crate::decide::failover::admission::{Together, compare_hosts, warnings_after_loss};
 use crate::decide::site::capacity;
-use crate::node::{member_view, notes, question};
+use crate::failover::admission::host::Verdicts;
+use crate::failover::hosts::LocalVms;
+use crate::failover::own_disks::OwnImages;
+use crate::node::{Node, member_view, notes, question};
 use crate::replica_host::receive::barred;
+use crate::replica_host::replicas::Replicas;
 
 /// How long the hosts may take for all VMs of a command: longer than a VM service waits for a trial.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -48,7 +52,32 @@ impl Start {
     }
 }
 
-impl Failover {
+/// Checks that a VM would start on its next host, before it is stopped (R19).
+#[derive(Clone)]
+pub struct Admissions {
+    pub(super) node: Node,
+    pub(super) replicas: Replicas,
+    pub(super) local: Arc<LocalVms>,
+    disks: Arc<OwnImages>,
+    verdicts: Verdicts,
+}
+
+impl Admissions {
+    pub(in crate::failover) fn new(
+        node: &Node,
+        replicas: &Replicas,
+        local: &Arc<LocalVms>,
+        disks: &Arc<OwnImages>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node: node.clone(),
+            replicas: replicas.clone(),
+            local: local.clone(),
+            disks: disks.clone(),
+            verdicts: Default::default(),
+        })
+    }
+
     /// Whether running VMs may be stopped for these `starts`, which are counted together. One answer for each.
     pub async fn admit(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
         self.judge(starts, overcommit, Freshness::Now, DEADLINE).await

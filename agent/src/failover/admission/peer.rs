@@ -85,7 +85,7 @@ fn replica_of<'a>(state: &'a State, from: &Fqdn, vm: VmId) -> Result<&'a Replica
 pub async fn answer(failover: &Failover, from: &Fqdn, vm: VmId, overcommit: bool) -> Result<SiteAnswer, Refusal> {
     let state = failover.node.state();
     let holder = replica_of(&state, from, vm)?.holder;
-    let mut admission = failover.admit_one(Start::on(holder, vm), overcommit).await;
+    let mut admission = failover.admissions.admit_one(Start::on(holder, vm), overcommit).await;
     if state.site.run_of(vm).is_none_or(|(run, _)| !run.goal.has_two_halves()) {
         admission
             .obstacles

@@ -62,7 +62,7 @@ impl Failover {
             return;
         };
         let state = self.node.state();
-        let mut notes = BTreeMap::from_iter(self.overdue_starts(&state).into_iter().map(|note| (note.vm, note)));
+        let mut notes = BTreeMap::from_iter(self.local.overdue_starts(&state).into_iter().map(|note| (note.vm, note)));
         let lost_restores = self.complete_lost_restores(&state, &bars.reserved);
         notes.extend(lost_restores.iter().map(|vm| (*vm, half_restored(*vm))));
         let has_owner = |vm: &VmId| state.vm(*vm).peer().is_some() || lost_restores.contains(vm);
@@ -71,7 +71,7 @@ impl Failover {
             if vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Primary) {
                 notes.insert(vm, stray_lock(vm));
             } else {
-                self.work(vm, |this| async move { this.end_lock(vm).await });
+                self.tasks.work(self, vm, |this| async move { this.end_lock(vm).await });
             }
         }
         let of_other = |vm: &VmId| standing(&state, *vm).filter(|bar| bar.by != self.node.me);
@@ -79,24 +79,24 @@ impl Failover {
             let answer = bar.answers.get(&self.node.me);
             if answer.is_none_or(|objection| objection.is_none() && !bars.reserved.contains(&vm)) {
                 let volumes = bar.volumes.clone();
-                self.work(vm, |this| async move { this.bar_here(vm, volumes).await });
+                self.tasks.work(self, vm, |this| async move { this.disks.bar_here(vm, volumes).await });
             }
         }
         for vm in
             bars.opened.into_iter().filter(|vm| state.site.run_of(*vm).is_none() && !state.site.inbound.contains(vm))
         {
-            self.work(vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
+            self.tasks.work(self, vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
         }
         let is_restored = |vm: &VmId| state.site.is_being_restored(*vm) || lost_restores.contains(vm);
         for vm in bars.reserved.into_iter().filter(|vm| of_other(vm).is_none() && !is_restored(vm)) {
-            let Ok(old) = self.old_images(vm).await else { continue };
+            let Ok(old) = self.disks.old_images(vm).await else { continue };
             match old.filter(|old| is_away(&state, vm, old.left_by)).map(|old| old.unfinished()) {
                 Some(_) if state.site.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
                 Some(images) if !images.is_empty() => _ = notes.insert(vm, half_written(&state, vm, &images)),
-                _ => self.work(vm, |this| async move { this.end_reservation(vm).await }),
+                _ => self.tasks.work(self, vm, |this| async move { this.end_reservation(vm).await }),
             }
         }
-        *self.node.vms.bars.lock() = notes.into_values().chain(self.guards.notes()).collect();
+        *self.node.vms.bars.lock() = notes.into_values().chain(self.failed_over.guards.notes()).collect();
     }
 
     /// The VMs of this host whose images may be half written by a restore that has no run any more. This node completes
@@ -110,25 +110,19 @@ impl Failover {
         let lost: BTreeSet<VmId> =
             begun_here.chain(state.site.half_restored.keys()).filter(is_here).filter(is_lost).copied().collect();
         for &vm in &lost {
-            match self.can_complete_restore(vm) {
-                true => self.work(vm, |this| async move { this.complete_restore(vm).await }),
-                false => self.work(vm, |this| async move { this.set_lock(vm, true).await }),
+            match self.restores.can_complete_restore(vm) {
+                true => self.tasks.work(self, vm, |this| async move { this.restores.complete_restore(vm).await }),
+                false => self.tasks.work(self, vm, |this| async move { this.local.lock(vm, true).await }),
             }
         }
         lost
-    }
-
-    /// The record of the images with which `vm` has left this node.
-    pub(in crate::failover) async fn old_images(&self, vm: VmId) -> Result<Option<OldImages>, Refusal> {
-        let folders = self.replicas.folders(vm);
-        blocking(move || Ok(folders.iter().find_map(|folder| OldImages::read(folder)))).await
     }
 
     async fn end_lock(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         if self.node.state().vm(vm).peer().is_none() && !self.node.state().site.half_restored.contains(&vm) {
-            self.set_lock(vm, false).await?;
+            self.restores.set_lock(vm, false).await?;
             let message = format!(
                 "VM {vm} is no longer replicated to or from this site, so it is no longer blocked from starting here"
             );
@@ -142,7 +136,7 @@ impl Failover {
         if self.node.state().site.is_being_restored(vm) {
             return Ok(());
         }
-        if let Some(old) = self.old_images(vm).await?.filter(|old| !old.unfinished().is_empty()) {
+        if let Some(old) = self.disks.old_images(vm).await?.filter(|old| !old.unfinished().is_empty()) {
             if is_away(&self.node.state(), vm, old.left_by) {
                 return Ok(());
             }
@@ -150,7 +144,7 @@ impl Failover {
         }
         match standing(&self.node.state(), vm) {
             Some(bar) if bar.by != self.node.me => return Ok(()),
-            Some(bar) => self.commit_bar(vm, bar.left_by, &[]).await?,
+            Some(bar) => self.disks.commit_bar(vm, bar.left_by, &[]).await?,
             None => {}
         }
         let nothing = Reservation { images: Vec::new(), terms: Terms::default() };

@@ -22,16 +22,17 @@ use tokio::time::timeout;
 use crate::codes;
 use crate::decide::failover::hosts::{Arrival, is_given_up};
 use crate::decide::vms::verb::stay_command;
+use crate::failover::SERVICE_DEADLINE;
+use crate::failover::running::FailedOverVms;
 use crate::failover::running::ending::{expiry, uses, uses_of_others};
 use crate::failover::running::runs::silent;
-use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::vm_locations;
 
 /// The folder of the data folder that says, for each VM, in which life of the cluster a failover last started it here.
 const STARTS: &str = "failovers";
 
-impl Failover {
+impl FailedOverVms {
     /// Records that a failover is about to start `vm` on this node.
     pub(in crate::failover) async fn record_life(&self, vm: VmId) -> Result<(), Refusal> {
         let (folder, life) = (self.node.config.data_dir.join(STARTS), self.node.state().incarnation);
@@ -70,7 +71,7 @@ impl Failover {
         {
             if state.replicas.contains(&vm) {
                 // A host that cannot bar must still stop the VM.
-                drop(self.set_lock(vm, true).await);
+                drop(self.local.lock(vm, true).await);
             }
             self.end_here(&state, vm, ended.end == RunEnd::HandedOver).await?;
         } else if self.has_files(vm).await? {
@@ -113,7 +114,7 @@ impl Failover {
         let stopped = self.stop(self.node.vms.service()?.as_ref(), vm).await;
         let has_files = self.has_files(vm).await?;
         // The VM service saves the VM's definition beside its images, and fails without them or without room.
-        if stopped.is_err() && ((has_files && !is_in_points) || self.runs_now(vm).await?) {
+        if stopped.is_err() && ((has_files && !is_in_points) || self.local.runs_now(vm).await?) {
             stopped?;
         }
         Ok(has_files)

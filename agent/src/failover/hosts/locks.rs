@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::model::Command;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
@@ -16,8 +15,8 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::decide::failover::hosts::is_barred;
-use crate::failover::{CHECK_INTERVAL, Failover};
-use crate::node::half_written::is_half_written;
+use crate::failover::CHECK_INTERVAL;
+use crate::failover::hosts::LocalVms;
 use crate::node::workers::Wake;
 
 /// The pause after a replica could not be barred. `doctor` names the cause, which mostly needs a person.
@@ -27,7 +26,7 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Clone, Default)]
 pub(in crate::failover) struct Locks(Arc<Mutex<BTreeMap<VmId, bool>>>);
 
-impl Failover {
+impl LocalVms {
     pub(in crate::failover) fn forget_locks(&self, state: &State) {
         self.locks.0.lock().retain(|vm, _| state.primaries.contains(vm) || state.replicas.contains(vm));
     }
@@ -50,8 +49,8 @@ impl Failover {
         let is_due =
             |vm: &VmId| self.locks.0.lock().get(vm) != Some(&true) && is_barred(&self.node.state(), *vm, self.node.me);
         for vm in state.replicas.keys().copied().filter(is_due) {
-            let Some(turn) = self.turn_of(vm) else { continue };
-            let barred = self.set_lock(vm, true).await;
+            let Some(turn) = self.tasks.turn_of(vm) else { continue };
+            let barred = self.lock(vm, true).await;
             drop(turn);
             if let Err(refusal) = barred {
                 tracing::debug!(%vm, %refusal, "failed to block a replica from starting; retrying");
@@ -66,32 +65,12 @@ impl Failover {
         self.last_lock(vm) == Some(false)
     }
 
-    pub(in crate::failover) async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {
-        if !self.node.state().is_locked(vm) {
-            self.node.proposer.commit(Command::Probe).await?;
-        }
-        if is_half_written(&self.node, vm) {
-            self.complete_restore(vm).await?;
-        }
-        let state = self.node.state();
-        let stays_half_written = is_half_written(&self.node, vm) && !state.replicas.contains(&vm);
-        self.set_lock(vm, stays_half_written || is_barred(&state, vm, self.node.me)).await
-    }
-
-    /// Notifies the VM service. Only ever called by the one task that works on the VM.
-    pub(in crate::failover) async fn set_lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
-        if !locked {
-            self.clear_restore(vm).await?;
-        }
-        self.lock(vm, locked).await
-    }
-
     pub(in crate::failover) async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         // A call that fails may have had its effect.
         self.locks.0.lock().remove(&vm);
         let is_planted = planted::is(Bug::LeavingVmNotBarred);
-        match self.in_turn("lock a VM", service.lock(vm, locked && !is_planted)).await {
+        match self.tasks.in_turn("lock a VM", service.lock(vm, locked && !is_planted)).await {
             // A service that cannot lock has nothing to unlock, and still keeps replicas.
             Err(refusal) if Code::of(&refusal) == Some(Code::NotSupported) && !self.node.state().is_locked(vm) => {}
             done => done?,

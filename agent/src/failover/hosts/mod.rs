@@ -7,4 +7,32 @@
 pub(super) mod bars;
 pub(super) mod given_up;
 pub(super) mod locks;
+mod shutdown;
 pub(super) mod strays;
+
+use std::sync::Arc;
+
+use crate::failover::hosts::locks::Locks;
+use crate::failover::own_disks::pending_starts::AskedToStop;
+use crate::failover::vm_tasks::VmTasks;
+use crate::node::Node;
+
+/// Bars, stops and restarts the VMs of this host through its VM service.
+#[derive(Clone)]
+pub struct LocalVms {
+    pub(super) node: Node,
+    tasks: Arc<VmTasks>,
+    locks: Locks,
+    pub(super) asked_to_stop: AskedToStop,
+}
+
+impl LocalVms {
+    pub(in crate::failover) fn new(node: &Node, tasks: &Arc<VmTasks>) -> Arc<Self> {
+        Arc::new(Self {
+            node: node.clone(),
+            tasks: tasks.clone(),
+            locks: Default::default(),
+            asked_to_stop: Default::default(),
+        })
+    }
+}

@@ -18,10 +18,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::codes;
-use crate::decide::failover::hosts::is_outdated;
-use crate::decide::failover::hosts::{held_promotion, is_old_copy, must_give_way};
+use crate::decide::failover::hosts::{held_promotion, is_old_copy, is_outdated, must_give_way};
 use crate::decide::failover::next_task::{is_stray, is_unrecorded};
-use crate::failover::Failover;
+use crate::failover::running::FailedOverVms;
 use crate::failover::running::runs::silent;
 
 /// When this agent has set the old definition of a VM aside.
@@ -31,7 +30,7 @@ fn old_copy(vm: VmId, message: String, remedy: String) -> Note {
     Note { vm, code: codes::OLD_COPY.to_owned(), message, remedy }
 }
 
-impl Failover {
+impl FailedOverVms {
     pub(in crate::failover) fn note_strays(&self, state: &State) {
         let (me, mut notes) = (self.node.me, Vec::new());
         for report in self.node.vms.vms().as_deref().into_iter().flatten() {
@@ -68,7 +67,7 @@ impl Failover {
         self.node.proposer.commit(Command::Probe).await?;
         let runs = self.node.vms.vm(vm).is_some_and(|one| one.role == VmRole::Primary && one.state == VmState::Running);
         if runs && must_give_way(&self.node.state(), vm) {
-            self.set_lock(vm, true).await?;
+            self.local.lock(vm, true).await?;
             // Not `shut_down`, after which it would start again if the failover were cancelled.
             let service = self.node.vms.service()?;
             timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
@@ -89,7 +88,7 @@ impl Failover {
         }
         // Not under the VM's own failover: the definition of that name is the one with which it comes home.
         let name = PromotionId(self.node.outside.random.u128());
-        self.in_turn("archive a VM's definition", service.retire(vm, name)).await?;
+        self.tasks.in_turn("archive a VM's definition", service.retire(vm, name)).await?;
         self.strays.lock().insert(vm, Instant::now());
         let message = format!(
             "VM {vm} now belongs at another site, so its old definition on {} was archived with the ID {name}",

@@ -5,24 +5,23 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VmId};
-use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary, VmSpec};
+use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::state::VmRecord;
 use landfall_vm::launching::is_disk_of_guest;
-use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
+use landfall_vm::service::{VmReport, VmState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::remote_state::{There, ask_there};
 use crate::codes;
 use crate::decide::failover::next_task::Task;
-use crate::decide::failover::{is_held, last_content, learned, obstacles, pending_start, wish_for};
+use crate::decide::failover::{is_held, last_content, learned, pending_start, wish_for};
+use crate::failover::Failover;
 use crate::failover::admission::peer;
 use crate::failover::own_disks::pending_starts;
-use crate::failover::running::runs::silent;
-use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
-use crate::node::{peers, question, vm_locations};
+use crate::node::{peers, question};
 use crate::send::source::left_out;
 use crate::send::spool::record::Record;
 
@@ -54,7 +53,7 @@ impl Failover {
         primary: Primary,
     ) -> Result<(), Refusal> {
         // Before anything else, in every state: this node may have come back with the VM.
-        self.set_lock(vm, true).await?;
+        self.local.lock(vm, true).await?;
         match departure.state {
             DepartureState::Preparing => match self.refuse_hopeless(vm) {
                 Ok(()) => self.prepare(vm, &departure, &primary).await,
@@ -66,8 +65,8 @@ impl Failover {
                     DepartureState::Recalling(_) => Step::Recalling,
                     _ => Step::Released,
                 };
-                self.step(vm, step, None);
-                self.stop_primary(vm).await?;
+                self.tasks.step(vm, step, None);
+                self.local.stop_primary(vm).await?;
                 if matches!(state, DepartureState::Departed(_)) {
                     let mut states = self.node.consensus.watch_state();
                     let over = states.wait_for(|state| state.vm(vm).departure != Some(&departure));
@@ -95,7 +94,7 @@ impl Failover {
         if self.node.state().site.run_of(vm).is_some() {
             return Err(why);
         }
-        self.commit(vm, FailoverStep::Recall { id: departure.id }).await?;
+        self.tasks.commit(vm, FailoverStep::Recall { id: departure.id }).await?;
         let message = format!("the planned failover of VM {vm} was cancelled because {}", why.message);
         self.node.events.record(Happening::warning("failover_cancelled", message).vm(vm).node(&self.node.name));
         Ok(())
@@ -115,9 +114,9 @@ impl Failover {
     /// Stops the VM, waits until its last content is acknowledged, and gives up the right to run it.
     async fn prepare(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
         let last_step = self.node.runs.lock().get(&vm).and_then(|figures| Step::of(&figures.step));
-        self.step(vm, Step::Stopping, None);
+        self.tasks.step(vm, Step::Stopping, None);
         // The plan checked this too, but perhaps at another node, and the VM may have changed since.
-        if let Some(obstacle) = self.obstacle_to_stop(&primary.vm).await? {
+        if let Some(obstacle) = self.local.obstacle_to_stop(&primary.vm).await? {
             let remedy = obstacle.remedy.clone().unwrap_or_default();
             return Err(
                 obstacle.remedy(format!("run `landfall failover cancel {vm}` to cancel this failover; {remedy}"))
@@ -137,18 +136,18 @@ impl Failover {
                 return Ok(());
             }
         }
-        self.stop_primary(vm).await?;
-        let stopped = self.stopped(vm).await?;
-        if let Some(saved) = self.obstacle_to_stop(&primary.vm).await? {
+        self.local.stop_primary(vm).await?;
+        let stopped = self.local.stopped(vm).await?;
+        if let Some(saved) = self.local.obstacle_to_stop(&primary.vm).await? {
             // As `libvirt-guests` does when the host shuts down. The VM would move without what it has in its memory.
             return self.give_up_departure(vm, departure, saved).await;
         }
         let disks = self.replicated_disks(&stopped)?;
         if last_step == Some(Step::Stopping) {
             // That try's fault is over. A run would give up on it while the last changes travel.
-            self.fault(vm, Task::Depart, None);
+            self.tasks.fault(vm, Task::Depart, None);
         }
-        self.step(vm, Step::Sending, None);
+        self.tasks.step(vm, Step::Sending, None);
         let point = match timeout(LAST_DEADLINE, self.last_point_of(&stopped, departure, &disks)).await {
             Ok(Ok(point)) => point,
             Ok(Err(lasting)) => return self.give_up_departure(vm, departure, lasting).await,
@@ -156,19 +155,19 @@ impl Failover {
         };
         let Some(point) = point else { return Ok(()) };
         if is_held(&self.node.state(), vm) {
-            self.step(vm, Step::Held, None);
-            self.fault(vm, Task::Depart, None);
+            self.tasks.step(vm, Step::Held, None);
+            self.tasks.fault(vm, Task::Depart, None);
             let mut states = self.node.consensus.watch_state();
             drop(states.wait_for(|state| !is_held(state, vm) || state.vm(vm).departure != Some(departure)).await);
         }
         if self.node.state().vm(vm).departure != Some(departure) {
             return Ok(());
         }
-        if self.stopped(vm).await?.run != stopped.run {
+        if self.local.stopped(vm).await?.run != stopped.run {
             let message = format!("the disks of {} may have changed since it was stopped", primary.vm.name);
             return Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, message).field("vm"));
         }
-        self.commit(vm, FailoverStep::Release { id: departure.id, point }).await?;
+        self.tasks.commit(vm, FailoverStep::Release { id: departure.id, point }).await?;
         let message =
             format!("{} was handed over to {} at recovery point {}", primary.vm.name, primary.to, point.sequence);
         self.node.events.record(Happening::info("failover_released", message).vm(vm).node(&self.node.name));
@@ -205,15 +204,10 @@ impl Failover {
             if Instant::now() >= until {
                 return self.give_up_departure(vm, departure, backlog).await;
             }
-            self.fault(vm, Task::Depart, Some(backlog));
+            self.tasks.fault(vm, Task::Depart, Some(backlog));
             sleep(CHECK_INTERVAL).await;
         }
         Ok(())
-    }
-
-    /// What `vm` would lose by a shutdown, or by a start from its disks alone.
-    pub(in crate::failover) async fn obstacle_to_stop(&self, vm: &VmSpec) -> Result<Option<Refusal>, Refusal> {
-        Ok(obstacles(vm, self.node.vms.service()?.obstacles(vm.id).await?).next())
     }
 
     /// Waits for the point that has all `disks` of the `stopped` VM. `None` if that is not this node's to wait for any more.
@@ -294,42 +288,6 @@ impl Failover {
         })
     }
 
-    pub(in crate::failover) async fn stop_primary(&self, vm: VmId) -> Result<(), Refusal> {
-        if self.node.vms.vm(vm).is_none_or(|report| report.role != VmRole::Primary) {
-            return Ok(());
-        }
-        self.owe_start(vm).await?;
-        let service = self.node.vms.service()?;
-        timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))
-    }
-
-    /// The VM as its service reports it once it is off. Refused while another host runs it.
-    pub(in crate::failover) async fn stopped(&self, vm: VmId) -> Result<VmReport, Refusal> {
-        let service = self.node.vms.service()?;
-        let off = async {
-            loop {
-                let listed = service.list().await?;
-                let report = listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
-                match report {
-                    Some(report) if report.state == VmState::Stopped => return Ok(report),
-                    Some(_) => sleep(CHECK_INTERVAL).await,
-                    None => {
-                        return Err(Refusal::not_found("vm", &vm.to_string())
-                            .remedy("the VM is no longer on this host; run `landfall vm list` to find it"));
-                    }
-                }
-            }
-        };
-        let report = timeout(SERVICE_DEADLINE, off).await.unwrap_or_else(|_| {
-            Err(Refusal::new(
-                Class::Failed,
-                codes::STILL_RUNNING,
-                "the VM did not shut down, or another program is writing to its disks",
-            ))
-        })?;
-        vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await.map(|()| report)
-    }
-
     /// Asks the other cluster to take or decline the VM, and commits what it answers.
     async fn ask(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
         let state = self.node.state();
@@ -343,7 +301,7 @@ impl Failover {
             FailoverStep::Departed { .. } => format!("{} has taken over {}", primary.to, primary.vm.name),
             _ => format!("{} did not take over {}, so the VM stays at this site", primary.to, primary.vm.name),
         };
-        self.commit(vm, step).await?;
+        self.tasks.commit(vm, step).await?;
         self.node.events.record(Happening::info("failover_handed", message).vm(vm).node(&self.node.name));
         Ok(())
     }

@@ -7,19 +7,15 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::internal::RunChoices;
 use landfall_proto::model::{DiskSpec, Replica, VmSpec};
-use landfall_replica::image::unchanged::Volumes;
+use landfall_replica::folder::old_images::OldImages;
 use landfall_replica::image::{Image, durable};
 use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::retired::has_disk;
-use landfall_vm::service::VmRole;
 
-use super::encryption::fall_back_to_replica;
 use super::survey::{Objections, Request};
-use crate::codes;
-use crate::decide::failover::own_disks::{Change, Content, Disk, DiskAction, Purpose};
-use crate::decide::site::run::moving_in::from_replica;
-use crate::failover::Failover;
+use crate::decide::failover::own_disks::{Change, Content, Disk, Purpose};
+use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::inventory::unreplicated_images;
 
@@ -37,7 +33,7 @@ pub(super) fn excluded(state: &State, vm: VmId) -> &[DiskTarget] {
     state.primaries.get(&vm).map_or(state.site.excluded(vm), |primary| &primary.excluded)
 }
 
-impl Failover {
+impl OwnImages {
     /// The `images` of a VM that has left, without the excluded ones. The other site may have given their targets to new disks.
     pub(in crate::failover) async fn without_excluded(
         &self,
@@ -115,50 +111,14 @@ impl Failover {
         if disks.is_empty() || !self.node.vms.defines_vms().await? {
             return Ok(disks);
         }
-        let terms = self.terms(replica).await?;
+        let terms = self.local.terms(replica).await?;
         let retired = terms.retired.filter(|_| terms.left_from_here).unwrap_or_default();
         blocking(move || Ok(disks.into_iter().filter(|disk| has_disk(&retired, disk.as_str())).collect())).await
     }
 
-    /// What would become of the images that `vm` has left on this node, if it came home with `disks`.
-    pub async fn plan_homecoming(&self, vm: VmId, disks: Vec<DiskSpec>) -> Result<Vec<String>, Refusal> {
-        let state = self.node.state();
-        let record = state.vm(vm);
-        let Some(spec) = record.spec().filter(|_| record.is_home) else { return Ok(Vec::new()) };
-        if state.site.inbound.contains(&vm) {
-            // An earlier attempt has chosen images, and may still hold them open.
-            return match self.plan_rounds(vm, &disks).await {
-                Err(why) if why.code != codes::CONSENT_NEEDED => Ok(vec![why.to_string()]),
-                planned => Ok(planned?.plan.notes()),
-            };
-        }
-        let has = |target: &DiskTarget| disks.iter().any(|disk| disk.target == *target);
-        let recorded = self.old_images(vm).await?;
-        let (old, mut stand_ins) = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
-            Some(report) => (self.own_images(vm, &report.images), excluded(&state, vm).to_vec()),
-            None => {
-                let old = recorded.as_ref().filter(|old| Some(old.left_by) == state.left_by(vm));
-                let Some(replica) = record.replica else { return Ok(Vec::new()) };
-                (old.map(|old| old.images()).unwrap_or_default(), self.regained_disks(replica, has).await?)
-            }
-        };
-        stand_ins.retain(has);
-        let mut request = self.homecoming(spec, &old, &disks, &stand_ins).await?;
-        request.mount_points = recorded.map(|old| old.mount_points).unwrap_or_default();
-        let is_command = request.purpose == Purpose::HomecomingOfCommand;
-        let is_replaced = |(target, action): &(DiskTarget, DiskAction)| {
-            matches!(action, DiskAction::New { .. }) && old.iter().any(|image| image.target == *target)
-        };
-        let (mut notes, leaves_images) = match self.plan_disks(request, Volumes::default()).await {
-            Ok(planned) => (planned.plan.notes(), planned.plan.actions.iter().any(is_replaced)),
-            Err(why) if is_command => return Ok(vec![from_replica(&why)]),
-            Err(why) if why.is_retryable() => (vec![from_replica(&why)], true),
-            Err(why) => (vec![fall_back_to_replica(&state, vm, why)?], true),
-        };
-        if leaves_images {
-            notes.push("any libvirt snapshots that the VM had at this site stay with the old images".to_owned());
-        }
-        notes.extend((!stand_ins.is_empty()).then(|| regained(&stand_ins, "a branch")));
-        Ok(notes)
+    /// The record of the images with which `vm` has left this node.
+    pub(in crate::failover) async fn old_images(&self, vm: VmId) -> Result<Option<OldImages>, Refusal> {
+        let folders = self.replicas.folders(vm);
+        blocking(move || Ok(folders.iter().find_map(|folder| OldImages::read(folder)))).await
     }
 }

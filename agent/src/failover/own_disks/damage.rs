@@ -15,7 +15,7 @@ use landfall_vm::service::{VmReport, VmState};
 use super::choice::excluded;
 use super::survey::Objections;
 use crate::codes;
-use crate::failover::Failover;
+use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
 
 pub(super) fn damaged(why: &Refusal) -> Refusal {
@@ -37,7 +37,7 @@ pub(super) fn refuse_discarding_overlay(image: &Image) -> Result<(), Refusal> {
         .remedy("make the backing file available again, or repeat the restore without --discard-damaged"))
 }
 
-impl Failover {
+impl OwnImages {
     /// The replicated disks of `report` that cannot be read, and why.
     pub(super) async fn damaged_disks(&self, report: &VmReport) -> Result<Objections, Refusal> {
         let vm = report.vm.id;

@@ -4,68 +4,45 @@
 //! A disk without a usable image gets a new one. If that fails too, all of them run from the replica's folder, as after the
 //! commands for a single VM.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_proto::id::VmId;
+use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::site::Signs;
-use landfall_proto::model::{Command, PointName, PromotionId, Replica, RunStep, SiteChange};
-use landfall_proto::seam::Time;
+use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, Replica, RunStep, SiteChange};
 use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::RunFolder;
-use landfall_replica::folder::export::PinnedPoint;
 use landfall_replica::folder::run::OwnDisks;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
 use landfall_store::internal::choices_of;
-use landfall_vm::admission::Candidate;
 use landfall_vm::launching::is_disk_of_guest;
-use parking_lot::Mutex;
+use landfall_vm::service::VmRole;
+use tokio::sync::Semaphore;
 
-use super::choice::regained;
+use super::choice::{excluded, regained};
 use super::encryption::fall_back_to_replica;
-use super::growth::Growth;
+use super::progress::Homecoming;
 use super::writing::{Pass, Unwritten, run_ended};
+use crate::codes;
 use crate::decide::failover::admission;
-use crate::decide::failover::next_task::Task;
-use crate::failover::Failover;
-use crate::failover::admission::Start;
+use crate::decide::failover::own_disks::{DiskAction, Purpose, unusable};
+use crate::decide::site::run::moving_in::from_replica;
+use crate::failover::admission::{Admissions, Start};
+use crate::failover::hosts::LocalVms;
+use crate::failover::own_disks::OwnImages;
 use crate::failover::running::runs::Wanted;
+use crate::failover::vm_tasks::VmTasks;
 use crate::node::blocking::blocking;
-use crate::node::vm_locations;
+use crate::node::{Node, vm_locations};
+use crate::replica_host::replicas::Replicas;
+use crate::send::senders::Senders;
 
 /// How often the images follow the replica while the VMs wait for their time, so that little is left for the restart.
 const REFRESH: Duration = Duration::from_secs(300);
-
-/// How far the images of each VM are.
-pub(in crate::failover) type Homecomings = Arc<Mutex<BTreeMap<VmId, Homecoming>>>;
-
-#[derive(Default)]
-pub(in crate::failover) struct Homecoming {
-    pub(in crate::failover) signs: Signs,
-    /// Whether the run will start the VM here, so that its memory is spoken for.
-    pub(in crate::failover) will_start: bool,
-    pub(super) written_at: Option<Time>,
-    /// The point that the images hold: with it the next differences are known without reading them.
-    pub(in crate::failover) base: Option<PinnedPoint>,
-    /// Its volumes, which need not be hashed again while they are held.
-    pub(in crate::failover) volumes: Volumes,
-    /// The room of a restore, from its last check to its writing.
-    pub(super) growth: Growth,
-    /// Its disks, between the rounds of its failback.
-    pub(super) rounds: Option<super::rounds::Rounds>,
-    /// The images that could not be read to their end, and why.
-    pub(super) unreadable: BTreeMap<PathBuf, Refusal>,
-    /// The same between the steps of its restore.
-    pub(super) restore: Option<super::restore::record::Job>,
-    /// What is tried of it in place of a replica.
-    pub(in crate::failover) candidate: Option<Candidate>,
-}
 
 /// The step of `vm` in a run that brings it here.
 pub(super) fn arriving(state: &State, vm: VmId) -> Option<RunStep> {
@@ -78,18 +55,53 @@ fn branch_of_stand_ins(id: PromotionId) -> PromotionId {
     PromotionId(!id.0)
 }
 
-impl Failover {
+/// Brings failed-over VMs back into their own images on this host.
+#[derive(Clone)]
+pub struct Failbacks {
+    pub(super) node: Node,
+    pub(super) replicas: Replicas,
+    pub(super) senders: Senders,
+    pub(super) tasks: Arc<VmTasks>,
+    pub(super) local: Arc<LocalVms>,
+    pub(super) disks: Arc<OwnImages>,
+    admissions: Arc<Admissions>,
+    /// One large round at a time has the room for logs.
+    pub(super) log_turn: Arc<Semaphore>,
+}
+
+impl Failbacks {
+    pub(in crate::failover) fn new(
+        node: &Node,
+        replicas: &Replicas,
+        senders: &Senders,
+        tasks: &Arc<VmTasks>,
+        local: &Arc<LocalVms>,
+        disks: &Arc<OwnImages>,
+        admissions: &Arc<Admissions>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node: node.clone(),
+            replicas: replicas.clone(),
+            senders: senders.clone(),
+            tasks: tasks.clone(),
+            local: local.clone(),
+            disks: disks.clone(),
+            admissions: admissions.clone(),
+            log_turn: Arc::new(Semaphore::new(1)),
+        })
+    }
+
     pub(in crate::failover) fn forget_homecomings(&self, state: &State) {
-        self.homecomings.lock().retain(|vm, _| {
+        self.disks.homecomings.lock().retain(|vm, _| {
             arriving(state, *vm).is_some() || state.site.is_being_restored(*vm) || state.site.restore_of(*vm).is_some()
         });
         // A failback from a replica holds the volumes itself.
-        for (_, home) in self.homecomings.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm)) {
+        for (_, home) in self.disks.homecomings.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm)) {
             home.rounds = None;
         }
         // What an earlier run has found says nothing of the next.
         let is_idle = |vm: &VmId| state.site.inbound.contains(vm) && state.inbound_step(*vm) < Some(RunStep::Writing);
-        for (_, home) in self.homecomings.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {
+        for (_, home) in self.disks.homecomings.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {
             *home = Homecoming { rounds: home.rounds.take(), ..Homecoming::default() };
         }
     }
@@ -100,13 +112,13 @@ impl Failover {
     }
 
     pub(super) fn was_admitted_lately(&self, vm: VmId) -> bool {
-        let written_at = self.homecomings.lock().get(&vm).and_then(|home| home.written_at);
+        let written_at = self.disks.homecomings.lock().get(&vm).and_then(|home| home.written_at);
         written_at.is_some_and(|at| self.node.outside.clock.now().since(at) < REFRESH)
     }
 
     /// What is known here of the own images of `vm`. It is not ready to move while its definition names other images.
     pub fn home_signs(&self, vm: VmId) -> Signs {
-        let known = self.homecomings.lock().get(&vm).map(|home| (home.signs.clone(), home.rounds.clone()));
+        let known = self.disks.homecomings.lock().get(&vm).map(|home| (home.signs.clone(), home.rounds.clone()));
         let (mut signs, rounds) = known.unwrap_or_default();
         let redefined =
             rounds.zip(self.node.vms.vm(vm)).and_then(|(rounds, report)| rounds.check_report(&report).err());
@@ -116,19 +128,6 @@ impl Failover {
             _ => {}
         }
         signs
-    }
-
-    /// A restore of `vm` gets on. What has held it up is over once it is further than before.
-    pub(super) fn show_restored(&self, vm: VmId, percent: u8) {
-        let mut before = None;
-        self.change_home(vm, |home| before = home.signs.written_percent.replace(percent));
-        if before < Some(percent) {
-            self.fault(vm, Task::Restore, None);
-        }
-    }
-
-    pub(super) fn change_home(&self, vm: VmId, change: impl FnOnce(&mut Homecoming)) {
-        change(self.homecomings.lock().entry(vm).or_default());
     }
 
     pub(in crate::failover) async fn prepare_home(&self, replica: &Replica) -> Result<(), Refusal> {
@@ -146,11 +145,11 @@ impl Failover {
             Ok(_) => None,
             Err(Unwritten::Refused(why)) => Some(fall_back_to_replica(&self.node.state(), vm, why)?),
             Err(Unwritten::RunEnded) => {
-                self.homecomings.lock().remove(&vm);
+                self.disks.homecomings.lock().remove(&vm);
                 return Ok(());
             }
         };
-        self.change_home(vm, |home| {
+        self.disks.change_home(vm, |home| {
             home.signs.written_percent = Some(100);
             home.signs.note = note;
             home.written_at = Some(self.node.outside.clock.now());
@@ -167,12 +166,13 @@ impl Failover {
 
     /// The same, if it is known whether the VM `stays_off`.
     pub(super) async fn admit_here(&self, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
-        self.change_home(vm, |home| home.will_start = !stays_off);
+        self.disks.change_home(vm, |home| home.will_start = !stays_off);
         let overcommit =
             self.node.state().site.run_of(vm).is_some_and(|(run, _)| choices_of(&self.node.state(), run).overcommit);
-        let admitted =
-            admission::require(self.admit_one(Start { vm, host: self.node.me, stays_off }, overcommit).await);
-        self.change_home(vm, |home| home.signs.fault = admitted.clone().err());
+        let admitted = admission::require(
+            self.admissions.admit_one(Start { vm, host: self.node.me, stays_off }, overcommit).await,
+        );
+        self.disks.change_home(vm, |home| home.signs.fault = admitted.clone().err());
         admitted
     }
 
@@ -188,7 +188,7 @@ impl Failover {
         let Some(own) = own else { return Ok(()) };
         // Earlier, this is the failover that the VM is about to leave for its own images.
         if arriving(&self.node.state(), vm).is_none_or(|step| step > RunStep::Prepared) {
-            self.change_home(vm, |home| {
+            self.disks.change_home(vm, |home| {
                 *home = Homecoming { signs: Signs { note: own.why_not, ..home.signs.clone() }, ..Homecoming::default() }
             });
         }
@@ -204,7 +204,7 @@ impl Failover {
         if own.disks.len() <= own.excluded.len() {
             return Ok(());
         }
-        match self.old_images(vm).await? {
+        match self.disks.old_images(vm).await? {
             Some(old) => blocking(move || old.forget()).await,
             None => Ok(()),
         }
@@ -224,7 +224,7 @@ impl Failover {
         }
         // A command takes all its disks from one place.
         if self.node.vms.defines_vms().await? || !own.disks.is_empty() {
-            own.excluded = self.regained_disks(&run.replica, |disk| point.disk(disk).is_some()).await?;
+            own.excluded = self.disks.regained_disks(&run.replica, |disk| point.disk(disk).is_some()).await?;
         }
         if !own.excluded.is_empty() {
             let branch = branch_of_stand_ins(run.id);
@@ -244,5 +244,56 @@ impl Failover {
         own.is_all =
             point.disks.iter().all(|disk| own.disks.contains(&disk.target) || !is_disk_of_guest(disk.target.as_str()));
         folder.record_own_disks(&own).map(|()| Some(own))
+    }
+
+    /// What would become of the images that `vm` has left on this node, if it came home with `disks`.
+    pub async fn plan_homecoming(&self, vm: VmId, disks: Vec<DiskSpec>) -> Result<Vec<String>, Refusal> {
+        let state = self.node.state();
+        let record = state.vm(vm);
+        let Some(spec) = record.spec().filter(|_| record.is_home) else { return Ok(Vec::new()) };
+        if state.site.inbound.contains(&vm) {
+            // An earlier attempt has chosen images, and may still hold them open.
+            return match self.plan_rounds(vm, &disks).await {
+                Err(why) if why.code != codes::CONSENT_NEEDED => Ok(vec![why.to_string()]),
+                planned => Ok(planned?.plan.notes()),
+            };
+        }
+        let has = |target: &DiskTarget| disks.iter().any(|disk| disk.target == *target);
+        let recorded = self.disks.old_images(vm).await?;
+        let (old, mut stand_ins) = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
+            Some(report) => (self.disks.own_images(vm, &report.images), excluded(&state, vm).to_vec()),
+            None => {
+                let old = recorded.as_ref().filter(|old| Some(old.left_by) == state.left_by(vm));
+                let Some(replica) = record.replica else { return Ok(Vec::new()) };
+                (old.map(|old| old.images()).unwrap_or_default(), self.disks.regained_disks(replica, has).await?)
+            }
+        };
+        stand_ins.retain(has);
+        let mut request = self.disks.homecoming(spec, &old, &disks, &stand_ins).await?;
+        request.mount_points = recorded.map(|old| old.mount_points).unwrap_or_default();
+        let is_command = request.purpose == Purpose::HomecomingOfCommand;
+        let is_replaced = |(target, action): &(DiskTarget, DiskAction)| {
+            matches!(action, DiskAction::New { .. }) && old.iter().any(|image| image.target == *target)
+        };
+        let (mut notes, leaves_images) = match self.disks.plan_disks(request, Volumes::default()).await {
+            Ok(planned) => (planned.plan.notes(), planned.plan.actions.iter().any(is_replaced)),
+            Err(why) if is_command => return Ok(vec![from_replica(&why)]),
+            Err(why) if why.is_retryable() => (vec![from_replica(&why)], true),
+            Err(why) => (vec![fall_back_to_replica(&state, vm, why)?], true),
+        };
+        if leaves_images {
+            notes.push("any libvirt snapshots that the VM had at this site stay with the old images".to_owned());
+        }
+        notes.extend((!stand_ins.is_empty()).then(|| regained(&stand_ins, "a branch")));
+        Ok(notes)
+    }
+
+    /// Why a VM that is failed over here cannot move in. Any other VM passes.
+    pub(super) async fn refuse_moving_in(&self, replica: &Replica) -> Result<(), Refusal> {
+        let state = self.node.state();
+        let is_branch = state.vm(replica.vm.id).promotion.is_some_and(|one| one.order.is_none());
+        let Some(running) = state.running(replica.vm.id).filter(|_| is_branch) else { return Ok(()) };
+        let point = running.point.ok_or_else(|| unusable("the failover has not started the VM yet".to_owned()))?;
+        self.movable(replica, running.id, point).await.map(drop)
     }
 }

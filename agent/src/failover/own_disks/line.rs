@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::writing::run_ended;
 use crate::codes;
-use crate::failover::Failover;
+use crate::failover::own_disks::OwnImages;
 use crate::node::rewind::DEADLINE;
 use crate::send::transport::bandwidth::Pace;
 
@@ -54,7 +54,7 @@ impl Holder for Line {
     }
 }
 
-impl Failover {
+impl OwnImages {
     pub(super) async fn open_at_holder(&self, primary: &Primary) -> Result<landfall_proto::calls::Session, Refusal> {
         let at = self.senders.locate(&primary.to, primary.vm.id).await?;
         let key = self.node.state().peers.get(&primary.to).and_then(|peer| Some(peer.list.by_id(at.member)?.key));

@@ -16,7 +16,7 @@ use landfall_vm::service::Image;
 use super::line::Line;
 use crate::codes;
 use crate::decide::failover::own_disks::left_free;
-use crate::failover::Failover;
+use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
 use crate::node::half_written::folder_of;
 use crate::node::work_dir::RESTORES;
@@ -41,7 +41,7 @@ impl LogPlace {
     }
 }
 
-impl Failover {
+impl OwnImages {
     fn usual_log_folder(&self) -> PathBuf {
         let apart = self.node.config.data_dir.join(RESTORES);
         if apart.symlink_metadata().is_ok() { apart } else { self.node.config.data_dir.clone() }

@@ -21,8 +21,48 @@ pub(super) mod moving_in;
 mod needs;
 mod other_hosts;
 pub(super) mod pending_starts;
+pub(super) mod progress;
 pub(super) mod restore;
 pub(super) mod rounds;
 mod survey;
 pub(super) mod volumes;
 pub(super) mod writing;
+
+use std::sync::Arc;
+
+use crate::failover::hosts::LocalVms;
+use crate::failover::own_disks::progress::Homecomings;
+use crate::failover::vm_tasks::VmTasks;
+use crate::node::Node;
+use crate::replica_host::replicas::Replicas;
+use crate::send::senders::Senders;
+
+/// Plans, holds and inspects a VM's own images. Restores and failbacks share it.
+#[derive(Clone)]
+pub struct OwnImages {
+    node: Node,
+    replicas: Replicas,
+    senders: Senders,
+    tasks: Arc<VmTasks>,
+    local: Arc<LocalVms>,
+    pub(super) homecomings: Homecomings,
+}
+
+impl OwnImages {
+    pub(in crate::failover) fn new(
+        node: &Node,
+        replicas: &Replicas,
+        senders: &Senders,
+        tasks: &Arc<VmTasks>,
+        local: &Arc<LocalVms>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node: node.clone(),
+            replicas: replicas.clone(),
+            senders: senders.clone(),
+            tasks: tasks.clone(),
+            local: local.clone(),
+            homecomings: Default::default(),
+        })
+    }
+}

@@ -14,28 +14,20 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
 use tokio::time::timeout;
 
+use super::failback::Failbacks;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::unusable;
 use crate::decide::replica_host::dating::name_of;
 use crate::decide::vms::verb::command_of;
-use crate::failover::Failover;
+use crate::failover::running::FailedOverVms;
 use crate::failover::running::runs::{Wanted, silent};
 use crate::node::assignment;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 
-impl Failover {
-    /// Why a VM that is failed over here cannot move in. Any other VM passes.
-    pub(super) async fn refuse_moving_in(&self, replica: &Replica) -> Result<(), Refusal> {
-        let state = self.node.state();
-        let is_branch = state.vm(replica.vm.id).promotion.is_some_and(|one| one.order.is_none());
-        let Some(running) = state.running(replica.vm.id).filter(|_| is_branch) else { return Ok(()) };
-        let point = running.point.ok_or_else(|| unusable("the failover has not started the VM yet".to_owned()))?;
-        self.movable(replica, running.id, point).await.map(drop)
-    }
-
+impl Failbacks {
     /// The failover's folder and its VM, if a point can take all that the VM has written.
-    async fn movable(
+    pub(super) async fn movable(
         &self,
         replica: &Replica,
         id: PromotionId,
@@ -45,7 +37,7 @@ impl Failover {
         let report = listed.into_iter().find(|report| report.vm.id == replica.vm.id);
         let report = report.ok_or_else(|| unusable("the failover has not started the VM yet".to_owned()))?;
         // No point has these: they are the VM's own already, and stay so.
-        let excluded = self.regained_disks(replica, |_| true).await?;
+        let excluded = self.disks.regained_disks(replica, |_| true).await?;
         let (this, replica) = (self.clone(), replica.clone());
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         blocking(move || {
@@ -65,25 +57,27 @@ impl Failover {
         })
         .await
     }
+}
 
+impl FailedOverVms {
     /// Ends `run` in a point, from which the VM goes on as the failover `next`. Every part may be done again.
     pub(in crate::failover) async fn move_in(&self, run: &Wanted, next: PromotionId) -> Result<(), Refusal> {
         let (vm, service) = (run.replica.vm.id, self.node.vms.service()?);
-        self.step(vm, Step::Stopping, Some(vm));
-        let (folder, report) = self.movable(&run.replica, run.id, run.point).await?;
+        self.tasks.step(vm, Step::Stopping, Some(vm));
+        let (folder, report) = self.failbacks.movable(&run.replica, run.id, run.point).await?;
         if report.state == VmState::Running {
             // So that it starts again if it does not move in after all.
             folder.forget_start()?;
-            if !self.owe_start(vm).await? {
+            if !self.local.owe_start(vm).await? {
                 return Ok(());
             }
             timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
         }
         // This puts its definition and its firmware's state beside its images.
         self.stop(service.as_ref(), vm).await?;
-        let (folder, _) = self.movable(&run.replica, run.id, run.point).await?;
-        self.step(vm, Step::Returning, Some(vm));
-        self.fault(vm, Task::MoveIn, None);
+        let (folder, _) = self.failbacks.movable(&run.replica, run.id, run.point).await?;
+        self.tasks.step(vm, Step::Returning, Some(vm));
+        self.tasks.fault(vm, Task::MoveIn, None);
         // It stays the newest point until the commit.
         let last = if self.makes_whole_points(vm) { Some(self.send_last_writes(run).await?) } else { None };
         let sent = last.as_ref().map(|last| name_of(&last.point));
@@ -115,7 +109,7 @@ impl Failover {
     /// Removes the images that `run`'s point was made of, if the VM has moved in.
     pub(in crate::failover) async fn close_moved_out(&self, run: &Wanted, store: &SharedStore) -> Result<(), Refusal> {
         let Some((earlier, end)) = store.lock().await.moved_out_for(run.id)? else { return Ok(()) };
-        self.register(run, run.replica.vm.clone(), None, &self.terms(&run.replica).await?).await?;
+        self.register(run, run.replica.vm.clone(), None, &self.local.terms(&run.replica).await?).await?;
         let kept = self.close_run(&run.replica, earlier, end).await?;
         kept.iter().for_each(|why| self.announce_branch(&run.replica, earlier, why));
         Ok(())

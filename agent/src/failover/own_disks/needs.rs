@@ -20,7 +20,7 @@ use super::survey::file_of;
 use crate::decide::failover::own_disks::left_free;
 use crate::decide::replica_host::reserve;
 use crate::decide::site::fit;
-use crate::failover::Failover;
+use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::inventory::files::allocated;
 use crate::replica_host::replicas::inventory::stored::size_of;
@@ -49,7 +49,7 @@ fn data_bytes(image: &Image) -> u64 {
     allocated(image).map_or(image.bytes, |bytes| bytes.min(image.bytes))
 }
 
-impl Failover {
+impl OwnImages {
     /// What `vm`, which is on this node, has in its replicated disks.
     async fn load(&self, vm: VmId) -> Result<VmLoad, Refusal> {
         let report = || self.node.vms.vm(vm).filter(|report| report.role != VmRole::Replica);

@@ -22,7 +22,7 @@ use landfall_store::internal::has_consent;
 use landfall_vm::service::Image;
 
 use crate::codes;
-use crate::failover::Failover;
+use crate::failover::own_disks::OwnImages;
 use crate::failover::running::ending::uses_of_others;
 use crate::node::blocking::blocking;
 use crate::node::targets::control_target;
@@ -70,7 +70,7 @@ fn identify(path: &Path) -> Option<SharedFile> {
     })
 }
 
-impl Failover {
+impl OwnImages {
     /// Asks about the `images` of `vm`. A host of an older version cannot answer, and is skipped.
     pub(super) async fn remote_uses(&self, vm: VmId, images: Vec<Image>) -> Result<RemoteUses, Refusal> {
         let node = &self.node;

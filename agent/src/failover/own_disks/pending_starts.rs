@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::codes;
 use crate::decide::failover::pending_start::{self, Now, Seen, StartAction};
-use crate::failover::Failover;
+use crate::failover::hosts::LocalVms;
 use crate::node::{Node, vm_locations};
 
 /// The pause after a start that has failed.
@@ -45,7 +45,11 @@ pub(crate) async fn settle(node: &Node, vm: VmId) -> Result<(), Refusal> {
     node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Settle(Form, vm, by)))).await.map(drop)
 }
 
-impl Failover {
+impl LocalVms {
+    pub(in crate::failover) fn forget_shutdowns(&self, state: &State) {
+        self.asked_to_stop.lock().retain(|vm, _| state.site.debts.contains(vm) || state.awaits_shutdown(*vm).is_some());
+    }
+
     /// Commits the pending start for a `vm` that runs, and is about to be shut down.
     /// Returns whether a move or a restore still waits for that.
     pub(in crate::failover) async fn owe_start(&self, vm: VmId) -> Result<bool, Refusal> {

@@ -22,7 +22,7 @@ use crate::codes;
 use crate::decide::failover::own_disks::{
     self, Change, Disk, DiskAction, File, Findings, Place, Plan, Purpose, Room, Survey,
 };
-use crate::failover::Failover;
+use crate::failover::own_disks::OwnImages;
 use crate::failover::running::ending::uses_of_others;
 use crate::node::blocking::blocking;
 
@@ -60,7 +60,7 @@ fn to_write(disk: &Disk) -> Option<&Image> {
     disk.image.as_ref().filter(|_| is_due)
 }
 
-impl Failover {
+impl OwnImages {
     /// Makes the plan. `volumes` are those that have been held since an earlier writing.
     pub(super) async fn plan_disks(&self, mut request: Request, mut volumes: Volumes) -> Result<Planned, Refusal> {
         let vm = request.vm.id;

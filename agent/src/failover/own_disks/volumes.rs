@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
-use landfall_proto::model::{Command, LaunchImage, Member, PromotionId, SiteChange};
+use landfall_proto::model::{Command, DiskSpec, LaunchImage, Member, PromotionId, SiteChange};
 use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_replica::evidence::Uses;
+use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::indirect::is_indirect;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Export, Image, ImageFormat, links};
@@ -21,8 +22,9 @@ use tokio::time::timeout;
 
 use super::survey::Objections;
 use crate::codes;
-use crate::failover::Failover;
 use crate::failover::hosts::bars::is_away;
+use crate::failover::own_disks::OwnImages;
+use crate::failover::running::ending::uses_of_others;
 use crate::node::blocking::blocking;
 
 /// How long the other nodes may take to bar a volume.
@@ -50,7 +52,7 @@ fn shown(image: &Image) -> String {
     quoted(&image.path.to_string_lossy())
 }
 
-impl Failover {
+impl OwnImages {
     /// Those of `images` that other nodes must bar. A service without definitions bars only what it writes itself.
     pub(in crate::failover) async fn shared(&self, images: &[Image]) -> Result<Vec<Image>, Refusal> {
         if self.node.vms.defines_vms().await? { on_volumes(images.to_vec()).await } else { Ok(Vec::new()) }
@@ -183,5 +185,38 @@ impl Failover {
             .await?;
         }
         Ok(volumes)
+    }
+
+    /// The same for any images, under the name `token`. The `volumes` have been held since an earlier writing.
+    pub(in crate::failover::own_disks) async fn hold_images(
+        &self,
+        vm: VmId,
+        token: PromotionId,
+        reservation: Reservation,
+        mut volumes: Volumes,
+    ) -> Result<(Uses, Volumes), Refusal> {
+        let Reservation { images, terms } = &reservation;
+        self.local.lock(vm, true).await?;
+        let (uses, remote) = tokio::join!(uses_of_others(&self.node, vm), self.remote_uses(vm, images.clone()));
+        let uses = uses.and_then(|uses| Ok([uses, remote?.uses].concat()));
+        let held = images.clone();
+        let (uses, volumes) = blocking(move || {
+            let uses = with_neighbours(uses, &held);
+            let disks = held.iter().map(|image| DiskSpec { target: image.target.clone(), bytes: image.bytes });
+            refuse_unfit(&held, &Vec::from_iter(disks), &uses, &mut volumes).map(|()| (uses, volumes))
+        })
+        .await?;
+
+        self.node.vms.service()?.reserve_images(vm, &reservation).await?;
+        self.bar_everywhere(vm, token, &self.shared(images).await?).await?;
+        Ok((uses, self.open_for_writing(vm, images, terms, volumes).await?))
+    }
+
+    /// Undoes [`Self::hold_images`], but for the lock.
+    pub(in crate::failover::own_disks) async fn release_images(&self, vm: VmId) -> Result<(), Refusal> {
+        let service = self.node.vms.service()?;
+        service.close_images(vm).await?;
+        self.lift_bar(vm).await?;
+        service.reserve_images(vm, &Reservation { images: Vec::new(), terms: Terms::default() }).await
     }
 }

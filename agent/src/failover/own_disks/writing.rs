@@ -9,10 +9,9 @@ use landfall_replica::evidence::{ONLY_COPY, Uses};
 use landfall_replica::folder::old_images::{OldImages, Writing};
 use landfall_replica::folder::run::OwnDisks;
 use landfall_replica::folder::{PinnedPoint, PointsDisk};
-use landfall_replica::image::Image;
 use landfall_replica::image::durable::folder_of;
-use landfall_replica::image::room;
 use landfall_replica::image::unchanged::Volumes;
+use landfall_replica::image::{Image, room};
 use landfall_store::State;
 use landfall_vm::service::Terms;
 use landfall_vm::site::Reservation;
@@ -25,9 +24,10 @@ use crate::codes;
 use crate::decide::failover::own_disks::{
     Change, DiskAction, Plan, new_image_note, none_on, refuse_new_image, unusable,
 };
+use crate::failover::RETRY_PAUSE;
+use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::running::ending::{expiry, uses};
 use crate::failover::running::runs::Wanted;
-use crate::failover::{Failover, RETRY_PAUSE};
 use crate::node::blocking::blocking;
 
 /// How often writing is tried if the failure may pass.
@@ -139,7 +139,7 @@ fn make_new_images(old: &mut OldImages, plan: &Plan) -> Result<(), Refusal> {
     Ok(())
 }
 
-impl Failover {
+impl Failbacks {
     /// Brings the VM's images up to the point of `pass`. Returns their disks; none if this is not its home.
     pub(super) async fn write_home(&self, replica: &Replica, pass: &Pass) -> Result<OwnDisks, Unwritten> {
         let mut objections = Objections::new();
@@ -168,7 +168,7 @@ impl Failover {
     }
 
     async fn remove_new_images(&self, vm: VmId) -> Result<(), Refusal> {
-        let Some(mut old) = self.old_images(vm).await?.filter(|old| !old.new_images().is_empty()) else {
+        let Some(mut old) = self.disks.old_images(vm).await?.filter(|old| !old.new_images().is_empty()) else {
             return Ok(());
         };
         let uses = uses(&self.node, vm).await;
@@ -187,7 +187,7 @@ impl Failover {
         }
         let source = self.source(replica, pass).await?;
         let mut volumes = Volumes::default();
-        self.change_home(vm, |home| {
+        self.disks.change_home(vm, |home| {
             home.signs.branch = (source.old.is_held && !source.old.was_sent).then_some(source.old.left_by);
             volumes = std::mem::take(&mut home.volumes);
         });
@@ -215,8 +215,8 @@ impl Failover {
         volumes: Volumes,
     ) -> Result<(Source, Planned), Refusal> {
         let wanted: Vec<DiskSpec> = source.to.entry().specs().into_iter().map(|(disk, _)| disk).collect();
-        let regained = self.regained_disks(replica, |_| true).await?;
-        let mut request = self.homecoming(&replica.vm, &source.old.images(), &wanted, &regained).await?;
+        let regained = self.disks.regained_disks(replica, |_| true).await?;
+        let mut request = self.disks.homecoming(&replica.vm, &source.old.images(), &wanted, &regained).await?;
         // An objection concerns the image that a new one has replaced.
         objections.retain(|disk, _| source.old.new_images().iter().all(|(image, _)| image.target != *disk));
         request.objections = objections;
@@ -228,7 +228,7 @@ impl Failover {
             Ok((source, request))
         })
         .await?;
-        Ok((source, self.plan_disks(request, volumes).await?))
+        Ok((source, self.disks.plan_disks(request, volumes).await?))
     }
 
     /// Keeps what the images hold as a branch, and pins the points.
@@ -265,7 +265,7 @@ impl Failover {
     ) -> Result<(), Unwritten> {
         let vm = replica.vm.id;
         let service = self.node.vms.service()?;
-        let terms = self.terms(replica).await?;
+        let terms = self.local.terms(replica).await?;
         let Planned { plan, uses, volumes } = planned;
         let mut images: Vec<Image> = plan.written().cloned().collect();
         let growth = blocking(move || Growth::reserve(&plan)).await?;
@@ -275,9 +275,9 @@ impl Failover {
         let unfinished: Vec<_> = source.old.unfinished().into_iter().filter(|half| !images.contains(half)).collect();
         let reserved = Reservation { images: [images.clone(), unfinished].concat(), terms: terms.clone() };
         service.reserve_images(vm, &reserved).await?;
-        let shared = self.shared(&reserved.images).await?;
-        let opened = match self.bar_everywhere(vm, source.old.left_by, &shared).await {
-            Ok(()) => self.open_for_writing(vm, &images, &terms, volumes).await,
+        let shared = self.disks.shared(&reserved.images).await?;
+        let opened = match self.disks.bar_everywhere(vm, source.old.left_by, &shared).await {
+            Ok(()) => self.disks.open_for_writing(vm, &images, &terms, volumes).await,
             Err(why) => Err(why),
         };
         let written = match opened {
@@ -319,14 +319,14 @@ impl Failover {
             }
             // All of it is written only once it has been read back.
             let percent = Some(percent.min(99) as u8);
-            self.change_home(vm, |home| home.signs.written_percent = home.signs.written_percent.max(percent));
+            self.disks.change_home(vm, |home| home.signs.written_percent = home.signs.written_percent.max(percent));
             Ok(())
         };
         let updated =
             old.update(&mut Writing { to: &to, earlier: &earlier, uses, volumes: &mut volumes }, &mut progress);
         let outcome = match updated {
             Ok(()) => {
-                self.change_home(vm, |home| {
+                self.disks.change_home(vm, |home| {
                     home.base = Some(to);
                     home.volumes = volumes;
                 });
@@ -359,7 +359,7 @@ impl Failover {
         let unfinished = written.old.unfinished();
         let is_shared = |half: &&Image| shared.iter().any(|volume| volume.path == half.path);
         let unfinished_volumes: Vec<Image> = unfinished.iter().filter(is_shared).cloned().collect();
-        self.commit_bar(vm, written.old.left_by, &unfinished_volumes).await?;
+        self.disks.commit_bar(vm, written.old.left_by, &unfinished_volumes).await?;
         service.reserve_images(vm, &Reservation { images: unfinished, terms }).await
     }
 }

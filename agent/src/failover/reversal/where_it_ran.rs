@@ -42,8 +42,8 @@ use crate::send::spool::record::Record;
 impl Failover {
     /// Every part may be done again: until the folder is set aside its disks are read, afterwards they are a point.
     pub(in crate::failover) async fn take_home(&self, vm: VmId, back: Return, replica: Replica) -> Result<(), Refusal> {
-        self.set_lock(vm, true).await?;
-        self.step(vm, Step::Returning, None);
+        self.local.lock(vm, true).await?;
+        self.tasks.step(vm, Step::Returning, None);
         let service = self.node.vms.service()?;
         let listed = service.list().await?;
         let own = listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
@@ -58,18 +58,18 @@ impl Failover {
             if report.state != VmState::Stopped && !planted::is(Bug::OldCopyNotStopped) {
                 timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
                 // No error here: a run would see it for as long as the disks are read, and fail.
-                report = self.stopped(vm).await?;
+                report = self.local.stopped(vm).await?;
             }
             vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
             // Without a disk whose size is still being found out, the VM would not come home to it.
             if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
                 return Err(waiting);
             }
-            let images = self.without_excluded(vm, report.images.clone()).await?;
+            let images = self.disks.without_excluded(vm, report.images.clone()).await?;
             self.commit_room(&replica, images.clone()).await?;
             guard = self.make_point(guard, &replica, back, images).await?;
             // A failback writes the images that were just read, and starts the VM from the definition that is set aside now.
-            if self.stopped(vm).await?.images.iter().any(|image| !report.images.contains(image)) {
+            if self.local.stopped(vm).await?.images.iter().any(|image| !report.images.contains(image)) {
                 return Err(Refusal::new(
                     Class::Failed,
                     codes::DISKS_CHANGED,
@@ -87,7 +87,7 @@ impl Failover {
                  disable` here and `landfall vm enable` at the other site",
             ));
         }
-        self.share_definition(vm).await?;
+        self.local.share_definition(vm).await?;
         let until = expiry(&self.node);
         let state = self.node.state();
         let (end, taken) = blocking(move || {
@@ -98,14 +98,14 @@ impl Failover {
             Ok((guard.end_by(back.id)?, taken_in(&state, &guard, back)?))
         })
         .await?;
-        self.close_failovers(&replica, end, uses(&self.node, vm).await).await?;
+        self.failed_over.close_failovers(&replica, end, uses(&self.node, vm).await).await?;
         // `vm show` goes by the reports, and must not name the old disks as in use once they are a point.
         self.node.vms.until_set_aside(vm).await;
         match taken {
             Some(taken) => {
                 _ = self.node.proposer.commit(command_of(vm, HistoryStep::TakenIn(Form, back.id, taken))).await?
             }
-            None => _ = self.commit(vm, FailoverStep::Returned { id: back.id }).await?,
+            None => _ = self.tasks.commit(vm, FailoverStep::Returned { id: back.id }).await?,
         }
         let message = format!(
             "the old disks of {} were imported into its replica at this site, so reverse replication only needs \
@@ -142,13 +142,13 @@ impl Failover {
         let (disks, points) = (old_disks(replica, &images), replica.recovery_points);
         let clock = Arc::clone(&self.node.outside.clock);
         let sent_from = self.senders.folder(replica.vm.id);
-        let mut own = self.own_images(replica.vm.id, &images);
+        let mut own = self.disks.own_images(replica.vm.id, &images);
         let is_read = |image: &&Image| disks.iter().any(|disk| disk.target == image.target);
         let paths: Vec<_> = images.iter().filter(is_read).map(|image| image.path.clone()).collect();
         blocking(move || paths.iter().try_for_each(|path| uncache_volumes(path))).await?;
         let mut exports = BTreeMap::new();
         for image in images.iter().filter(|image| is_indirect(&image.path)) {
-            exports.insert(image.target.clone(), self.open_image(replica.vm.id, image, None).await?);
+            exports.insert(image.target.clone(), self.disks.open_image(replica.vm.id, image, None).await?);
         }
         blocking(move || {
             // These disks lack all that the VM has written since it left, and the point's time must say so.

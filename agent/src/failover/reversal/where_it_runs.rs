@@ -1,6 +1,7 @@
 //! Reversing a relationship at the node that runs the VM: the other cluster keeps a replica and gets a point, then the
 //! VM is this cluster's.
 
+use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailoverStep, Promotion, Return};
@@ -12,10 +13,7 @@ use crate::decide::failover::next_task::is_own;
 use crate::decide::failover::own_points::next_destination;
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
-use crate::node::Node;
-use crate::node::peers;
-use crate::node::question;
-use landfall_api::events::Happening;
+use crate::node::{Node, peers, question};
 
 /// The obstacles at the other cluster; none if it keeps the replica, or could.
 pub(crate) async fn ask_to_keep(
@@ -42,7 +40,7 @@ impl Failover {
         let state = self.node.state();
         let is_unsent = next_destination(&state, vm).is_some() && !self.senders.has_sent_ahead(vm);
         if !is_unsent {
-            self.step(vm, Step::Reversing, Some(vm));
+            self.tasks.step(vm, Step::Reversing, Some(vm));
         }
         // A destination that was named has agreed before that was committed.
         if state.destination(vm).is_none() && !self.senders.has_sent_ahead(vm) {
@@ -55,7 +53,7 @@ impl Failover {
                 begun => return begun,
             }
         }
-        self.commit(vm, FailoverStep::Reversed { id: promotion.id }).await?;
+        self.tasks.commit(vm, FailoverStep::Reversed { id: promotion.id }).await?;
         if let Some(replica) = state.replicas.get(&vm) {
             let (name, to) = (&replica.vm.name, state.destination(vm).unwrap_or(&replica.primary));
             let message = format!("this site is now the primary site of {name} and replicates the VM to {to}");

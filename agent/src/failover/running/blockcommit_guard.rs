@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 use super::ending::uses;
 use crate::codes;
-use crate::failover::Failover;
+use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 
@@ -59,7 +59,7 @@ fn replica_on(path: &Path) -> Option<VmId> {
     path.iter().rev().find_map(|part| part.to_str()?.parse().ok())
 }
 
-impl Failover {
+impl FailedOverVms {
     /// Locks what lies below the runs of `vm`, and no more.
     pub(in crate::failover) async fn guard_points(&self, vm: VmId) -> Result<(), Refusal> {
         let folders = self.replicas.folders(vm);

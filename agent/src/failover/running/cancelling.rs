@@ -12,22 +12,22 @@ use landfall_replica::folder::closing::End;
 
 use super::ending::expiry;
 use super::runs::Wanted;
-use crate::failover::Failover;
+use crate::failover::running::FailedOverVms;
 use crate::node::vm_locations;
 
-impl Failover {
+impl FailedOverVms {
     /// Stops a failed-over VM, makes it a replica again, keeps what it wrote as a branch, and says so by commit. Without
     /// `keep` that branch expires.
     pub(in crate::failover) async fn take_back(&self, run: &Wanted, keep: bool) -> Result<(), Refusal> {
         let (vm, id) = (run.replica.vm.id, run.id);
-        self.step(vm, Step::Stopping, Some(vm));
+        self.tasks.step(vm, Step::Stopping, Some(vm));
 
         let has_files = self.stop_failed_over(vm, false).await?;
         // The VM may have migrated. That host stops it, and its images must not move before.
         if self.was_started(vm, id).await? {
             vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         }
-        self.register(run, run.replica.vm.clone(), None, &self.terms(&run.replica).await?).await?;
+        self.register(run, run.replica.vm.clone(), None, &self.local.terms(&run.replica).await?).await?;
         let end = if keep { End::GaveWay } else { End::Cancelled(expiry(&self.node)) };
         let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.outside.clock.wall()) } else { end };
         if has_files {
@@ -35,7 +35,7 @@ impl Failover {
         }
         let branch = self.replicas.branch(vm, id).await?;
         self.senders.forget_own(vm).await;
-        self.commit(vm, FailoverStep::Withdrawn { id: run.failover }).await?;
+        self.tasks.commit(vm, FailoverStep::Withdrawn { id: run.failover }).await?;
         let what = match branch.map(|branch| branch.expires_at) {
             None => String::new(),
             Some(None) => format!("; the data that the VM wrote is kept as branch {id}"),

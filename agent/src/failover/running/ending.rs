@@ -20,7 +20,8 @@ use tokio::time::timeout;
 
 use super::runs::silent;
 use crate::decide::replica_host::holds::BRANCH_DAYS;
-use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::failover::SERVICE_DEADLINE;
+use crate::failover::running::FailedOverVms;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
@@ -51,7 +52,7 @@ pub(in crate::failover) async fn host(node: &Node, uses: Uses) -> Result<Host, R
     Ok(Host { uses, own_disks })
 }
 
-impl Failover {
+impl FailedOverVms {
     /// Ends the run `id`. If it stays as a branch, the answer says why.
     pub(in crate::failover) async fn close_run(
         &self,
@@ -123,7 +124,7 @@ impl Failover {
             }
         }
         for vm in with_runs.into_iter().filter(|vm| self.has_no_run(&state, *vm)) {
-            self.work(vm, |this| async move { this.close_left_runs(vm).await });
+            self.tasks.work(self, vm, |this| async move { this.close_left_runs(vm).await });
         }
         Ok(())
     }

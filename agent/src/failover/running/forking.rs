@@ -16,7 +16,8 @@ use tokio::time::sleep;
 use crate::decide::failover::own_points::{is_fork_due, is_reversed_by_run};
 use crate::decide::replica_host::holds::fork_back_from;
 use crate::decide::vms::verb::stay_command;
-use crate::failover::{CHECK_INTERVAL, Failover, RETRY_PAUSE};
+use crate::failover::running::FailedOverVms;
+use crate::failover::{CHECK_INTERVAL, RETRY_PAUSE};
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::send::source::marks;
@@ -45,7 +46,7 @@ struct Memory {
     met: BTreeMap<VmId, Needs>,
 }
 
-impl Failover {
+impl FailedOverVms {
     /// This takes no VM's turn: a fork may read for long, and a cancel must not wait for that.
     pub(in crate::failover) fn start_forking(&self) {
         self.node.start_worker("forks", Wake::on_change(CHECK_INTERVAL), self, |this, memory| {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::runs::Wanted;
 use crate::codes;
 use crate::decide::vms::verb::change_command;
-use crate::failover::Failover;
+use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 
 /// How often a start fails at least, before the VM goes back.
@@ -42,7 +42,7 @@ pub(in crate::failover) fn verdict(host: &NodeName, why: Refusal) -> Refusal {
     Refusal { remedy: why.remedy, ..Refusal::new(Class::Failed, codes::GIVEN_BACK, message) }
 }
 
-impl Failover {
+impl FailedOverVms {
     /// Brings the `run` of a failover up, or gives its VM back if that keeps failing.
     pub(in crate::failover) async fn bring_up_or_give_back(&self, run: &Wanted) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
@@ -89,11 +89,11 @@ impl Failover {
     /// Bars the VM of `run`, and returns whether it has written nothing here. Its next start lifts the bar.
     pub(super) async fn bar_unstarted(&self, run: &Wanted) -> Result<bool, Refusal> {
         let vm = run.replica.vm.id;
-        if self.runs_now(vm).await? {
+        if self.local.runs_now(vm).await? {
             return Ok(false);
         }
-        self.set_lock(vm, true).await?;
-        if self.runs_now(vm).await? {
+        self.local.lock(vm, true).await?;
+        if self.local.runs_now(vm).await? {
             return Ok(false);
         }
         let is_certain = self.first_starts.lock().get(&run.id).is_some_and(|seen| !seen.is_in_doubt);

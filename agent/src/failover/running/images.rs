@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::ending::host;
 use super::runs::Wanted;
 use crate::codes;
-use crate::failover::Failover;
+use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 
@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after a failed repair of a run's point: another copy may be back by then.
 const REPAIR_PAUSE: Duration = Duration::from_secs(10);
 
-impl Failover {
+impl FailedOverVms {
     /// Makes the images of a run, or finds them.
     pub(super) async fn prepare_images(&self, run: &Wanted, store: &SharedStore) -> Result<RunFolder, Refusal> {
         loop {
@@ -131,7 +131,7 @@ impl Failover {
     }
 
     async fn make_images(&self, run: &Wanted, folder: RunFolder) -> Result<RunFolder, Refusal> {
-        self.finish_home(run, &folder).await?;
+        self.failbacks.finish_home(run, &folder).await?;
         let (this, run) = (self.clone(), run.clone());
         blocking(move || {
             let mut progress = |bytes| {

@@ -3,16 +3,26 @@
 //! Completing is final and removes every earlier point but its own at the node that has the run. A copy that still listed them would
 //! keep an obsolete history and its room.
 
+use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::Root;
 use landfall_proto::model::{Command, PointName, PromotionId, Replica};
-
-use crate::failover::Failover;
-use crate::node::blocking::blocking;
-use landfall_api::events::Happening;
 use landfall_replica::folder::Manifest;
+use landfall_store::State;
+use landfall_store::state::VmRecord;
 
-impl Failover {
+use crate::failover::running::FailedOverVms;
+use crate::node::blocking::blocking;
+
+impl FailedOverVms {
+    pub(in crate::failover) fn has_retained_point(&self, vm: &VmRecord<'_>) -> bool {
+        vm.promotion.is_some_and(|one| self.kept.lock().get(&vm.id) == Some(&one.id))
+    }
+
+    pub(in crate::failover) fn forget_retained_points(&self, state: &State) {
+        self.kept.lock().retain(|vm, _| state.vm(*vm).promotion.is_some());
+    }
+
     pub(in crate::failover) async fn retain_point(
         &self,
         replica: &Replica,

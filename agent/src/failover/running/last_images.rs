@@ -11,10 +11,10 @@ use landfall_store::internal::last_images;
 
 use super::ending::expiry;
 use super::runs::Wanted;
-use crate::failover::Failover;
+use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 
-impl Failover {
+impl FailedOverVms {
     /// Moves them into the `folder` of `run`, if that starts from them.
     pub(super) async fn resume_last_images(&self, run: &Wanted, folder: RunFolder) -> Result<RunFolder, Refusal> {
         let vm = run.replica.vm.id;

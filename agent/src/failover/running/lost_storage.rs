@@ -16,7 +16,7 @@ use super::runs::Wanted;
 use crate::codes;
 use crate::decide::vms::next_step::without_images;
 use crate::decide::vms::verb::{no_failover, stay_command};
-use crate::failover::Failover;
+use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 
 /// How long the VM's present task may take to end.
@@ -28,7 +28,7 @@ fn is_whole(image: &Path) -> bool {
     image.exists() && (!is_overlay || links::bases(image).is_ok_and(|bases| bases.iter().all(|base| base.exists())))
 }
 
-impl Failover {
+impl FailedOverVms {
     pub(super) async fn has_made_images(&self, run: &Wanted) -> Result<bool, Refusal> {
         let folder = self.replicas.folder(&run.replica.storage, run.replica.vm.id)?;
         let images = images_of(&folder, run.id);
@@ -75,7 +75,7 @@ impl Failover {
                  power off {host} and repeat this command"
             )));
         }
-        let runs = self.runs_now(vm).await?;
+        let runs = self.local.runs_now(vm).await?;
         let Some(to) = to else { return Ok(()) };
         let busy = |_| {
             Refusal::new(
@@ -84,13 +84,13 @@ impl Failover {
                 "an earlier operation on the VM is stuck; check the host's storage and try again",
             )
         };
-        let _turn = timeout(TURN_DEADLINE, self.next_turn_of(vm)).await.map_err(busy)?;
-        self.set_lock(vm, true).await?;
+        let _turn = timeout(TURN_DEADLINE, self.tasks.next_turn_of(vm)).await.map_err(busy)?;
+        self.local.lock(vm, true).await?;
         if runs {
             // It fails at saving the VM's definition beside the images. Only the list below counts.
             drop(self.stop(self.node.vms.service()?.as_ref(), vm).await);
         }
-        if self.runs_now(vm).await? {
+        if self.local.runs_now(vm).await? {
             return Err(Refusal::new(
                 Class::Failed,
                 codes::STILL_RUNNING,

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::RunFigures;
@@ -15,9 +16,8 @@ use landfall_store::State;
 use landfall_vm::admission::{Freshness, refusal};
 
 use crate::decide::failover::not_running;
-use crate::failover::Failover;
+use crate::failover::admission::Admissions;
 use crate::node::workers::Wake;
-use landfall_api::events::Happening;
 
 /// How often a failed-over VM or a missing program is checked, so that an installation is noticed quickly.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -25,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a program that was found counts as there: programs go with updates of a node, which take longer than this.
 const FOUND_FOR: Duration = Duration::from_secs(30);
 
-impl Failover {
+impl Admissions {
     /// Checks each replica of this node repeatedly.
     pub(in crate::failover) fn start_finding_obstacles(&self) {
         self.node.start_worker("obstacles", Wake::every(CHECK_INTERVAL), self, |this, found| {
@@ -47,7 +47,7 @@ impl Failover {
                 self.note(replica, self.why_not_running(&state, replica), "failover_not_running");
             } else if !was_found {
                 // The VM may have left before the cluster could commit its definition.
-                drop(self.share_definition(vm).await);
+                drop(self.local.share_definition(vm).await);
                 // If the VM service does not answer, the next round asks again.
                 let verdict = match self.try_out(replica, Freshness::Recent).await {
                     Ok(verdict) => verdict,
@@ -64,7 +64,7 @@ impl Failover {
         self.publish_verdicts();
     }
 
-    /// As [`Failover::figures`]. Obstacles are checked afresh: a VM may just have come, or its program may just have
+    /// As [`Self::figures`]. Obstacles are checked afresh: a VM may just have come, or its program may just have
     /// been installed, and a VM's release depends on this answer.
     pub async fn figures_now(&self, vm: VmId) -> Option<RunFigures> {
         let state = self.node.state();
@@ -102,5 +102,11 @@ impl Failover {
             let message = format!("{} cannot run on this host: {}", replica.vm.name, message.unwrap_or_default());
             self.node.events.record(Happening::critical(kind, message).vm(vm).node(&self.node.name));
         }
+    }
+
+    /// This node's part in the failover of a VM; without a failover, what would keep the VM from running here.
+    pub fn figures(&self, vm: VmId) -> Option<RunFigures> {
+        let obstacle = || Some(RunFigures { fault: Some(self.replicas.obstacles.of(vm)?), ..RunFigures::default() });
+        self.node.runs.lock().get(&vm).cloned().or_else(obstacle)
     }
 }

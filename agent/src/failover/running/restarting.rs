@@ -19,8 +19,8 @@ use crate::decide::failover::next_task::Task;
 use crate::decide::failover::pending_start;
 use crate::decide::replica_host::dating::name_of;
 use crate::decide::vms::verb::{failback_command, stay_command};
-use crate::failover::Failover;
 use crate::failover::own_disks::pending_starts;
+use crate::failover::running::FailedOverVms;
 use crate::node::vm_locations;
 use crate::replica_host::receive::live::LiveRounds;
 use crate::send::schedule::demand::Taken;
@@ -28,11 +28,11 @@ use crate::send::schedule::demand::Taken;
 /// A VM service may notice a guest's last writes only after its stop. Then another point is taken.
 const LAST_POINT_TRIES: u32 = 3;
 
-impl Failover {
+impl FailedOverVms {
     /// The new host: commits the point that the VM starts from.
     pub(in crate::failover) async fn find_newest_point(&self, replica: &Replica) -> Result<(), Refusal> {
         let vm = replica.vm.id;
-        self.step(vm, Step::Preparing, Some(vm));
+        self.tasks.step(vm, Step::Preparing, Some(vm));
         let Some(running) = self.node.state().running(vm) else { return Ok(()) };
         self.refuse_lost(vm).await?;
         let store = self.replicas.forked(replica).await?;
@@ -84,7 +84,7 @@ impl Failover {
         if let Some(obstacle) = self.stop_for_restart(run).await? {
             return Ok(Err(obstacle));
         }
-        self.step(vm, Step::Sending, Some(vm));
+        self.tasks.step(vm, Step::Sending, Some(vm));
         Ok(self.send_last_writes(run).await.map(drop))
     }
 
@@ -99,11 +99,11 @@ impl Failover {
         self.senders.refuse_paused(vm)?;
         if is_last {
             self.settled.lock().retain(|(id, _)| *id != run.id);
-            self.set_lock(vm, true).await?;
+            self.local.lock(vm, true).await?;
             self.stop_for_restart(run).await?.map_or(Ok(()), Err)?;
             vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
-            self.step(vm, Step::Sending, Some(vm));
-            self.fault(vm, Task::OfferHome, None);
+            self.tasks.step(vm, Step::Sending, Some(vm));
+            self.tasks.fault(vm, Task::OfferHome, None);
         }
         let stored =
             async { if is_last { self.send_last_writes(run).await } else { self.senders.point_now(vm, false).await } };
@@ -138,7 +138,7 @@ impl Failover {
     /// The present state of the VM's disks. If it `is_last`, nothing can have been written after it.
     async fn read_live_disks(&self, run: &Wanted, is_last: bool) -> Result<PointName, Refusal> {
         let vm = run.replica.vm.id;
-        self.fault(vm, Task::OfferHome, None);
+        self.tasks.fault(vm, Task::OfferHome, None);
         if !is_last {
             return self.senders.read_live(vm).await;
         }
@@ -152,22 +152,22 @@ impl Failover {
     /// Shuts the VM down, unless something forbids its restart.
     async fn stop_for_restart(&self, run: &Wanted) -> Result<Option<Refusal>, Refusal> {
         let (vm, service) = (run.replica.vm.id, self.node.vms.service()?);
-        self.step(vm, Step::Stopping, Some(vm));
+        self.tasks.step(vm, Step::Stopping, Some(vm));
         let runs = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running);
         let unsent = self.senders.any_figures(vm).and_then(|sender| {
             // With a fault it would be off for as long as that lasts.
             sender.reading.0.left_out.or(sender.fault.or_else(|| self.senders.backlog(vm)).filter(|_| runs))
         });
         let overdue = pending_start::overdue(&self.node.state(), vm, pending_starts::now(&self.node));
-        if let Some(obstacle) = overdue.or(unsent).or(self.obstacle_to_stop(&run.replica.vm).await?) {
+        if let Some(obstacle) = overdue.or(unsent).or(self.local.obstacle_to_stop(&run.replica.vm).await?) {
             return Ok(Some(obstacle));
         }
         // After a cancel in the meantime, nobody would start it again.
-        if self.owe_start(vm).await? && runs {
+        if self.local.owe_start(vm).await? && runs {
             timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
         }
         self.stopped_run(run).await?;
-        self.obstacle_to_stop(&run.replica.vm).await
+        self.local.obstacle_to_stop(&run.replica.vm).await
     }
 
     async fn stopped_run(&self, run: &Wanted) -> Result<VmReport, Refusal> {

@@ -28,8 +28,9 @@ use crate::codes;
 use crate::decide::failover::command;
 use crate::decide::failover::next_task::{HostFacts, RunProgress, Task};
 use crate::decide::failover::own_points::may_remove_earlier_points;
+use crate::failover::SERVICE_DEADLINE;
+use crate::failover::running::FailedOverVms;
 use crate::failover::split_brain::takeover;
-use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::vm_locations;
 use crate::replica_host::replicas::SharedStore;
@@ -91,7 +92,7 @@ pub(in crate::failover) fn silent(what: &str) -> Refusal {
     .remedy("run `landfall node list` to check the host's VM service, and check that libvirt responds")
 }
 
-impl Failover {
+impl FailedOverVms {
     /// Forgets having started the runs that are not to stay up, so that one that is wanted again is started again.
     pub(in crate::failover) fn forget_runs(&self, state: &State) {
         let present: BTreeSet<_> = state.failovers().filter_map(|vm| Some(state.running(vm.id)?.id)).collect();
@@ -169,24 +170,24 @@ impl Failover {
             VmState::Running => Step::Running,
             VmState::Stopped => Step::Stopped,
         };
-        self.step(vm, step, Some(run_vm));
+        self.tasks.step(vm, step, Some(run_vm));
         // The fault of a VM that is off says why it is off.
         let ahead = self.senders.figures_ahead(vm).filter(|_| step == Step::Running).and_then(|figures| figures.fault);
-        self.fault(vm, Task::Watch, report.fault.or(ahead));
+        self.tasks.fault(vm, Task::Watch, report.fault.or(ahead));
     }
 
     /// Makes the images, registers the VM and starts it. Every part may be done again.
     pub(in crate::failover) async fn bring_up(&self, run: Wanted) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         self.replicas.chosen.forget(vm);
-        self.step(vm, Step::Preparing, Some(run.vm()));
+        self.tasks.step(vm, Step::Preparing, Some(run.vm()));
         if !run.test && self.has_migrated(&run).await? {
             self.settled.lock().insert((run.id, run.completed));
             return Ok(());
         }
         if !run.test {
             self.refuse_lost(vm).await?;
-            if self.was_started(vm, run.id).await? && !self.runs_now(vm).await? {
+            if self.was_started(vm, run.id).await? && !self.local.runs_now(vm).await? {
                 // Home may have taken the VM over while this host was down.
                 takeover::ask_home(&self.node, vm).await?;
             }
@@ -203,7 +204,7 @@ impl Failover {
         self.guard_points(vm).await?;
         if !test {
             // A node that was cut off learns here that the failover was taken back meanwhile, or that the VM has moved.
-            self.commit(vm, FailoverStep::Start { id: run.failover }).await?;
+            self.tasks.commit(vm, FailoverStep::Start { id: run.failover }).await?;
             if self.node.state().moves_in_as(vm).is_some() || !run.stands(&self.node.state()) {
                 return Ok(());
             }
@@ -214,9 +215,9 @@ impl Failover {
         let completed = self.settle_points(&run, &store, &folder, &own).await?;
         if !test {
             // It may have been locked here as a primary, before it came back as a replica.
-            self.set_lock(vm, is_barred_by_takeover(&self.node.state(), vm)).await?;
+            self.restores.set_lock(vm, is_barred_by_takeover(&self.node.state(), vm)).await?;
         }
-        self.step(vm, Step::Starting, Some(run.vm()));
+        self.tasks.step(vm, Step::Starting, Some(run.vm()));
         // Its images are ready, so that it starts as soon as its order comes.
         let mut states = self.node.consensus.watch_state();
         drop(states.wait_for(|state| state.start_of(vm) != Start::Later || !run.stands(state)).await);
@@ -224,7 +225,7 @@ impl Failover {
             return Ok(());
         }
         self.start(&run, &folder, own.clone()).await?;
-        self.forget_old_images(vm, &own).await?;
+        self.failbacks.forget_old_images(vm, &own).await?;
         self.settled.lock().insert((id, completed));
         Ok(())
     }
@@ -328,7 +329,7 @@ impl Failover {
         let network = blocking(move || network::decide(&state, &replica, id, &at)).await?;
         let spec = VmSpec { id: run.vm(), name, adapters: network.adapters, ..vm.clone() };
         let run_as = Some(Startup { test: run.test, command, images, seed: network.seed });
-        let mut terms = self.terms(&run.replica).await?;
+        let mut terms = self.local.terms(&run.replica).await?;
         terms.own_disks = own.disks.into_iter().filter(|disk| !own.new.contains_key(disk)).collect();
         if self.node.vms.abilities().await?.connects_tests {
             terms.in_drill = self.test_networks.plug(&self.node, vm.id, run.id).await?;
@@ -338,12 +339,12 @@ impl Failover {
         if !run.test && folder.started_in().is_none() {
             self.track_from_start(vm.id, folder).await;
         }
-        if self.is_left_off(run, folder, &boot).await? {
+        if self.local.is_left_off(run, folder, &boot).await? {
             // Stopping it tells the service that it is not to be started when it becomes this node's own.
             self.stop(service.as_ref(), run.vm()).await?;
             folder.record_start(&boot)?;
         }
-        let is_barred = !run.test && self.last_lock(vm.id) == Some(true);
+        let is_barred = !run.test && self.local.last_lock(vm.id) == Some(true);
         if startable && !is_barred && folder.started_in().as_ref() != Some(&boot) {
             // It may have been taken back while it waited for its turn.
             let mut stands = false;
@@ -351,7 +352,7 @@ impl Failover {
                 stands = run.stands(&self.node.state());
                 if stands { service.start(run.vm()).await } else { Ok(()) }
             };
-            self.in_turn("start a VM", start).await?;
+            self.tasks.in_turn("start a VM", start).await?;
             if !stands {
                 return Ok(());
             }
@@ -384,7 +385,7 @@ impl Failover {
             folder: self.replicas.folder(&run.replica.storage, run.replica.vm.id)?,
             run: run_as,
         };
-        self.in_turn("register a VM", service.register_with(&registration, terms)).await
+        self.tasks.in_turn("register a VM", service.register_with(&registration, terms)).await
     }
 
     pub(in crate::failover) async fn stop(&self, service: &dyn VmService, vm: VmId) -> Result<(), Refusal> {

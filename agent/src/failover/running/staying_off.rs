@@ -9,7 +9,7 @@ use landfall_vm::service::VmState;
 
 use super::runs::Wanted;
 use crate::decide::vms::verb::change_command;
-use crate::failover::Failover;
+use crate::failover::hosts::LocalVms;
 use crate::node::Node;
 
 /// Does nothing unless `vm` is failed over, and every host knows such records.
@@ -20,7 +20,7 @@ pub(crate) async fn set_stays_off(node: &Node, vm: VmId, stays_off: bool) -> Res
     node.proposer.commit(change_command(vm, run.id, StayChange::StayOff(stays_off))).await.map(drop)
 }
 
-impl Failover {
+impl LocalVms {
     /// Whether `vm` runs here at this moment. The last report may be older than a stop.
     pub(in crate::failover) async fn runs_now(&self, vm: VmId) -> Result<bool, Refusal> {
         let listed = self.node.vms.service()?.list().await?;

@@ -1,18 +1,17 @@
 //! The terms on which this site starts another site's VM: whether that site is trusted, and the definition that the VM
 //! had here if this is its home.
 
-use landfall_proto::Refusal;
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, HOME_DEFINITION_MAX, HomeDefinition, Replica};
+use landfall_proto::{Refusal, feature};
 use landfall_vm::retired::retired_definition;
 use landfall_vm::service::Terms;
 
-use crate::failover::Failover;
+use crate::failover::hosts::LocalVms;
 use crate::node::blocking::blocking;
 
-impl Failover {
+impl LocalVms {
     pub(in crate::failover) async fn terms(&self, replica: &Replica) -> Result<Terms, Refusal> {
         let (state, own) = (self.node.state(), self.retired_here(replica.vm.id).await?);
         let mut terms = Terms::default();

@@ -15,11 +15,13 @@ use landfall_replica::folder::closing::End;
 use landfall_replica::folder::run::tests_in;
 use landfall_replica::internal::has_test_files;
 use landfall_store::State;
+use landfall_store::state::VmRecord;
 use landfall_vm::service::VmRole;
 use tokio::time::timeout;
 
 use super::runs::{silent, test_vm};
-use crate::failover::{CHECK_INTERVAL, Failover, SERVICE_DEADLINE};
+use crate::failover::running::FailedOverVms;
+use crate::failover::{CHECK_INTERVAL, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
 
@@ -53,7 +55,11 @@ impl Clean {
     }
 }
 
-impl Failover {
+impl FailedOverVms {
+    pub(in crate::failover) fn is_test_up(&self, vm: &VmRecord<'_>) -> bool {
+        vm.test.is_some_and(|test| self.settled.lock().contains(&(test.id, false)))
+    }
+
     /// Ends them, until nothing can change any more.
     pub(in crate::failover) async fn end_old_tests(&self) {
         let (mut changes, mut clean) = (Changes::at(&self.node, CHECK_INTERVAL), Clean::default());
@@ -91,7 +97,7 @@ impl Failover {
         for report in self.node.vms.vms().as_deref().into_iter().flatten() {
             let vm = report.vm.id;
             if report.role == VmRole::Test && !wanted.contains(&vm) {
-                self.work(vm, |this| async move { this.end_test_vm(vm).await });
+                self.tasks.work(self, vm, |this| async move { this.end_test_vm(vm).await });
             }
         }
     }
@@ -105,7 +111,11 @@ impl Failover {
             if left.is_empty() || self.node.vms.vms().is_none() || left.iter().any(runs) {
                 continue;
             }
-            self.work(vm, |this| async move { this.end_tests(&this.replicas.history(vm).await?, left).await });
+            self.tasks.work(
+                self,
+                vm,
+                |this| async move { this.end_tests(&this.replicas.history(vm).await?, left).await },
+            );
         }
     }
 

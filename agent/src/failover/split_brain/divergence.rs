@@ -87,8 +87,10 @@ impl Failover {
             }
         }
         // A run that an operator has just asked for starts first.
-        let is_up =
-            self.wanted_failover(&state, &state.vm(vm)).is_some_and(|run| self.progress_of(&run) > RunProgress::Down);
+        let is_up = self
+            .failed_over
+            .wanted_failover(&state, &state.vm(vm))
+            .is_some_and(|run| self.failed_over.progress_of(&run) > RunProgress::Down);
         if is_answered
             && is_up
             && let Err(refusal) = super::takeover::ask_home(&self.node, vm).await
@@ -104,7 +106,7 @@ impl Failover {
         if let Ok(Some((id, parent, point))) = peers::first_answer(&self.node, peer, &question::branches(vm)).await? {
             let since = self.node.outside.clock.wall();
             let rival = Rival { id, parent, from: to.clone(), point, since, keep: None, yielded: false };
-            self.commit(vm, FailoverStep::Branch(Box::new(rival))).await?;
+            self.tasks.commit(vm, FailoverStep::Branch(Box::new(rival))).await?;
         }
         Ok(())
     }
@@ -112,15 +114,15 @@ impl Failover {
     /// Carries out here what was decided about a branch at the other cluster.
     pub(in crate::failover) async fn apply_resolution(&self, vm: VmId, rival: Rival) -> Result<(), Refusal> {
         if self.node.state().is_locked(vm) {
-            self.set_lock(vm, true).await?;
+            self.local.lock(vm, true).await?;
         }
-        self.step(vm, if rival.yielded { Step::Yielded } else { Step::Branched }, None);
+        self.tasks.step(vm, if rival.yielded { Step::Yielded } else { Step::Branched }, None);
         if rival.keep == Some(Side::There) && !rival.yielded {
             if !planted::is(Bug::OldCopyNotStopped) {
-                self.stop_primary(vm).await?;
-                self.stopped(vm).await?;
+                self.local.stop_primary(vm).await?;
+                self.local.stopped(vm).await?;
             }
-            self.commit(vm, FailoverStep::Yielded { id: rival.id }).await?;
+            self.tasks.commit(vm, FailoverStep::Yielded { id: rival.id }).await?;
             let message = format!(
                 "split brain of VM {vm} resolved: the copy at this site was stopped, and the copy at {} is kept",
                 rival.from
@@ -138,7 +140,7 @@ impl Failover {
         }
         match answer? {
             HandOff::Declined => {
-                self.commit(vm, FailoverStep::Merged { id: rival.id }).await?;
+                self.tasks.commit(vm, FailoverStep::Merged { id: rival.id }).await?;
                 let message = format!(
                     "split brain of VM {vm} resolved: the copy at {} was stopped, and the copy at this site is kept",
                     rival.from

@@ -99,7 +99,7 @@ pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contes
 impl Failover {
     /// Stops a VM that an operator has assigned to the other cluster.
     pub(in crate::failover) async fn stop_given_up(&self, vm: VmId, mark: UnknownRight) -> Result<(), Refusal> {
-        self.set_lock(vm, true).await?;
-        if self.node.state().vm(vm).unknown_right == Some(&mark) { self.stop_primary(vm).await } else { Ok(()) }
+        self.local.lock(vm, true).await?;
+        if self.node.state().vm(vm).unknown_right == Some(&mark) { self.local.stop_primary(vm).await } else { Ok(()) }
     }
 }

@@ -148,8 +148,9 @@ async fn admit(context: &AgentContext, state: &State, theirs: &SiteRun, plan: &m
         Some(Start { vm: row.vm, host, stays_off: theirs.row(row.vm)?.progress.stays_off })
     };
     let starts: Vec<Start> = plan.run.vms.iter().filter_map(start).collect();
-    for (start, admitted) in
-        starts.iter().zip(context.failover.admit(&starts, choices_of(&context.node.state(), theirs).overcommit).await)
+    for (start, admitted) in starts
+        .iter()
+        .zip(context.failover.admissions.admit(&starts, choices_of(&context.node.state(), theirs).overcommit).await)
     {
         let Some(row) = plan.run.row(start.vm) else { continue };
         plan.notes.extend(admission::warnings(&admitted).into_iter().map(|text| (row.vm, text)));

@@ -273,7 +273,7 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
 
 /// What the new hosts lack for the VMs of `run`. They start all the same.
 async fn what_hosts_lack(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<String> {
-    let warnings = context.failover.forewarn(&super::failover::starts(state, run), false).await;
+    let warnings = context.failover.admissions.forewarn(&super::failover::starts(state, run), false).await;
     warnings.into_iter().filter_map(|(vm, text)| Some(format!("{} {text}.", run.row(vm)?.name))).collect()
 }
 

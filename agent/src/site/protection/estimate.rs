@@ -133,7 +133,7 @@ pub(in crate::site) fn room_for(node: &Node, primary: &Fqdn) -> Result<SiteRoom,
 
 /// What `vm`, which is on this node, holds and writes.
 pub(in crate::site) async fn usage_here(context: &AgentContext, vm: VmId) -> Result<VmUsage, Refusal> {
-    let (load, indexes) = context.failover.load_and_indexes(vm).await?;
+    let (load, indexes) = context.failover.disks.load_and_indexes(vm).await?;
     let writes = match sent(context, vm) {
         Some(sent) => Some(sent),
         None => context.node.vms.service()?.disk_writes(vm).await?.map(|counted| Writes {

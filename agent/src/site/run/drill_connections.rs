@@ -74,5 +74,10 @@ pub(in crate::site) async fn here(
     verb: ConnectionVerb,
 ) -> Result<ConnectionNews, Refusal> {
     let (drill, _) = copy_of(&context.node.state(), vm)?;
-    context.failover.test_networks.connection(drill, vm, verb, context.node.outside.random.u128() as u64).await
+    context
+        .failover
+        .failed_over
+        .test_networks
+        .connection(drill, vm, verb, context.node.outside.random.u128() as u64)
+        .await
 }

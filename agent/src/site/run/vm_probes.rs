@@ -54,7 +54,7 @@ pub(in crate::site) fn of(context: &AgentContext, vm: VmId) -> Signs {
     let BootingGuest { signs: guest, unaddressed, unplugged } =
         row.progress.failover.and_then(|id| context.watch.lock().guests.get(&id).cloned()).unwrap_or_default();
     let is_about_to_stop = !run.arrives && row.progress.step == RunStep::Prepared;
-    let may_start_again = is_about_to_stop && !context.failover.has_unlocked(vm);
+    let may_start_again = is_about_to_stop && !context.failover.local.has_unlocked(vm);
     // One that is owed a start counts as running, so that it is started after this run.
     let is_owed = row.progress.step == RunStep::Prepared && state.site.debts.contains(&vm);
     let running = context.node.vms.vms().map(|reports| is_owed || reports.iter().any(runs));
@@ -64,7 +64,7 @@ pub(in crate::site) fn of(context: &AgentContext, vm: VmId) -> Signs {
     let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());
     let left_out = leaving.zip(left_out).map(|(primary, reason)| left_out::obstacle(primary, reason));
     let not_sending = leaving.and_then(paused).or(left_out).or(sender.and_then(|sender| sender.fault));
-    let home = context.failover.home_signs(vm);
+    let home = context.failover.failbacks.home_signs(vm);
     let waits_for_backlog =
         !run.arrives && row.progress.step < RunStep::Stopping && (is_outbound || run.goal == Goal::Move) && has_point;
     let not_sending = not_sending.or_else(|| context.senders.backlog(vm).filter(|_| waits_for_backlog));
@@ -237,7 +237,7 @@ async fn ask(
     has_answered: bool,
 ) -> Option<GuestSigns> {
     let service = context.node.vms.service().ok().filter(|_| !has_answered)?;
-    let probe = |ports: &[u16]| context.failover.test_networks.probe(run.token, row.vm, ports);
+    let probe = |ports: &[u16]| context.failover.failed_over.test_networks.probe(run.token, row.vm, ports);
     if let Some((port, open)) = row.boot.port.and_then(|port| Some((port, probe(&[port])?))) {
         return Some(GuestSigns::of_port(port, open.is_some()));
     }

@@ -112,7 +112,7 @@ pub(super) async fn admit(context: &AgentContext, request: &FailoverRequest, pla
     let state = context.node.state();
     let vm = state.vm(plan.uuid);
     if let Some(replica) = vm.replica.filter(|_| request.action == FailoverAction::Unplanned && request.dry_run) {
-        let warnings = context.failover.forewarn(&[Start::on(replica.holder, vm.id)], false).await;
+        let warnings = context.failover.admissions.forewarn(&[Start::on(replica.holder, vm.id)], false).await;
         plan.warnings.extend(warnings.into_iter().map(|(_, text)| text));
     }
     let is_planned = request.action == FailoverAction::Planned && vm.departure.is_none();

@@ -122,7 +122,7 @@ async fn admit(context: &AgentContext, state: &State, moves: &[Move], overcommit
     let starts: Vec<Start> =
         moves.iter().map(|one| Start { stays_off: is_off(one.vm), ..Start::on(one.to, one.vm) }).collect();
     let mut events = Vec::new();
-    for (one, admitted) in moves.iter().zip(context.failover.admit_patiently(&starts, overcommit).await) {
+    for (one, admitted) in moves.iter().zip(context.failover.admissions.admit_patiently(&starts, overcommit).await) {
         let name = state.vm(one.vm).spec().map_or_else(|| one.vm.to_string(), |spec| spec.name.to_string());
         events.extend(
             admitted

@@ -42,11 +42,16 @@ pub(crate) async fn here(context: &AgentContext, vm: VmId, asked: RewindRequest)
         RewindRequest::Label(label) => label_newest(context, vm, label).await.map(|()| RewindAnswer::Done)?,
         RewindRequest::SameDisks(_, root) => context.replicas.same_disks(vm, root).await?,
         RewindRequest::Holds(_) => RewindAnswer::Holds(Form, context.replicas.holds(vm).await?),
-        RewindRequest::Plan(disks) => RewindAnswer::Notes(context.failover.plan_restore(vm, &disks).await?),
+        RewindRequest::Plan(disks) => RewindAnswer::Notes(context.failover.restores.plan_restore(vm, &disks).await?),
         RewindRequest::Restore(_, asked) => {
             match asked {
                 RestoreRequest::Plan(disks, choices) => {
-                    return context.failover.describe_restore(vm, &disks, &choices).await.map(RewindAnswer::Notes);
+                    return context
+                        .failover
+                        .restores
+                        .describe_restore(vm, &disks, &choices)
+                        .await
+                        .map(RewindAnswer::Notes);
                 }
                 RestoreRequest::Pin(point) => context.replicas.pin_target(vm, point).await?,
                 RestoreRequest::Relist(point) => context.replicas.relist_target(vm, point).await?,

@@ -23,7 +23,7 @@ pub(crate) async fn ask_host(context: &AgentContext, vm: VmId, code: &str) -> Op
     let node = &context.node;
     let host = node.state().sending(vm)?.sender.filter(|host| member_view::live(node).get(host) == Some(&true))?;
     let fault = if host == node.me {
-        Box::pin(context.failover.check_storage(vm)).await.err()
+        Box::pin(context.failover.disks.check_storage(vm)).await.err()
     } else {
         question::member(MemberRequest::CheckStorage(Form, vm))
             .ask_member(node, host, DEADLINE, codes::NODE_UNREACHABLE)

@@ -3,10 +3,9 @@
 use landfall_api::events::Happening;
 use landfall_api::shapes::rewind::{VmUnbar, VmUnbarred};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::feature;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, SiteChange};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 
 use crate::codes;
 use crate::node::half_written::is_half_written;
@@ -42,7 +41,7 @@ pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnb
         return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).remedy("confirm with --yes"));
     }
     node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm)))).await?;
-    context.failover.give_restore_up(vm).await?;
+    context.failover.restores.give_restore_up(vm).await?;
     let summary = format!("VM {vm} {outcome}.");
     node.events.record(Happening::warning("image_abandoned", summary.clone()).vm(vm).node(&node.name));
     Ok(VmUnbarred { uuid: vm, summary })

@@ -140,7 +140,7 @@ pub async fn run_figures(
     vm: VmId,
 ) -> Result<Option<RunFigures>, Refusal> {
     if member == context.node.me {
-        return Ok(context.failover.figures_now(vm).await);
+        return Ok(context.failover.admissions.figures_now(vm).await);
     }
     let name = || state.members.get(&member).map_or_else(String::new, |member| member.node.to_string());
     let silent = || Refusal::new(Class::Unreachable, codes::NODE_SILENT, format!("{} does not answer", name()));

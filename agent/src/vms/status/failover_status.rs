@@ -188,7 +188,7 @@ pub(crate) async fn remains_of_test(
     let node = &context.node;
     let state = node.state();
     let (listed, has_files) = if host == node.me {
-        (node.vms.local(), context.failover.has_test_files(vm, id).await != Ok(false))
+        (node.vms.local(), context.failover.failed_over.has_test_files(vm, id).await != Ok(false))
     } else {
         let listed = vm_list::of_member(node, host, FIGURES_DEADLINE).await?;
         let question = question::member(MemberRequest::HasTestFiles(Form, vm, id));

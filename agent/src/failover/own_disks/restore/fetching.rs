@@ -22,14 +22,15 @@ use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::has_ended;
 use super::images::Prepared;
 use super::parts::Parts;
-use super::{Failover, has_ended};
 use crate::codes;
 use crate::decide::failover::log_room;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::left_free;
 use crate::failover::own_disks::line;
+use crate::failover::own_disks::restore::Restores;
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
 
@@ -71,13 +72,13 @@ impl OpenLog {
     }
 }
 
-impl Failover {
+impl Restores {
     /// Completes the log that `prepared` needs next. If that is a part, returns where the next one begins.
     pub(super) async fn fetch(&self, vm: VmId, prepared: &Prepared) -> Result<Option<FetchPlace>, Refusal> {
         let state = self.node.state();
         let primary = state.primaries.get(&vm).ok_or_else(has_ended)?;
         let late_to = prepared.ahead.filter(|ahead| *ahead != prepared.from);
-        let path = if late_to.is_some() { late_log(&self.restore_log(vm)) } else { self.restore_log(vm) };
+        let path = if late_to.is_some() { late_log(&self.disks.restore_log(vm)) } else { self.disks.restore_log(vm) };
         let written = prepared.parts.as_ref().map(|parts| parts.written);
         let parts = prepared.parts.clone();
         let Some(log) = blocking(move || OpenLog::open(&path, parts.as_ref())).await? else { return Ok(None) };
@@ -136,9 +137,9 @@ impl Failover {
                     left_bytes -= logged_bytes(&extent);
                     // A percent of a large disk takes hours. A part's own trouble may come after its extents.
                     if std::mem::take(&mut is_first) && prepared.parts.is_none() {
-                        self.fault(vm, Task::Restore, None);
+                        self.tasks.fault(vm, Task::Restore, None);
                     }
-                    self.show_restored(vm, prepared.percent(extent.disk, extent.offset));
+                    self.disks.show_restored(vm, prepared.percent(extent.disk, extent.offset));
                 }
                 DataRequest::End { extents } if extents == writer.counts().extents => break None,
                 _ => return Err(mismatched("the replica host")),
@@ -170,7 +171,7 @@ impl Failover {
     ) -> Result<(), Refusal> {
         // Another node may hold the replica by now, and lacks a point that was made of a tick.
         self.make_point_there(primary, Some(target)).await?;
-        let mut session = self.open_at_holder(primary).await?;
+        let mut session = self.disks.open_at_holder(primary).await?;
         let most = Alpn::Data.frame_max();
         let broken = |error| line::broken(&primary.to, &error);
         frame::send(&mut session.send, &hello, most).await.map_err(broken)?;

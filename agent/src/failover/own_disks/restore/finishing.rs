@@ -9,12 +9,12 @@ use tokio::time::timeout;
 
 use super::Restore;
 use super::record::{Job, PEER_DEADLINE};
-use crate::failover::Failover;
+use crate::failover::own_disks::restore::Restores;
 use crate::node::rewind;
 use crate::send::source::marks;
 use crate::send::spool::record::PointContent;
 
-impl Failover {
+impl Restores {
     /// The images are written. The VM stays barred meanwhile, so this can be repeated after a crash.
     pub(super) async fn finish_restore(&self, job: &Job) -> Result<(), Refusal> {
         let vm = job.vm;
@@ -34,7 +34,7 @@ impl Failover {
         if job.record.relisted.is_none() && job.record.undo.is_some() {
             return Ok(());
         }
-        self.release_images(vm).await?;
+        self.disks.release_images(vm).await?;
         self.restart_sender(job, &primary).await
     }
 

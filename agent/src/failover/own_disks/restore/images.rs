@@ -4,11 +4,10 @@ use std::path::Path;
 
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
-use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, RunStep, SiteChange};
+use landfall_proto::model::{Command, PointName, PromotionId, RunStep, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::evidence::Uses;
 use landfall_replica::folder::leftover;
-use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::restore::{RestoredDisk, late_log};
 use landfall_replica::image::unchanged::Volumes;
@@ -18,13 +17,13 @@ use landfall_vm::site::Reservation;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::Restore;
 use super::parts::Parts;
 use super::record::PLAN;
-use super::{Failover, Restore};
 use crate::codes;
 use crate::decide::failover::own_disks::{Change, Content, Disk};
 use crate::failover::own_disks::growth::Growth;
-use crate::failover::running::ending::uses_of_others;
+use crate::failover::own_disks::restore::Restores;
 use crate::node::blocking::blocking;
 use crate::node::half_written::{WRITING, folder_of, half_written, is_half_written};
 
@@ -100,49 +99,25 @@ pub(super) fn remove_restore(folder: &Path, log: &Path) -> Result<(), Refusal> {
     leftover::remove(folder).map(drop)
 }
 
-impl Failover {
+impl Restores {
     /// Keeps every VM of the site from starting with the images, and opens them. Refused if anything but `vm` uses one.
     async fn take_images(&self, vm: VmId, prepared: &Prepared) -> Result<(Uses, Volumes), Refusal> {
         let mut terms = Terms::default();
         terms.in_place = true;
-        self.hold_images(
-            vm,
-            prepared.token,
-            Reservation { images: images_of(&prepared.disks), terms },
-            Volumes::default(),
-        )
-        .await
-    }
-
-    /// The same for any images, under the name `token`. The `volumes` have been held since an earlier writing.
-    pub(in crate::failover::own_disks) async fn hold_images(
-        &self,
-        vm: VmId,
-        token: PromotionId,
-        reservation: Reservation,
-        mut volumes: Volumes,
-    ) -> Result<(Uses, Volumes), Refusal> {
-        let Reservation { images, terms } = &reservation;
-        self.lock(vm, true).await?;
-        let (uses, remote) = tokio::join!(uses_of_others(&self.node, vm), self.remote_uses(vm, images.clone()));
-        let uses = uses.and_then(|uses| Ok([uses, remote?.uses].concat()));
-        let held = images.clone();
-        let (uses, volumes) = blocking(move || {
-            let uses = with_neighbours(uses, &held);
-            let disks = held.iter().map(|image| DiskSpec { target: image.target.clone(), bytes: image.bytes });
-            refuse_unfit(&held, &Vec::from_iter(disks), &uses, &mut volumes).map(|()| (uses, volumes))
-        })
-        .await?;
-
-        self.node.vms.service()?.reserve_images(vm, &reservation).await?;
-        self.bar_everywhere(vm, token, &self.shared(images).await?).await?;
-        Ok((uses, self.open_for_writing(vm, images, terms, volumes).await?))
+        self.disks
+            .hold_images(
+                vm,
+                prepared.token,
+                Reservation { images: images_of(&prepared.disks), terms },
+                Volumes::default(),
+            )
+            .await
     }
 
     /// All that must hold before the first write.
     pub(super) async fn check_images(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
         let vm = restore.vm();
-        let report = self.stopped(vm).await?;
+        let report = self.local.stopped(vm).await?;
         if prepared.disks.iter().any(|disk| !report.images.contains(&disk.image)) {
             return Err(Refusal::new(
                 Class::Refused,
@@ -153,11 +128,11 @@ impl Failover {
         }
         let (_, volumes) = self.take_images(vm, prepared).await?;
         // It may have been saved instead of shut down. Its memory would be resumed on the older disks.
-        self.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
+        self.local.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
         if prepared.parts.is_some() {
             return self.prepare_part(vm, prepared.clone(), &volumes).await.map(drop);
         }
-        let log = self.restore_log(vm);
+        let log = self.disks.restore_log(vm);
         let sent = self.senders.sender_folder(vm);
         let restored = prepared.disks.clone();
         let (disks, volumes) = blocking(move || {
@@ -176,10 +151,10 @@ impl Failover {
             Ok((disks, volumes))
         })
         .await?;
-        self.change_home(vm, |home| home.growth = Growth::default());
-        let plan = self.plan_disks(super::planning::request(&restore.primary, disks), volumes).await?.plan;
+        self.disks.change_home(vm, |home| home.growth = Growth::default());
+        let plan = self.disks.plan_disks(super::planning::request(&restore.primary, disks), volumes).await?.plan;
         let growth = blocking(move || Growth::reserve(&plan)).await?;
-        self.change_home(vm, |home| home.growth = growth);
+        self.disks.change_home(vm, |home| home.growth = growth);
         Ok(())
     }
 
@@ -209,14 +184,14 @@ impl Failover {
     async fn write_whole_log(&self, vm: VmId, prepared: Prepared, uses: Uses, volumes: Volumes) -> Result<(), Refusal> {
         let this = self.clone();
         let growth = Mutex::default();
-        self.change_home(vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
+        self.disks.change_home(vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
         blocking(move || {
             prepared.disks.iter().try_for_each(|disk| {
                 let progress = |offset| {
                     growth.lock().release_written();
-                    this.show_restored(vm, prepared.percent(disk.number, offset));
+                    this.disks.show_restored(vm, prepared.percent(disk.number, offset));
                 };
-                disk.write(&this.restore_log(vm), &uses, &volumes, &progress)
+                disk.write(&this.disks.restore_log(vm), &uses, &volumes, &progress)
             })
         })
         .await
@@ -245,7 +220,7 @@ impl Failover {
             if !self.can_complete_restore(vm) {
                 return Ok(());
             }
-            self.stopped(vm).await?;
+            self.local.stopped(vm).await?;
             if folder_of(&self.node, vm).join(PLAN).exists() {
                 Box::pin(self.write_restore(self.open_job(vm).await?)).await?;
             } else {
@@ -268,12 +243,12 @@ impl Failover {
     pub(super) async fn save_prepared(&self, vm: VmId, prepared: Prepared) -> Result<(), Refusal> {
         let folder = folder_of(&self.node, vm);
         let this = self.clone();
-        let log = self.restore_log(vm);
+        let log = self.disks.restore_log(vm);
         blocking(move || {
             remove_restore(&folder, &log)?;
             std::fs::create_dir(&folder).map_err(|error| fault("create", &folder, &error))?;
             durable::sync_folder(durable::folder_of(&folder))?;
-            this.place_log(vm, &this.roomiest(&images_of(&prepared.disks))?)?;
+            this.disks.place_log(vm, &this.disks.roomiest(&images_of(&prepared.disks))?)?;
             write_record(&folder, &prepared)
         })
         .await
@@ -303,14 +278,6 @@ impl Failover {
         Err(fault("read", &file, &std::io::Error::other("the file belongs to another restore")))
     }
 
-    /// Undoes [`Failover::hold_images`], but for the lock.
-    pub(in crate::failover::own_disks) async fn release_images(&self, vm: VmId) -> Result<(), Refusal> {
-        let service = self.node.vms.service()?;
-        service.close_images(vm).await?;
-        self.lift_bar(vm).await?;
-        service.reserve_images(vm, &Reservation { images: Vec::new(), terms: Terms::default() }).await
-    }
-
     /// Whether a restore has ended before it locked `vm`. Unlocking the VM once more removes its log.
     pub(in crate::failover) fn has_log_left(&self, state: &State, vm: VmId) -> bool {
         let is_over = state.site.restore_of(vm).is_none() && !state.site.is_being_restored(vm);
@@ -332,9 +299,9 @@ impl Failover {
         }
         self.close_job(vm).await?;
         if state.primaries.contains(&vm) {
-            self.release_images(vm).await?;
+            self.disks.release_images(vm).await?;
         }
-        let log = self.restore_log(vm);
+        let log = self.disks.restore_log(vm);
         blocking(move || remove_restore(&folder, &log)).await
     }
 }

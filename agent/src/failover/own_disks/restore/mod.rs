@@ -13,12 +13,15 @@
 mod fetching;
 mod finishing;
 mod images;
+mod locks;
 mod older;
 mod parts;
 mod planning;
 mod preparing;
 pub(super) mod record;
 mod writing;
+
+use std::sync::Arc;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
@@ -37,9 +40,13 @@ use crate::decide::failover::next_task::Task;
 use crate::decide::replica_host::dating::name_of;
 use crate::decide::site::run::last_step;
 use crate::decide::site::run::restoring::RestoreStep;
-use crate::failover::Failover;
+use crate::failover::hosts::LocalVms;
+use crate::failover::own_disks::OwnImages;
+use crate::failover::vm_tasks::VmTasks;
+use crate::node::Node;
 use crate::node::rewind::{self, Made};
 use crate::send::schedule::demand::Taken;
+use crate::send::senders::Senders;
 
 /// A restore as it was committed when a step began.
 pub(in crate::failover) struct Restore {
@@ -83,7 +90,33 @@ fn has_ended() -> Refusal {
     Refusal::new(Class::Refused, codes::RUN_MOVED_ON, "the restore has already finished or was cancelled")
 }
 
-impl Failover {
+/// Restores VMs of this host to an earlier recovery point.
+#[derive(Clone)]
+pub struct Restores {
+    node: Node,
+    senders: Senders,
+    tasks: Arc<VmTasks>,
+    local: Arc<LocalVms>,
+    disks: Arc<OwnImages>,
+}
+
+impl Restores {
+    pub(in crate::failover) fn new(
+        node: &Node,
+        senders: &Senders,
+        tasks: &Arc<VmTasks>,
+        local: &Arc<LocalVms>,
+        disks: &Arc<OwnImages>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node: node.clone(),
+            senders: senders.clone(),
+            tasks: tasks.clone(),
+            local: local.clone(),
+            disks: disks.clone(),
+        })
+    }
+
     pub(in crate::failover) async fn restore(&self, restore: &Restore) -> Result<(), Refusal> {
         let (vm, before) = (restore.vm(), &restore.progress);
         // A node that replays its log meets steps that are long done, and the VM has run since.
@@ -91,7 +124,7 @@ impl Failover {
         if !restore.stands(&self.node.state()) {
             return Ok(());
         }
-        self.step(vm, Step::Preparing, None);
+        self.tasks.step(vm, Step::Preparing, None);
         let at = |step: RestoreStep| before.at(step.stored(), self.node.outside.clock.wall());
         let next = match RestoreStep::of(before.step) {
             RestoreStep::Preparing => {
@@ -101,7 +134,7 @@ impl Failover {
                     Box::pin(self.prepare_restore(restore)).await
                 }?;
                 let is_owed = self.node.state().site.debts.contains(&vm);
-                let stays_off = self.own_report(vm).await?.state != VmState::Running && !is_owed;
+                let stays_off = self.local.own_report(vm).await?.state != VmState::Running && !is_owed;
                 Progress { stays_off, ..at(RestoreStep::Stopping) }
             }
             RestoreStep::Stopping => {
@@ -133,7 +166,7 @@ impl Failover {
                 if before.stays_off {
                     at(RestoreStep::Sending)
                 } else {
-                    self.start_again(vm).await?;
+                    self.local.start_again(vm).await?;
                     let booting = at(RestoreStep::Booting);
                     Progress { started_at: Some(booting.since), failover: Some(restore.token), ..booting }
                 }
@@ -190,15 +223,15 @@ impl Failover {
     /// Shuts the VM down, and returns the target.
     async fn stop_for_restore(&self, restore: &Restore) -> Result<Made, Refusal> {
         let vm = restore.vm();
-        self.set_lock(vm, true).await?;
+        self.local.lock(vm, true).await?;
         if !restore.choices.no_undo {
             self.senders.refuse_paused(vm)?;
         }
-        self.stop_primary(vm).await?;
+        self.local.stop_primary(vm).await?;
         let target = self.while_wanted(restore, self.target(restore)).await?;
         // A fault that lasts must stay in sight, or the restore would never be given up.
         if self.senders.figures(vm).is_some_and(|figures| figures.fault.is_none()) {
-            self.fault(vm, Task::Restore, None);
+            self.tasks.fault(vm, Task::Restore, None);
         }
         Ok(target)
     }
@@ -214,10 +247,12 @@ impl Failover {
         let vm = restore.vm();
         // A VM service may notice the last writes only after the end of their VM.
         for _ in 0..2 {
-            let report = self.stopped(vm).await?;
+            let report = self.local.stopped(vm).await?;
             let taken = self.while_wanted(restore, self.senders.point_now(vm, false)).await?;
             let was_off = self.senders.sender_folder(vm).off_since(report.run).is_some();
-            if (was_off || taken.point.consistency == Consistency::Off) && self.stopped(vm).await?.run == report.run {
+            if (was_off || taken.point.consistency == Consistency::Off)
+                && self.local.stopped(vm).await?.run == report.run
+            {
                 return Ok((report, taken));
             }
         }

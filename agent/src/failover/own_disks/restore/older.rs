@@ -8,10 +8,10 @@ use super::Restore;
 use super::images::Prepared;
 use crate::codes;
 use crate::decide::replica_host::dating::name_of;
-use crate::failover::Failover;
+use crate::failover::own_disks::restore::Restores;
 use crate::send::schedule::demand::Taken;
 
-impl Failover {
+impl Restores {
     pub(super) async fn prepare_older(&self, restore: &Restore) -> Result<(), Refusal> {
         let (_, disks) = self.while_wanted(restore, self.target(restore)).await?;
         self.plan_restore(restore.vm(), &disks).await?;
@@ -44,7 +44,7 @@ impl Failover {
             }
         }
         let from = name_of(&taken.point);
-        let report = self.own_report(vm).await?;
+        let report = self.local.own_report(vm).await?;
         let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), wanted);
         let matching = self.while_wanted(restore, matching).await?;
         let plan = self.plan_matched(&matching, &restore.choices).await?;

@@ -11,12 +11,13 @@ use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{BLOCK_BYTES, IndexFolder};
 use serde::{Deserialize, Serialize};
 
+use super::Restore;
 use super::images::{Prepared, images_of};
-use super::{Failover, Restore};
 use crate::decide::failover::log_room;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::{Plan, unusable};
 use crate::failover::own_disks::growth::Growth;
+use crate::failover::own_disks::restore::Restores;
 use crate::node::blocking::blocking;
 
 /// How far a restore in place is.
@@ -56,7 +57,7 @@ fn check(
     Ok(RestoredDisk { to: whole.index_after(log, indexes, volumes)?, ..disk.clone() })
 }
 
-impl Failover {
+impl Restores {
     /// The parts in which `restore` writes what is `prepared` by `plan`, if it needs any. Refused if no log can fit.
     /// Differences of unknown size are first logged, unless that `has_failed` or would keep the VM off.
     pub(super) async fn plan_parts(
@@ -66,7 +67,7 @@ impl Failover {
         prepared: &Prepared,
         has_failed: bool,
     ) -> Result<Option<Parts>, Refusal> {
-        let place = self.place_for(images_of(&prepared.disks)).await?;
+        let place = self.disks.place_for(images_of(&prepared.disks)).await?;
         let is_short = plan.differing_bytes().map_or(prepared.has_grown_disk(), |bytes| bytes > place.bytes);
         if !restore.choices.in_place || !(is_short || has_failed) {
             return log_room::refuse(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes)
@@ -98,7 +99,7 @@ impl Failover {
                      restore without --in-place",
             ));
         }
-        let place = self.place_for(images_of(&prepared.disks)).await?;
+        let place = self.disks.place_for(images_of(&prepared.disks)).await?;
         Ok(Parts { bytes: place.part_bytes(), ..Parts::default() })
     }
 
@@ -111,7 +112,7 @@ impl Failover {
     ) -> Result<Prepared, Refusal> {
         let Some(parts) = prepared.parts.clone().filter(|parts| parts.checked.is_none()) else { return Ok(prepared) };
         let next = self.fetch(vm, &prepared).await?;
-        let log = self.restore_log(vm);
+        let log = self.disks.restore_log(vm);
         let sent = self.senders.sender_folder(vm);
         let disks = prepared.disks.clone();
         let volumes = volumes.clone();
@@ -134,7 +135,7 @@ impl Failover {
         loop {
             prepared = self.prepare_part(vm, prepared, &volumes).await?;
             let Some(Parts { bytes, checked: Some(part), .. }) = prepared.parts.take() else { return Ok(()) };
-            let log = self.restore_log(vm);
+            let log = self.disks.restore_log(vm);
             let disks = part.disks.clone();
             let uses = uses.clone();
             let volumes = volumes.clone();
@@ -149,7 +150,7 @@ impl Failover {
             prepared.disks.iter_mut().zip(&part.disks).for_each(|(disk, now)| disk.from = now.to);
             prepared.parts = Some(Parts { bytes, written, checked: None });
             self.update_prepared(vm, prepared.clone()).await?;
-            self.fault(vm, Task::Restore, None);
+            self.tasks.fault(vm, Task::Restore, None);
         }
     }
 }

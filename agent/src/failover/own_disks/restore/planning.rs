@@ -14,13 +14,13 @@ use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_vm::launching::is_disk_of_guest;
-use landfall_vm::service::{Image, VmReport, VmRole, VmState};
+use landfall_vm::service::{Image, VmReport, VmState};
 use tokio::time::timeout;
 
 use crate::codes;
 use crate::decide::failover::log_room;
 use crate::decide::failover::own_disks::{Change, Content, Disk, Plan, Purpose};
-use crate::failover::Failover;
+use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::survey::{Objections, Request};
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
@@ -134,16 +134,7 @@ fn not_sent(why: &str) -> Refusal {
         .remedy("try again once `landfall vm show VM` shows that the disk is replicated")
 }
 
-impl Failover {
-    pub(in crate::failover::own_disks) async fn own_report(&self, vm: VmId) -> Result<VmReport, Refusal> {
-        let mut listed = self.node.vms.service()?.list().await?.into_iter();
-        let report = listed.find(|report| report.vm.id == vm && report.role == VmRole::Primary);
-        report.ok_or_else(|| {
-            Refusal::not_found("vm", &vm.to_string())
-                .remedy("the VM is no longer on this host; run `landfall vm list` to find it")
-        })
-    }
-
+impl Restores {
     /// Asks the other site which of the `wanted` disks its newest point has. That point has the `present` content.
     pub(super) async fn match_disks<'a>(
         &self,
@@ -216,16 +207,16 @@ impl Failover {
             choices: choices.clone(),
             ..request(matching.primary, matching.disks()?)
         };
-        self.plan_disks(request, Volumes::default()).await.map(|planned| planned.plan)
+        self.disks.plan_disks(request, Volumes::default()).await.map(|planned| planned.plan)
     }
 
     /// Below level 8: what a restore of `vm` to the `wanted` disks would do, or why it is refused. The dry run and the run both ask this.
     pub async fn plan_restore(&self, vm: VmId, wanted: &[(DiskSpec, Root)]) -> Result<Vec<String>, Refusal> {
         let state = self.node.state();
         let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-        let report = self.own_report(vm).await?;
+        let report = self.local.own_report(vm).await?;
         self.senders.refuse_paused(vm)?;
-        self.obstacle_to_stop(&primary.vm).await?.map_or(Ok(()), Err)?;
+        self.local.obstacle_to_stop(&primary.vm).await?.map_or(Ok(()), Err)?;
         let folder = self.senders.folder(vm);
         let matching = match blocking(move || Ok(Record::read(&folder).and_then(|record| record.acknowledged))).await? {
             Some(present) => Some(self.match_disks(primary, &report, present, wanted).await?),
@@ -244,7 +235,7 @@ impl Failover {
     }
 
     pub(super) async fn warnings_of_restore(&self, report: &VmReport, plan: &Plan) -> Result<Vec<String>, Refusal> {
-        let place = self.place_for(plan.written().cloned().collect()).await?;
+        let place = self.disks.place_for(plan.written().cloned().collect()).await?;
         let short = log_room::warning(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes);
         let mut notes =
             Vec::from_iter(short.map(|short| format!("{short}; if the space is not enough, use --in-place")));

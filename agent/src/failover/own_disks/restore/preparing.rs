@@ -22,8 +22,8 @@ use crate::decide::failover::own_disks::NO_UNDO_NOTE;
 use crate::decide::replica_host::dating::name_of;
 use crate::decide::replica_host::share::size;
 use crate::decide::site::run_view::exact;
-use crate::failover::Failover;
 use crate::failover::own_disks::damage::refuse_discarding_overlay;
+use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::survey::Objections;
 use crate::node::blocking::blocking;
 use crate::node::rewind::Made;
@@ -58,7 +58,7 @@ fn pending_undo(before: &SenderFigures, after: &SenderFigures) -> String {
     }
 }
 
-impl Failover {
+impl Restores {
     /// Refuses a restore that cannot begin, and returns the damaged disks.
     async fn admit_restore(
         &self,
@@ -67,7 +67,7 @@ impl Failover {
         choices: &RunChoices,
     ) -> Result<Objections, Refusal> {
         let vm = primary.vm.id;
-        let damaged = self.damaged_disks(report).await?;
+        let damaged = self.disks.damaged_disks(report).await?;
         if let Some(why) = damaged.values().next().cloned() {
             if !self.node.vms.defines_vms().await? || self.node.state().site.transient.contains(&vm) {
                 let remedy = format!(
@@ -101,7 +101,7 @@ impl Failover {
         if !choices.no_undo {
             self.senders.refuse_paused(vm)?;
         }
-        self.obstacle_to_stop(&primary.vm).await?.map_or(Ok(damaged), Err)
+        self.local.obstacle_to_stop(&primary.vm).await?.map_or(Ok(damaged), Err)
     }
 
     /// Takes a point of `vm`, so that a plan can compare its present disks. Otherwise says why that takes longer.
@@ -133,7 +133,7 @@ impl Failover {
     ) -> Result<Vec<String>, Refusal> {
         let state = self.node.state();
         let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-        let report = self.own_report(vm).await?;
+        let report = self.local.own_report(vm).await?;
         let damaged = self.admit_restore(primary, &report, choices).await?;
         let fate = if choices.discard_damaged { "will be deleted" } else { "will be kept" };
         let mut notes: Vec<String> =
@@ -188,7 +188,7 @@ impl Failover {
         {
             return self.log_while_running(restore, &job).await;
         }
-        let damaged = self.admit_restore(&restore.primary, &self.own_report(vm).await?, &restore.choices).await?;
+        let damaged = self.admit_restore(&restore.primary, &self.local.own_report(vm).await?, &restore.choices).await?;
         let has_undo = damaged.is_empty() && !restore.choices.no_undo;
         // The sender's read errors are forgotten when it stops, and a cancel needs a record to release the pin.
         let record = Record {
@@ -205,8 +205,9 @@ impl Failover {
             return Ok(());
         }
         let taken = self.upload_present(restore).await?;
-        let record =
-            self.plan_record(restore, &target, &self.own_report(vm).await?, Some(&taken), Objections::new()).await?;
+        let record = self
+            .plan_record(restore, &target, &self.local.own_report(vm).await?, Some(&taken), Objections::new())
+            .await?;
         let job = self.save_job(restore, record).await?;
         let sender = self.senders.sender_folder(vm);
         let has_indexes = job
@@ -236,7 +237,7 @@ impl Failover {
                 let after = self.senders.figures(vm).unwrap_or_default();
                 if after.fault.is_none() {
                     let pending = Refusal::new(Class::Unreachable, codes::UNDO_PENDING, pending_undo(&before, &after));
-                    self.fault(vm, Task::Restore, Some(pending.remedy(&skip)));
+                    self.tasks.fault(vm, Task::Restore, Some(pending.remedy(&skip)));
                 }
             }
         };
@@ -248,7 +249,7 @@ impl Failover {
             let first = why.remedy.clone().map(|remedy| remedy + "; ").unwrap_or_default();
             why.remedy(format!("{first}{skip}"))
         })?;
-        self.fault(vm, Task::Restore, None);
+        self.tasks.fault(vm, Task::Restore, None);
         Ok(taken)
     }
 
@@ -258,7 +259,7 @@ impl Failover {
         let target = self.stop_for_restore(restore).await?;
         let damaged = job.record.damaged.clone();
         if restore.choices.no_undo || !damaged.is_empty() {
-            let record = self.plan_record(restore, &target, &self.stopped(job.vm).await?, None, damaged).await?;
+            let record = self.plan_record(restore, &target, &self.local.stopped(job.vm).await?, None, damaged).await?;
             return self.save_job(restore, record).await.map(drop);
         }
         let (report, taken) = self.last_point(restore).await?;

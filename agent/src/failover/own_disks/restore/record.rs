@@ -21,7 +21,7 @@ use super::planning::Matching;
 use super::{Restore, has_ended};
 use crate::decide::failover::own_disks::{DiskAction, Plan};
 use crate::decide::replica_host::dating::name_of;
-use crate::failover::Failover;
+use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::survey::Objections;
 use crate::node::blocking::blocking;
 use crate::node::half_written::folder_of;
@@ -108,12 +108,12 @@ impl Job {
     }
 }
 
-impl Failover {
+impl Restores {
     /// The restore that this host has recorded for `vm`.
     pub(super) async fn open_job(&self, vm: VmId) -> Result<Job, Refusal> {
         let folder = folder_of(&self.node, vm);
         let indexes = self.senders.folder(vm).join(INDEXES);
-        let known = self.homecomings.lock().get(&vm).and_then(|home| home.restore.clone());
+        let known = self.disks.homecomings.lock().get(&vm).and_then(|home| home.restore.clone());
         let job = blocking(move || {
             let file = folder.join(PLAN);
             let read = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
@@ -125,7 +125,7 @@ impl Failover {
             Ok(Job { vm, record, disks })
         })
         .await?;
-        self.change_home(vm, |home| home.restore = Some(job.clone()));
+        self.disks.change_home(vm, |home| home.restore = Some(job.clone()));
         Ok(job)
     }
 
@@ -137,7 +137,7 @@ impl Failover {
     pub(super) async fn save_job(&self, restore: &Restore, record: Record) -> Result<Job, Refusal> {
         let vm = restore.vm();
         let is_new = self.job_of(restore).await.is_err();
-        let (folder, log) = (folder_of(&self.node, vm), self.restore_log(vm));
+        let (folder, log) = (folder_of(&self.node, vm), self.disks.restore_log(vm));
         blocking(move || {
             if is_new {
                 remove_restore(&folder, &log)?;
@@ -154,7 +154,7 @@ impl Failover {
     /// Removes the indexes of the restore of `vm`, and the new images that it has not completed.
     pub(super) async fn close_job(&self, vm: VmId) -> Result<(), Refusal> {
         let Ok(job) = self.open_job(vm).await else { return Ok(()) };
-        self.change_home(vm, |home| home.restore = None);
+        self.disks.change_home(vm, |home| home.restore = None);
         let has_unused = job
             .with(|disks, _| Ok(disks.holds().is_none() && disks.disks().iter().any(|disk| disk.new_because.is_some())))
             .await?;

@@ -24,10 +24,10 @@ use crate::decide::failover::log_room;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::{Change, Content, Disk, DiskAction, OTHER_PLACE, new_image_note, unusable};
 use crate::decide::replica_host::copies::single_copy;
-use crate::failover::Failover;
 use crate::failover::own_disks::damage::refuse_discarding_overlay;
 use crate::failover::own_disks::growth::Growth;
 use crate::failover::own_disks::line::Line;
+use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::rounds::definition::is_defined;
 use crate::failover::own_disks::survey::Request;
 use crate::node::answers::mismatched;
@@ -55,7 +55,7 @@ fn reserve(job: &Job, growth: Vec<(Image, u64)>) -> Result<Growth, Refusal> {
     Growth::of_images(growth).map_err(|why| if job.record.damaged.is_empty() { why } else { why.remedy(OTHER_PLACE) })
 }
 
-impl Failover {
+impl Restores {
     async fn open_target(&self, job: &Job) -> Result<Target, Refusal> {
         let (vm, token) = (job.vm, job.record.token);
         let primary = self.node.state().primaries.get(&vm).cloned().ok_or_else(has_ended)?;
@@ -63,7 +63,7 @@ impl Failover {
             // Another host may hold the replica by now.
             self.make_point_there(&primary, Some(job.record.target)).await?;
             rewind::tell(&self.node, &primary, RestoreRequest::Pin(job.record.target)).await?;
-            self.open_line(&primary, move |state| is_wanted(state, vm, token)).await
+            self.disks.open_line(&primary, move |state| is_wanted(state, vm, token)).await
         };
         let mut line = self.as_long_as(|state| is_wanted(state, vm, token), opening).await?;
         job.with(move |_, Job { record, .. }| {
@@ -80,7 +80,7 @@ impl Failover {
 
     /// Shows that a long step has come to `done` of `all` bytes. Refused once the restore has ended.
     fn show_restore(&self, job: &Job, done: u64, all: u64) -> Result<(), Refusal> {
-        self.show_restored(job.vm, (done / (all / 100).max(1)).min(99) as u8);
+        self.disks.show_restored(job.vm, (done / (all / 100).max(1)).min(99) as u8);
         is_wanted(&self.node.state(), job.vm, job.record.token).then_some(()).ok_or_else(has_ended)
     }
 
@@ -99,7 +99,7 @@ impl Failover {
                 .written()
                 .all(|disk| disks.disk(&disk.image.target).is_some_and(|disk| disk.new_because.is_some()));
             let growth = if are_new { Some(reserve(job, disks.certain_growth(point, line)?)?) } else { None };
-            let place = self.place_round(disks, point, line, &mut bytes)?;
+            let place = self.disks.place_round(disks, point, line, &mut bytes)?;
             drop(growth);
             if bytes > place.bytes {
                 // Parts put nothing at risk in a new image.
@@ -117,10 +117,10 @@ impl Failover {
                 refuse_parts(job, point)?;
                 return reserve(job, disks.certain_growth(point, line)?).map(|_| false);
             }
-            disks.begin_round(point.clone(), Scope::Whole, self.place_log(job.vm, &place)?)?;
+            disks.begin_round(point.clone(), Scope::Whole, self.disks.place_log(job.vm, &place)?)?;
         }
-        self.fill_round(job.vm, disks, line, &mut |length| {
-            self.fault(job.vm, Task::Restore, None);
+        self.disks.fill_round(job.vm, disks, line, &mut |length| {
+            self.tasks.fault(job.vm, Task::Restore, None);
             self.show_restore(job, length, bytes)
         })?;
         Ok(true)
@@ -129,10 +129,10 @@ impl Failover {
     /// Logs the next part. Blocks.
     fn log_part(&self, disks: &mut HomeDisks, job: &Job, Target { line, point }: &mut Target) -> Result<(), Refusal> {
         if disks.open_round().is_none() {
-            let place = self.roomiest(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
-            disks.begin_round(point.clone(), Scope::Part(place.part_bytes()), self.place_log(job.vm, &place)?)?;
+            let place = self.disks.roomiest(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
+            disks.begin_round(point.clone(), Scope::Part(place.part_bytes()), self.disks.place_log(job.vm, &place)?)?;
         }
-        self.fill_round(job.vm, disks, line, &mut |_| Ok(())).map(drop)
+        self.disks.fill_round(job.vm, disks, line, &mut |_| Ok(())).map(drop)
     }
 
     pub(super) async fn log_while_running(&self, restore: &Restore, job: &Job) -> Result<(), Refusal> {
@@ -143,9 +143,9 @@ impl Failover {
 
     /// Gives each damaged disk a new image, and takes the images of the others as they are.
     async fn choose_restored(&self, restore: &Restore, job: &Job) -> Result<(), Refusal> {
-        let report = self.stopped(job.vm).await?;
+        let report = self.local.stopped(job.vm).await?;
         let mut objections = job.record.damaged.clone();
-        objections.extend(self.damaged_disks(&report).await?);
+        objections.extend(self.disks.damaged_disks(&report).await?);
         let (damaged, intact): (Vec<_>, Vec<_>) =
             job.record.written().cloned().partition(|disk| objections.contains_key(&disk.image.target));
         if intact.iter().any(|disk| !report.images.contains(&disk.image)) {
@@ -165,11 +165,12 @@ impl Failover {
                 choices: restore.choices.clone(),
                 ..super::planning::request(&restore.primary, vec![disk])
             };
-            let mut planned = self.plan_disks(request, Volumes::default()).await?;
+            let mut planned = self.disks.plan_disks(request, Volumes::default()).await?;
             // Only the images that the confirmed plan has named.
             let discards = restore.choices.discard_damaged && job.record.damaged.contains_key(&image.target);
             if discards {
-                planned.uses = Ok([planned.uses?, self.remote_uses(job.vm, vec![image.clone()]).await?.uses].concat());
+                planned.uses =
+                    Ok([planned.uses?, self.disks.remote_uses(job.vm, vec![image.clone()]).await?.uses].concat());
             }
             let Some((target, DiskAction::New { path, bytes, why })) = planned.plan.actions.pop() else {
                 return Err(changed());
@@ -210,13 +211,17 @@ impl Failover {
             .await?;
         let mut terms = Terms::default();
         terms.in_place = true;
-        self.hold_images(job.vm, job.record.token, Reservation { images, terms }, volumes).await.map(|(uses, _)| uses)
+        self.disks
+            .hold_images(job.vm, job.record.token, Reservation { images, terms }, volumes)
+            .await
+            .map(|(uses, _)| uses)
     }
 
     /// Reads the images whose content is not known. Blocks.
     fn read_restored(&self, disks: &mut HomeDisks, job: &Job) -> Result<(), Refusal> {
         for RestoredDisk { image, .. } in job.record.written() {
-            self.read_image(job.vm, disks, &image.target, &mut |offset| self.show_restore(job, offset, image.bytes))?;
+            self.disks
+                .read_image(job.vm, disks, &image.target, &mut |offset| self.show_restore(job, offset, image.bytes))?;
         }
         disks.allow_overwrite()
     }
@@ -229,8 +234,8 @@ impl Failover {
         self.choose_restored(restore, &job).await?;
         drop(self.hold_restored(&job).await?);
         // It may have been saved instead of shut down. Its memory would be resumed on the older disks.
-        self.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
-        self.change_home(job.vm, |home| home.growth = Growth::default());
+        self.local.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
+        self.disks.change_home(job.vm, |home| home.growth = Growth::default());
         let (this, in_place) = (self.clone(), restore.choices.in_place);
         let new_images = job
             .with(move |disks, job| {
@@ -257,7 +262,7 @@ impl Failover {
                     job,
                     disks.check().map_err(|why| if why.is_retryable() { why } else { why.remedy(resync) })?,
                 )?;
-                this.change_home(job.vm, |home| home.growth = growth);
+                this.disks.change_home(job.vm, |home| home.growth = growth);
                 Ok(disks
                     .disks()
                     .iter()
@@ -276,7 +281,7 @@ impl Failover {
 
     /// Refuses unless the VM would start from the images that are written.
     pub(super) async fn check_restored(&self, job: &Job) -> Result<(), Refusal> {
-        let report = self.stopped(job.vm).await?;
+        let report = self.local.stopped(job.vm).await?;
         job.with(move |disks, job| {
             let mut written = job.record.written().filter_map(|disk| disks.disk(&disk.image.target));
             let Some(lost) = written.find(|disk| !is_defined(disk, &report)) else { return Ok(()) };
@@ -295,7 +300,7 @@ impl Failover {
         if job.with(|disks, _| Ok(disks.holds().is_none())).await? {
             let uses = self.hold_restored(&job).await?;
             let growth = parking_lot::Mutex::default();
-            self.change_home(job.vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
+            self.disks.change_home(job.vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
             let (this, first_uses) = (self.clone(), uses.clone());
             let is_whole = job.with(move |disks, job| {
                 durable::replace(&folder_of(&this.node, job.vm).join(WRITING), b"")?;
@@ -327,10 +332,10 @@ impl Failover {
         let mut done = 0;
         while disks.holds().is_none() {
             self.log_part(disks, job, &mut target)?;
-            done += self.restore_log(job.vm).metadata().map_or(0, |log| log.len());
+            done += self.disks.restore_log(job.vm).metadata().map_or(0, |log| log.len());
             let _growth = Growth::of_images(disks.check()?)?;
             disks.write(uses, &|_| ())?;
-            self.fault(job.vm, Task::Restore, None);
+            self.tasks.fault(job.vm, Task::Restore, None);
             self.show_restore(job, done, all)?;
         }
         Ok(())

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use super::Rounds;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
-use crate::failover::Failover;
+use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::running::{ending, giving_back, network};
 use crate::node::blocking::blocking;
 use crate::node::half_written::{folder_of, is_half_written};
@@ -49,9 +49,9 @@ async fn set(mark: &Path, content: Vec<u8>) -> Result<(), Refusal> {
     blocking(move || durable::replace(&mark, &content)).await
 }
 
-impl Failover {
+impl Failbacks {
     pub(in crate::failover) async fn arrive(&self, vm: VmId) -> Result<(), Refusal> {
-        self.step(vm, Step::Starting, None);
+        self.tasks.step(vm, Step::Starting, None);
         self.commit_home(vm, HomeStep::Define).await?;
         let inbound = self.inbound(vm)?;
         let rounds = self.rounds_of(vm).await?;
@@ -65,7 +65,7 @@ impl Failover {
         };
         let service = self.node.vms.service()?;
         if service.list().await?.iter().any(|report| report.vm.id == vm && report.role == VmRole::FailedOver) {
-            self.in_turn("register a VM as a primary", service.adopt(vm)).await?;
+            self.tasks.in_turn("register a VM as a primary", service.adopt(vm)).await?;
         }
         if let Some(why) = refused {
             self.node
@@ -75,7 +75,7 @@ impl Failover {
         }
         self.node.vms.until_own(vm).await;
         self.commit_home(vm, HomeStep::Arrive(whole.map(|whole| Box::new(whole.point.vm)))).await?;
-        self.change_home(vm, |home| home.rounds = None);
+        self.disks.change_home(vm, |home| home.rounds = None);
         let mut own_files = rounds.images();
         own_files.retain(|image| !is_disk_of_guest(image.target.as_str()));
         blocking(move || {
@@ -112,7 +112,7 @@ impl Failover {
             if failures == giving_back::TRIES || why.code == codes::IMAGES_REDEFINED {
                 break why;
             }
-            self.fault(vm, Task::Arrive, Some(why));
+            self.tasks.fault(vm, Task::Arrive, Some(why));
             sleep(Duration::from_millis(self.node.config.testing.minute_ms() / 8)).await;
         };
         if self.was_handed_back(vm) && !marks.may_have_run.exists() {
@@ -162,10 +162,10 @@ impl Failover {
         });
         let known = closing.await?;
         if let Some(whole) = whole
-            && !self.runs_now(vm).await?
+            && !self.local.runs_now(vm).await?
         {
             self.replace_definition(rounds, whole).await?;
-            self.release_images(vm).await?;
+            self.disks.release_images(vm).await?;
             // Without this the first cycle reads the disks whole.
             if let Some(root) = known
                 && let Err(refusal) = marks::track_as(&self.node, vm, root, || true).await
@@ -187,7 +187,7 @@ impl Failover {
         let places = NetworkPlaces { network: folder.join(NETWORK), seed: folder.join("seed.img") };
         let planned = replica.clone();
         let network = blocking(move || network::decide(&state, &planned, id, &places)).await?;
-        self.in_turn("archive a VM's definition", service.retire(vm, id)).await?;
+        self.tasks.in_turn("archive a VM's definition", service.retire(vm, id)).await?;
         let mut terms = self.terms_at_home(rounds, &replica).await?;
         let (old, new): (Vec<_>, Vec<_>) = whole.disks.iter().partition(|disk| disk.new_because.is_none());
         terms.own_disks = old.iter().map(|disk| disk.image.target.clone()).collect();
@@ -206,7 +206,7 @@ impl Failover {
             folder,
             run: Some(run),
         };
-        self.in_turn("register a VM", service.register_with(&registration, &terms)).await
+        self.tasks.in_turn("register a VM", service.register_with(&registration, &terms)).await
     }
 
     async fn start_at_home(&self, rounds: &Rounds, marks: &Marks) -> Result<(), Refusal> {
@@ -222,19 +222,19 @@ impl Failover {
             return Ok(());
         }
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
-        self.release_images(vm).await?;
+        self.disks.release_images(vm).await?;
         let was_certain = !marks.may_have_run.exists();
         if was_certain {
             self.check_before_start(rounds).await?;
         }
         set(&marks.may_have_run, Vec::new()).await?;
-        self.lock(vm, false).await?;
-        let Err(why) = self.in_turn("start a VM", self.node.vms.service()?.start(vm)).await else {
+        self.local.lock(vm, false).await?;
+        let Err(why) = self.tasks.in_turn("start a VM", self.node.vms.service()?.start(vm)).await else {
             self.node.vms.until_reported(vm, true).await;
             return Ok(());
         };
-        self.lock(vm, true).await?;
-        if was_certain && why.class != Class::Unreachable && !self.runs_now(vm).await? {
+        self.local.lock(vm, true).await?;
+        if was_certain && why.class != Class::Unreachable && !self.local.runs_now(vm).await? {
             let mark = marks.may_have_run.clone();
             blocking(move || durable::remove(&mark)).await?;
         }

@@ -12,7 +12,7 @@ use landfall_vm::service::{Image, VmReport, VmRole};
 
 use super::Rounds;
 use crate::codes;
-use crate::failover::Failover;
+use crate::failover::own_disks::failback::Failbacks;
 
 /// The images of a failback.
 #[derive(Clone, Default)]
@@ -79,7 +79,7 @@ impl Rounds {
     }
 }
 
-impl Failover {
+impl Failbacks {
     /// The same for the VM as it is defined now.
     pub(super) async fn check_definition(&self, rounds: &Rounds) -> Result<(), Refusal> {
         self.old_copy(rounds.vm).await?.map_or(Ok(()), |report| rounds.check_report(&report))
@@ -123,7 +123,7 @@ impl Failover {
             Err(why) if why.code == codes::IMAGES_REDEFINED && !self.was_handed_back(rounds.vm) => {
                 let message = format!("{} may start with outdated data: {}", report.vm.name, why.message);
                 self.node.events.record(Happening::critical(codes::IMAGES_REDEFINED, message.clone()).vm(rounds.vm));
-                self.change_home(rounds.vm, |home| home.signs.note = Some(message));
+                self.disks.change_home(rounds.vm, |home| home.signs.note = Some(message));
                 Ok(())
             }
             checked => checked,

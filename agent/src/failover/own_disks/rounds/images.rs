@@ -21,8 +21,8 @@ use super::definition::is_defined;
 use super::{Fetch, Rounds};
 use crate::codes;
 use crate::decide::failover::own_disks::{DiskAction, Plan, new_image_note, refuse_new_image, unusable};
-use crate::failover::Failover;
 use crate::failover::own_disks::choice::excluded;
+use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::survey::Planned;
 use crate::node::blocking::blocking;
 
@@ -51,7 +51,7 @@ fn refuse_leaving_images(plan: &Plan, images: &[Image]) -> Result<(), Refusal> {
     Ok(())
 }
 
-impl Failover {
+impl Failbacks {
     /// Refuses unless this host could write the `wanted` disks of `vm` in rounds. Without any, the VM may still run here.
     pub(crate) async fn check_rounds(&self, vm: VmId, wanted: Vec<DiskSpec>) -> Result<(), Refusal> {
         if !self.node.vms.defines_vms().await? {
@@ -66,7 +66,7 @@ impl Failover {
         if has_begun || wanted.is_empty() {
             return self.refuse_stand_ins(vm, &wanted);
         }
-        self.own_report(vm).await?;
+        self.local.own_report(vm).await?;
         self.plan_rounds(vm, &wanted).await.map(drop)
     }
 
@@ -104,7 +104,7 @@ impl Failover {
             // A disk that was never sent is not the one of that name at the other site.
             let mut old = report.images;
             old.retain(|image| is_of_guest(image) && spec.disks.iter().any(|disk| disk.target == image.target));
-            if self.own_images(vm, &old) != old {
+            if self.disks.own_images(vm, &old) != old {
                 return Err(unusable(
                     "the VM's old copy at the home site uses the files of a replica as its disks".to_owned(),
                 ));
@@ -115,10 +115,10 @@ impl Failover {
             images.extend(old);
         }
         // A host that is down for a while is no reason to leave a volume.
-        if let Some(silent) = self.unbarrable(self.shared(&images).await?).into_values().next() {
+        if let Some(silent) = self.disks.unbarrable(self.disks.shared(&images).await?).into_values().next() {
             return Err(Refusal { class: Class::Unreachable, ..silent });
         }
-        let planned = self.plan_disks(self.homecoming(spec, &images, wanted, &[]).await?, volumes).await?;
+        let planned = self.disks.plan_disks(self.disks.homecoming(spec, &images, wanted, &[]).await?, volumes).await?;
         let plan = planned.plan.clone();
         blocking(move || refuse_leaving_images(&plan, &images)).await.map(|()| planned)
     }
@@ -153,14 +153,16 @@ impl Failover {
         let preparing = rounds.with(move |disks| {
             let vm = fetch.rounds.vm;
             for disk in &wanted {
-                this.read_image(vm, disks, &disk.target, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
+                this.disks
+                    .read_image(vm, disks, &disk.target, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
             }
             let of_guest =
                 wanted.iter().map(|disk| disk.target.clone()).filter(|target| is_disk_of_guest(target.as_str()));
             disks.keep_old_copy(&of_guest.collect::<Vec<_>>(), &mut fetch.line, &mut packer)?;
             for disk in &wanted {
                 disks.grow(disk, &uses)?;
-                this.read_image(vm, disks, &disk.target, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
+                this.disks
+                    .read_image(vm, disks, &disk.target, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
             }
             Ok(())
         });
@@ -171,7 +173,7 @@ impl Failover {
         let old_copy = self.old_copy(rounds.vm).await?;
         let mut chosen = rounds.choice.lock().chosen.clone();
         chosen.retain(|disk| old_copy.as_ref().is_none_or(|report| is_defined(disk, report)));
-        chosen.retain(|disk| self.read_error(rounds.vm, &disk.image.path).is_none());
+        chosen.retain(|disk| self.disks.read_error(rounds.vm, &disk.image.path).is_none());
         // Any other objection to an image that is chosen may pass, and the round waits for that.
         let is_settled = |disk: &DiskSpec| {
             let is_there =
@@ -214,7 +216,7 @@ impl Failover {
         let mut terms = Terms::default();
         terms.in_place = true;
         match self.old_copy(vm).await? {
-            Some(_) => drop(self.stopped(vm).await?),
+            Some(_) => drop(self.local.stopped(vm).await?),
             None => {
                 terms.retired = self.retired_for(rounds).await?;
                 let is_old = |disk: &HomeDisk| disk.new_because.is_none();
@@ -226,7 +228,8 @@ impl Failover {
             }
         }
         let images = rounds.images().into_iter().filter(is_of_guest).collect();
-        let (uses, _) = self.hold_images(vm, rounds.id, Reservation { images, terms }, rounds.volumes.clone()).await?;
+        let (uses, _) =
+            self.disks.hold_images(vm, rounds.id, Reservation { images, terms }, rounds.volumes.clone()).await?;
         Ok(uses)
     }
 
@@ -238,7 +241,7 @@ impl Failover {
 
     /// The terms on which the VM of `replica` is defined here again.
     pub(super) async fn terms_at_home(&self, rounds: &Rounds, replica: &Replica) -> Result<Terms, Refusal> {
-        let mut terms = self.terms(replica).await?;
+        let mut terms = self.local.terms(replica).await?;
         terms.retired = self.retired_for(rounds).await?;
         terms.left_from_here = true;
         terms.left_by = Some(rounds.id.to_string());
@@ -278,7 +281,11 @@ impl Failover {
         let fetching = fetch.rounds.with(move |disks| {
             let machine: DiskTarget = MACHINE_DISK.parse()?;
             disks.read(&machine, this.node.outside.clock.as_ref(), &mut |_| Ok(()))?;
-            disks.begin_round(point, Scope::Disk(machine), this.place_log(rounds.vm, &this.roomiest(&[])?)?)?;
+            disks.begin_round(
+                point,
+                Scope::Disk(machine),
+                this.disks.place_log(rounds.vm, &this.disks.roomiest(&[])?)?,
+            )?;
             disks.fetch(&mut line, &mut |_| Ok(()))?;
             disks.check()?;
             disks.write(&Ok(Vec::new()), &|_| ())
@@ -299,16 +306,16 @@ impl Failover {
             Candidate::new(point.vm.launch.command.clone(), terms, self.own_files(rounds, &replica)?, Freshness::Now);
         candidate.fetched = Some(FetchedDefinition { machine: machine.path, root, targets });
         let mut is_same = false;
-        self.change_home(vm, |home| {
+        self.disks.change_home(vm, |home| {
             is_same = home.candidate.replace(candidate.clone()) == Some(candidate) && home.signs.fault.is_none()
         });
         // Once the VM is off, its start is the quicker trial.
         if (is_same && self.was_admitted_lately(vm)) || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping) {
-            self.change_home(vm, |home| home.signs.fault = None);
+            self.disks.change_home(vm, |home| home.signs.fault = None);
             return Ok(());
         }
         self.admit_here(vm, point.was_off).await?;
-        self.change_home(vm, |home| home.written_at = Some(self.node.outside.clock.now()));
+        self.disks.change_home(vm, |home| home.written_at = Some(self.node.outside.clock.now()));
         Ok(())
     }
 
@@ -324,7 +331,7 @@ impl Failover {
             format!("the data that the VM's old copy wrote at the home site is kept at {site} as branch {branch}")
         });
         let notes: Vec<String> = new.chain(kept).collect();
-        self.change_home(rounds.vm, |home| {
+        self.disks.change_home(rounds.vm, |home| {
             home.signs.branch = branch;
             home.signs.note = (!notes.is_empty()).then(|| notes.join("; "));
         });

@@ -37,7 +37,7 @@ use crate::decide::failover::next_task::Task;
 use crate::decide::replica_host::copies::single_copy;
 use crate::decide::replica_host::share::size;
 use crate::decide::vms::verb::failback_command;
-use crate::failover::Failover;
+use crate::failover::own_disks::failback::Failbacks;
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
 use crate::node::half_written::{WRITING, folder_of, is_half_written};
@@ -92,7 +92,7 @@ struct Fetch {
     begun: Instant,
 }
 
-impl Failover {
+impl Failbacks {
     fn inbound(&self, vm: VmId) -> Result<Inbound, Refusal> {
         self.node.state().site.inbound.get(&vm).copied().ok_or_else(run_ended)
     }
@@ -102,7 +102,7 @@ impl Failover {
     }
 
     async fn rounds_of(&self, vm: VmId) -> Result<Rounds, Refusal> {
-        let known = self.homecomings.lock().get(&vm).and_then(|home| home.rounds.clone());
+        let known = self.disks.homecomings.lock().get(&vm).and_then(|home| home.rounds.clone());
         if let Some(known) = known.filter(|known| self.inbound(vm).is_ok_and(|inbound| inbound.id == known.id)) {
             return Ok(known);
         }
@@ -121,7 +121,7 @@ impl Failover {
         let choice = Arc::new(Mutex::new(Choice::of(&disks)));
         let mut rounds = Rounds { vm, id, choice, volumes: disks.volumes.clone(), disks: Arc::new(Mutex::new(disks)) };
         // A dry run may have opened them meanwhile.
-        self.change_home(vm, |home| match &home.rounds {
+        self.disks.change_home(vm, |home| match &home.rounds {
             Some(known) if known.id == id => rounds = known.clone(),
             _ => home.rounds = Some(rounds.clone()),
         });
@@ -130,18 +130,18 @@ impl Failover {
 
     /// Brings the disks of `vm` to its newest point, and pauses if that was quick.
     pub(in crate::failover) async fn fetch_round(&self, vm: VmId) -> Result<(), Refusal> {
-        self.step(vm, Step::Returning, None);
+        self.tasks.step(vm, Step::Returning, None);
         self.complete_round(vm).await?;
         let begun = Instant::now();
         match Box::pin(self.next_round(vm, begun)).await {
             _ if !self.node.state().fetches_rounds(vm) => return Ok(()),
             // Its point is gone, so the next round takes a newer one.
             Err(why) if why.code == codes::RUN_MOVED_ON => return Ok(()),
-            done => done.inspect_err(|_| self.change_home(vm, |home| home.signs.written_percent = None))?,
+            done => done.inspect_err(|_| self.disks.change_home(vm, |home| home.signs.written_percent = None))?,
         }
-        self.fault(vm, Task::FetchRound, None);
+        self.tasks.fault(vm, Task::FetchRound, None);
         let is_short = begun.elapsed() < SHORT;
-        self.change_home(vm, |home| home.signs.written_percent = Some(if is_short { 100 } else { 99 }));
+        self.disks.change_home(vm, |home| home.signs.written_percent = Some(if is_short { 100 } else { 99 }));
         let vm_runs = |state: &State| matches!(state.inbound_step(vm), Some(RunStep::Writing | RunStep::Prepared));
         if !vm_runs(&self.node.state()) {
             sleep(LAST_PAUSE).await;
@@ -154,7 +154,7 @@ impl Failover {
     async fn next_round(&self, vm: VmId, begun: Instant) -> Result<(), Refusal> {
         let rounds = self.rounds_of(vm).await?;
         let primary = self.node.state().primaries.get(&vm).filter(|_| self.node.state().fetches_rounds(vm)).cloned();
-        let line = self.open_line(&primary.ok_or_else(run_ended)?, move |state| state.fetches_rounds(vm)).await?;
+        let line = self.disks.open_line(&primary.ok_or_else(run_ended)?, move |state| state.fetches_rounds(vm)).await?;
         let point = open_point(&rounds, line.clone(), None).await?;
         let mut fetch = Fetch { rounds, point, line, begun };
         let point = fetch.point.clone();
@@ -222,8 +222,8 @@ impl Failover {
         if disks.open_round().is_none_or(|open| open.round != fetch.point.round) {
             disks.drop_round()?;
             let place = match known_bytes {
-                Some(_) => self.roomiest(&fetch.rounds.images())?,
-                None => self.place_round(disks, &fetch.point, &mut fetch.line, &mut bytes)?,
+                Some(_) => self.disks.roomiest(&fetch.rounds.images())?,
+                None => self.disks.place_round(disks, &fetch.point, &mut fetch.line, &mut bytes)?,
             };
             // The other VMs wait for one that is torn.
             if bytes > place.bytes && self.has_other_log(vm) && self.inbound(vm)?.content != HomeContent::Torn {
@@ -242,10 +242,10 @@ impl Failover {
                 }
                 Scope::Part(place.part_bytes())
             };
-            disks.begin_round(fetch.point.clone(), scope, self.place_log(vm, &place)?)?;
+            disks.begin_round(fetch.point.clone(), scope, self.disks.place_log(vm, &place)?)?;
         }
         let mut logged_bytes = 0;
-        let fetched = self.fill_round(vm, disks, &mut fetch.line.clone(), &mut |length| {
+        let fetched = self.disks.fill_round(vm, disks, &mut fetch.line.clone(), &mut |length| {
             logged_bytes = length;
             self.show_round(fetch, length, bytes)
         });
@@ -256,7 +256,7 @@ impl Failover {
     fn has_other_log(&self, vm: VmId) -> bool {
         let state = self.node.state();
         let is_logging =
-            |other: &VmId| *other != vm && state.fetches_rounds(*other) && self.restore_log(*other).exists();
+            |other: &VmId| *other != vm && state.fetches_rounds(*other) && self.disks.restore_log(*other).exists();
         state.site.inbound.keys().any(is_logging)
     }
 
@@ -298,8 +298,8 @@ impl Failover {
     fn show_round(&self, fetch: &Fetch, done: u64, all: u64) -> Result<(), Refusal> {
         let vm = fetch.rounds.vm;
         let percent = Some((done / (all / 100).max(1)).min(99) as u8);
-        self.fault(vm, Task::FetchRound, None);
-        self.change_home(vm, |home| {
+        self.tasks.fault(vm, Task::FetchRound, None);
+        self.disks.change_home(vm, |home| {
             if home.signs.written_percent != Some(100) || fetch.begun.elapsed() >= SHORT {
                 home.signs.written_percent = percent;
             }
@@ -320,7 +320,7 @@ impl Failover {
         if !has_begun && !matches!(content, HomeContent::Logged(_)) {
             return Ok(());
         }
-        self.step(vm, Step::Returning, None);
+        self.tasks.step(vm, Step::Returning, None);
         let uses = match self.hold_rounds(&rounds).await {
             Ok(uses) => uses,
             Err(why) => return Err(self.explain_blocked_round(&rounds, why).await),

@@ -1,0 +1,68 @@
+//! Shuts down a VM of this host, and checks that it is off.
+
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::model::VmSpec;
+use landfall_proto::{Class, Refusal};
+use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
+use tokio::time::{sleep, timeout};
+
+use crate::codes;
+use crate::decide::failover::obstacles;
+use crate::failover::hosts::LocalVms;
+use crate::failover::running::runs::silent;
+use crate::failover::{CHECK_INTERVAL, SERVICE_DEADLINE};
+use crate::node::vm_locations;
+
+impl LocalVms {
+    /// What `vm` would lose by a shutdown, or by a start from its disks alone.
+    pub(in crate::failover) async fn obstacle_to_stop(&self, vm: &VmSpec) -> Result<Option<Refusal>, Refusal> {
+        Ok(obstacles(vm, self.node.vms.service()?.obstacles(vm.id).await?).next())
+    }
+
+    pub(in crate::failover) async fn stop_primary(&self, vm: VmId) -> Result<(), Refusal> {
+        if self.node.vms.vm(vm).is_none_or(|report| report.role != VmRole::Primary) {
+            return Ok(());
+        }
+        self.owe_start(vm).await?;
+        let service = self.node.vms.service()?;
+        timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))
+    }
+
+    /// The VM as its service reports it once it is off. Refused while another host runs it.
+    pub(in crate::failover) async fn stopped(&self, vm: VmId) -> Result<VmReport, Refusal> {
+        let service = self.node.vms.service()?;
+        let off = async {
+            loop {
+                let listed = service.list().await?;
+                let report = listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+                match report {
+                    Some(report) if report.state == VmState::Stopped => return Ok(report),
+                    Some(_) => sleep(CHECK_INTERVAL).await,
+                    None => {
+                        return Err(Refusal::not_found("vm", &vm.to_string())
+                            .remedy("the VM is no longer on this host; run `landfall vm list` to find it"));
+                    }
+                }
+            }
+        };
+        let report = timeout(SERVICE_DEADLINE, off).await.unwrap_or_else(|_| {
+            Err(Refusal::new(
+                Class::Failed,
+                codes::STILL_RUNNING,
+                "the VM did not shut down, or another program is writing to its disks",
+            ))
+        })?;
+        vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await.map(|()| report)
+    }
+
+    pub(in crate::failover) async fn own_report(&self, vm: VmId) -> Result<VmReport, Refusal> {
+        let mut listed = self.node.vms.service()?.list().await?.into_iter();
+        let report = listed.find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+        report.ok_or_else(|| {
+            Refusal::not_found("vm", &vm.to_string())
+                .remedy("the VM is no longer on this host; run `landfall vm list` to find it")
+        })
+    }
+}

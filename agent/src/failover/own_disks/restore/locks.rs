@@ -1,0 +1,31 @@
+//! Lifts the bar on a VM. That happens only here, because a restore may have left its images half written.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::Command;
+
+use crate::decide::failover::hosts::is_barred;
+use crate::failover::own_disks::restore::Restores;
+use crate::node::half_written::is_half_written;
+
+impl Restores {
+    pub(in crate::failover) async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {
+        if !self.node.state().is_locked(vm) {
+            self.node.proposer.commit(Command::Probe).await?;
+        }
+        if is_half_written(&self.node, vm) {
+            self.complete_restore(vm).await?;
+        }
+        let state = self.node.state();
+        let stays_half_written = is_half_written(&self.node, vm) && !state.replicas.contains(&vm);
+        self.set_lock(vm, stays_half_written || is_barred(&state, vm, self.node.me)).await
+    }
+
+    /// Notifies the VM service. Only ever called by the one task that works on the VM.
+    pub(in crate::failover) async fn set_lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
+        if !locked {
+            self.clear_restore(vm).await?;
+        }
+        self.local.lock(vm, locked).await
+    }
+}
