@@ -240,7 +240,7 @@ impl FailedOverVms {
     ) -> Result<bool, Refusal> {
         let Wanted { id, point, .. } = *run;
         let vm = run.replica.vm.id;
-        let all_raw = own.disks.is_empty() && run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));
+        let all_raw = own.disks.is_empty() && folder.point().entry().disks.iter().all(|disk| run.is_raw(&disk.target));
         let is_unread = run.verifies && !all_raw && store.lock().await.is_unread(point.sequence);
         if is_unread && let Err(refusal) = self.replicas.prove(vm, Some(point.sequence), true).await {
             tracing::warn!(%vm, %refusal, "could not start verifying the recovery point; starting the VM anyway");
@@ -302,14 +302,7 @@ impl FailedOverVms {
 
     async fn start(&self, run: &Wanted, folder: &RunFolder, own: OwnDisks) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
-        // A disk that was added after the point is not in it.
-        let absent: Vec<DiskTarget> =
-            run.replica.vm.disks.iter().map(|disk| disk.target.clone()).filter(|target| !folder.has(target)).collect();
-        let mut vm = run.replica.vm.clone().without(&absent);
-        if self.node.state().is_own_point(vm.id, run.point.sequence) {
-            // No primary has described the disks that the VM has got while it was failed over.
-            vm.disks = folder.point().entry().specs().into_iter().map(|(disk, _)| disk).collect();
-        }
+        let vm = spec_at_point(run, folder);
         let launch = &vm.launch;
         let images: BTreeMap<DiskTarget, std::path::PathBuf> = vm
             .disks
@@ -395,6 +388,14 @@ impl FailedOverVms {
             Err(_) => Err(silent("stop a VM")),
         }
     }
+}
+
+/// Returns the VM with the disks of the run's recovery point. Disks may have been added, detached or excluded since.
+fn spec_at_point(run: &Wanted, folder: &RunFolder) -> VmSpec {
+    let targets = run.replica.vm.disks.iter().map(|disk| disk.target.clone());
+    let absent: Vec<DiskTarget> = targets.filter(|target| !folder.has(target)).collect();
+    let disks = folder.point().entry().specs().into_iter().map(|(disk, _)| disk).collect();
+    VmSpec { disks, ..run.replica.vm.clone().without(&absent) }
 }
 
 /// The name of a test's VM: that of the VM as far as there is room for it.

@@ -127,3 +127,20 @@ fn a_disk_is_excluded_and_included_while_its_vm_replicates() {
         .await
     });
 }
+
+#[test]
+fn a_failover_to_an_older_point_keeps_a_disk_that_was_excluded_since() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            history.expect(HOME, "point create db --name before --wait", 0).await;
+            history.expect(HOME, "vm set db --exclude vdb", 0).await;
+            history.pass(MINUTE).await;
+            history.lose(HOME).await;
+            history.pass(2 * MINUTE).await;
+            history.expect(AWAY, "failover unplanned db --point before --yes --wait", 0).await;
+            let db = history.id(DB);
+            assert!(history.hypervisors().hosts[AWAY].domains[&db].definition.disks.contains_key("vdb"));
+        })
+        .await
+    });
+}
