@@ -14,7 +14,7 @@ landfall_proto::declare_codes! {
     CAP_IN_USE = "cap_in_use", Stays, "That CAP is pinned to another CA.";
     COMPLETED = "completed", Stays, "The failover is final and cannot be cancelled.";
     DEPARTED = "departed", Stays, "The other site has already taken over the VM.";
-    DISKS_IN_USE = "disks_in_use", Stays, "The excluded disks of a VM cannot be changed during a failover, failback or restore.";
+    DISKS_IN_USE = "disks_in_use", Stays, "The excluded disks of a VM cannot be changed during a failover, failback or restore, or away from its home site.";
     DRAINED = "drained", Stays, "The host is drained.";
     FAILING_OVER = "failing_over", Stays, "The VM is in a planned failover.";
     FEWER_POINTS = "fewer_points", Stays, "The request would reduce the number of recovery points that the replica keeps.";

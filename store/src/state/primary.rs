@@ -39,34 +39,7 @@ impl State {
         check_excluded(vm, excluded)?;
         check_points(recovery_points)?;
         check_start(entry.at, starts_at)?;
-        if self.cap() == Some(to) {
-            let message = format!("{to} is this site; choose a paired site as the replication target");
-            return Err(Refusal::new(Class::Refused, codes::SAME_CLUSTER, message).field("to"));
-        }
-        if !self.peers.contains(to) {
-            let message = format!("{to} is not paired with this site");
-            return Err(Refusal::new(Class::Refused, codes::UNKNOWN_PEER, message).field("to").remedy(
-                "to pair the sites, run `landfall peer invite` at one and `landfall peer accept CODE` at the \
-                     other",
-            ));
-        }
-        if self.replicas.contains(&vm.id) {
-            let message = format!("{} is a replica at this site", vm.name);
-            return Err(Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, message).field("vm").remedy(
-                "if the VM was failed over to this site, run `landfall failover complete VM`, then `landfall \
-                 failover reverse VM`; otherwise first migrate it here, or run `landfall failover planned VM` at \
-                 the primary site",
-            ));
-        }
-        if let Some(primary) = self.primaries.get(&vm.id)
-            && primary.to != *to
-        {
-            let message = format!("{} already replicates to {}", vm.name, primary.to);
-            return Err(Refusal::new(Class::Refused, codes::ALREADY_ENABLED, message).field("to").remedy(format!(
-                "run `landfall vm disable {}` first; a failover to that site is then no longer possible",
-                vm.name
-            )));
-        }
+        self.check_target(vm, to)?;
         if let Some(primary) = self.primaries.edit(&vm.id) {
             primary.vm = vm.clone();
             primary.frequency = frequency;
@@ -105,6 +78,39 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    /// Fails unless this site may replicate `vm` to the site `to`.
+    fn check_target(&self, vm: &VmSpec, to: &Fqdn) -> Result<(), Refusal> {
+        if self.cap() == Some(to) {
+            let message = format!("{to} is this site; choose a paired site as the replication target");
+            return Err(Refusal::new(Class::Refused, codes::SAME_CLUSTER, message).field("to"));
+        }
+        if !self.peers.contains(to) {
+            let message = format!("{to} is not paired with this site");
+            return Err(Refusal::new(Class::Refused, codes::UNKNOWN_PEER, message).field("to").remedy(
+                "to pair the sites, run `landfall peer invite` at one and `landfall peer accept CODE` at the \
+                     other",
+            ));
+        }
+        if self.replicas.contains(&vm.id) {
+            let message = format!("{} is a replica at this site", vm.name);
+            return Err(Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, message).field("vm").remedy(
+                "if the VM was failed over to this site, run `landfall failover complete VM`, then `landfall \
+                 failover reverse VM`; otherwise first migrate it here, or run `landfall failover planned VM` at \
+                 the primary site",
+            ));
+        }
+        if let Some(primary) = self.primaries.get(&vm.id)
+            && primary.to != *to
+        {
+            let message = format!("{} already replicates to {}", vm.name, primary.to);
+            return Err(Refusal::new(Class::Refused, codes::ALREADY_ENABLED, message).field("to").remedy(format!(
+                "run `landfall vm disable {}` first; a failover to that site is then no longer possible",
+                vm.name
+            )));
+        }
+        Ok(())
+    }
+
     /// Changes the frequency, point count or bandwidth limit of a replicated VM.
     pub(super) fn adjust(
         &mut self,
@@ -135,7 +141,14 @@ impl State {
             return Err(Refusal::new(Class::Refused, codes::DISKS_IN_USE, message)
                 .remedy("finish that first; `landfall site status` shows the next step"));
         }
-        check_excluded(&self.require_primary(vm)?.vm.clone().without(disks), disks)?;
+        let primary = self.require_primary(vm)?;
+        // A failback would attach the stale image that the home site still has for such a disk.
+        if !self.has_no_other_home(vm) && disks.iter().any(|disk| !primary.excluded.contains(disk)) {
+            let message = "a disk cannot be excluded while the VM runs away from its home site";
+            return Err(Refusal::new(Class::Refused, codes::DISKS_IN_USE, message)
+                .remedy("run `landfall site failback`, then exclude the disk at the home site"));
+        }
+        check_excluded(&primary.vm.clone().without(disks), disks)?;
         if let Some(primary) = self.primaries.edit(&vm) {
             primary.excluded = disks.to_vec();
         }

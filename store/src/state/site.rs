@@ -215,11 +215,7 @@ impl State {
             SiteChange::Release(run) => self.release_run(entry, *run)?,
             SiteChange::Cancel(run, why) => self.cancel_run(entry, *run, why.as_ref())?,
             SiteChange::End(run) => self.end_run(entry, *run),
-            SiteChange::Findings(run, findings) => {
-                if let Some(run) = self.site.runs.edit(run) {
-                    run.findings = Some(findings.clone());
-                }
-            }
+            SiteChange::Findings(run, findings) => self.record_findings(*run, findings),
             SiteChange::Arrived { vm, epoch, point, keep, drop } => {
                 self.record_arrival(entry, (*vm, *epoch), *point, *keep, drop)?;
             }
@@ -264,6 +260,12 @@ impl State {
             _ => return Err(Refusal::invalid("change", "", "upgrade Landfall on this host")),
         }
         Ok(Outcome::Done)
+    }
+
+    fn record_findings(&mut self, run: u64, findings: &[(String, String)]) {
+        if let Some(run) = self.site.runs.edit(&run) {
+            run.findings = Some(findings.to_vec());
+        }
     }
 
     fn learn_unprotected(&mut self, peer: &Fqdn, names: &[VmName]) -> Result<(), Refusal> {

@@ -144,3 +144,15 @@ fn a_failover_to_an_older_point_keeps_a_disk_that_was_excluded_since() {
         .await
     });
 }
+
+#[test]
+fn a_disk_cannot_be_excluded_away_from_home() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            history.expect(HOME, "site failover home.example.com --yes", 0).await;
+            history.pass(A_WHILE).await;
+            assert!(history.expect(AWAY, "vm set db --exclude vdb", 3).await.contains("home site"));
+        })
+        .await
+    });
+}
