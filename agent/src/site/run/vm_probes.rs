@@ -178,7 +178,7 @@ async fn find_unplugged_adapter(node: &Node, vm: VmId) -> Option<String> {
 
 async fn follow(context: &AgentContext, id: PromotionId, vm: VmId) {
     let node = &context.node;
-    let unplugged = find_unplugged_adapter(node, vm).await;
+
     let mut pictured = None::<Instant>;
     let mut open_since = None;
     let mut has_answered = false;
@@ -195,7 +195,8 @@ async fn follow(context: &AgentContext, id: PromotionId, vm: VmId) {
                 screenshots::take(node, run.token, vm, running_vm(run, row)).await;
                 pictured = Some(Instant::now());
             }
-            context.watch.lock().guests.insert(id, BootingGuest { signs, unaddressed, unplugged: unplugged.clone() });
+            let unplugged = find_unplugged_adapter(node, vm).await;
+            context.watch.lock().guests.insert(id, BootingGuest { signs, unaddressed, unplugged });
         }
         sleep(ASK_INTERVAL).await;
     }

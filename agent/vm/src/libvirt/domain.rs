@@ -12,12 +12,11 @@ use super::replicas::addresses;
 use super::replicas::definition::host_devices::HostDevice;
 use super::replicas::role::Role;
 use super::tracking::marks::{self, Recorded};
-use crate::codes;
-use crate::domain_disks;
 pub(super) use crate::domain_disks::{Disk, Source};
 use crate::service::VmRole;
 use crate::site::VmResources;
 use crate::xml::{child, content};
+use crate::{codes, domain_disks};
 
 /// The name of the channel of QEMU's guest agent.
 pub(super) const AGENT: &str = "org.qemu.guest_agent.0";
@@ -49,6 +48,8 @@ pub(super) struct Domain {
     pub resources: VmResources,
     /// Whether the VM has a channel for the QEMU guest agent.
     pub has_agent: bool,
+    /// Whether the link of any network adapter is set to down.
+    pub has_unplugged_adapter: bool,
     /// Whether the guest agent is used to set the IP addresses in `adapters` after each boot.
     pub is_readdressed: bool,
     /// For a test VM in a drill: the MAC address of each adapter, and the loopback port that it connects to.
@@ -82,6 +83,7 @@ impl Domain {
         let (memory, processors) = (number("memory").saturating_mul(1024), number("vcpu") as u32);
         let (id, networks) = (uuid.parse()?, of_kind("interface").map(network).collect());
         let is_agent = |channel| child(channel, "target").and_then(|target| target.attribute("name")) == Some(AGENT);
+        let is_unplugged = |adapter| child(adapter, "link").and_then(|link| link.attribute("state")) == Some("down");
         let role = Role::of(root).map_or(VmRole::Primary, |role| role.part);
         Ok(Self {
             id,
@@ -89,6 +91,7 @@ impl Domain {
             cables: of_kind("interface").filter(|_| role == VmRole::Test).filter_map(cable).collect(),
             resources: VmResources { vm: id, memory, processors, networks },
             has_agent: of_kind("channel").any(is_agent),
+            has_unplugged_adapter: of_kind("interface").any(is_unplugged),
             name: text(root, "name").unwrap_or(uuid),
             run: root.attribute("id").and_then(|id| id.parse().ok()),
             role,

@@ -10,6 +10,13 @@ use crate::codes;
 use crate::instant::Note;
 use crate::service::VmRole;
 
+/// Returns true if the admin has connected the adapter that a failover reported in `note`.
+pub(super) fn is_resolved(note: &Note, known: &Entry) -> bool {
+    let domain = &known.domain;
+    let is_connected = domain.run.is_some() && !domain.has_unplugged_adapter;
+    note.vm == domain.id && note.code == codes::ADAPTER_UNCONNECTED && is_connected
+}
+
 /// Returns the notes for one VM.
 pub(super) fn of(known: &Entry) -> Vec<Note> {
     let domain = &known.domain;

@@ -302,11 +302,12 @@ impl VmService for Libvirt {
         let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents.notes());
         let own = own.chain(of_vms.iter().filter_map(|known| self.inner.host.boot_note(known.domain.id)));
         let own = own.chain(freezing::notes(&self.inner.host)).chain(self.inner.unlocked.lock().clone());
+        let is_current = |note: &Note| !of_vms.iter().any(|known| notes::is_resolved(note, known));
         Ok(own
             .chain(obstacles)
             .chain(self.inner.addressing.notes())
             .chain(self.inner.host.agents.notes())
-            .chain(self.inner.replicas.notes().await?)
+            .chain(self.inner.replicas.notes().await?.into_iter().filter(is_current))
             .collect())
     }
 

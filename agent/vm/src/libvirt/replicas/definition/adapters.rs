@@ -219,7 +219,8 @@ impl Deriving<'_> {
         let message = format!("adapter {} is not connected, because the network {network} is inactive", quoted(mac));
         let remedy = format!(
             "run `virsh net-start {network}` and `virsh net-autostart {network}`. If the VM has already failed over, \
-             also attach the adapter to that network with `virsh edit {}`, then stop and start the VM",
+             also run `virsh edit {}`, attach the adapter to that network and remove its <link state='down'/>. Then \
+             stop and start the VM",
             self.wanted.id
         );
         self.note(codes::ADAPTER_UNCONNECTED, message, &remedy);
