@@ -85,7 +85,7 @@ landfall_proto::declare_codes! {
     PACEMAKER_FAILED = "pacemaker_failed", Stays, "Pacemaker failed to stop or start the VM.";
     PACEMAKER_GROUP = "pacemaker_group", Stays, "Pacemaker stops other resources together with the VM.";
     PANIC_DEVICE = "panic_device", Stays, "The VM starts without its panic device.";
-    PLACEMENT = "placement", Stays, "The VM was pinned to CPUs or memory nodes that this host lacks, so it runs unpinned.";
+    PLACEMENT = "placement", Stays, "The VM was pinned to CPUs or NUMA cells that this host lacks, so it runs unpinned.";
     PROGRAM_MISSING = "program_missing", Stays, "The VM's program does not exist on this host, or cannot be run.";
     QEMU_ARGUMENTS = "qemu_arguments", Stays, "The VM has custom QEMU arguments, which may refer to resources of its original host.";
     READ_FOR_SNAPSHOTS = "read_for_snapshots", Stays, "A disk has internal snapshots, so it is read in full after each start.";

@@ -32,7 +32,7 @@ pub enum DialError {
         distrust: Distrust,
     },
     /// The peer closed the connection with a reason.
-    #[error("{address} refused the connection: {close} ({reason})")]
+    #[error("{address} refused the connection: {close}; {reason}")]
     Refused {
         /// The dialled address.
         address: SocketAddr,

@@ -110,10 +110,18 @@ impl ToText for Overview {
         facts
             .fact(&word(&first.level), format!("{}: {}", first.about, first.message))
             .fact("to do", &first.remedy)
-            .each("all VMs", next.map(|next| &next.sentence))
+            .each(
+                "all VMs",
+                next.map(|next| &next.sentence).filter(|next| style.width.is_none() || !repeats(next, &first.remedy)),
+            )
             .each("also", (!more.is_empty()).then(|| format!("{} more; run `landfall doctor`", more.len())))
             .text(style)
     }
+}
+
+/// Returns true if `remedy` already names every command that `advice` names.
+fn repeats(advice: &str, remedy: &str) -> bool {
+    advice.contains('`') && advice.split('`').skip(1).step_by(2).all(|command| remedy.contains(command))
 }
 
 /// Where a failed-over VM is moving. As a mere finding, that would stay behind its silent home.

@@ -158,7 +158,7 @@ fn each_thing_in_the_way_is_named_with_what_to_do() {
         (HostState { link: None, ..well.clone() }, "no interface eth0"),
         (HostState { link: Some(Link { up: false, ..link }), ..well.clone() }, "is down"),
         (HostState { link: Some(Link { running: false, ..link }), ..well.clone() }, "no carrier"),
-        (HostState { fixed: Some("10.0.0.50/24".to_owned()), ..well.clone() }, "10.0.0.50/24 permanently"),
+        (HostState { fixed: Some("10.0.0.50/24".to_owned()), ..well.clone() }, "10.0.0.50/24 is configured statically"),
     ] {
         let told = fault(&interface, &means).unwrap();
         assert!(told.contains(word), "{told}");

@@ -240,7 +240,11 @@ mod tests {
             [host.needed_bytes, host.rewind_day_bytes, host.outage_week_bytes].map(|bytes| bytes / GIB)
         };
         assert_eq!(Vec::from_iter(sums.hosts.iter().map(in_gib)), [[12, 0, 350], [6247, 125, 1050], [6247, 125, 1050]]);
-        assert!(matches!(&sums.notes[..], [only] if only.contains("vm seed export")), "{:?}", sums.notes);
+        assert!(
+            matches!(&sums.notes[..], [seed, wait] if seed.contains("vm seed export") && wait.contains("28 min")),
+            "{:?}",
+            sums.notes
+        );
         assert_eq!(estimate(&vms(), None, None).hosts[1].needed_bytes / GIB, 6247, "a host that keeps all");
     }
 

@@ -12,6 +12,7 @@ use crate::codes;
 use crate::decide::vms::next_step::{Observed, WayBack};
 use crate::decide::vms::view::Reports;
 use crate::failover::ask_to_keep;
+use crate::node::{peers, question};
 use crate::vms::actions::proofs::percent_behind;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::{run_figures, runs};
@@ -28,7 +29,12 @@ pub(super) async fn of(context: &AgentContext, state: &State, vm: &VmRecord<'_>)
         run_figures(context, state, member, vm.id).await.ok()?
     };
     let way_back = async {
-        let promotion = vm.promotion.filter(|_| WayBack::matters(vm))?;
+        let promotion = vm.promotion?;
+        if !WayBack::matters(vm) {
+            let runs_there =
+                silent_since.is_none() && !promotion.state.is_over() && runs_at_peer(context, state, vm).await;
+            return Some((runs_there, WayBack::default()));
+        }
         // A site that has just come back counts as silent for some seconds more, so it is asked, but not waited for.
         let deadline = if silent_since.is_some() { WAY_BACK_DEADLINE / 3 } else { WAY_BACK_DEADLINE };
         match timeout(deadline, ask_to_keep(&context.node, state, vm.id, promotion, true)).await.ok()? {
@@ -51,4 +57,11 @@ pub(super) async fn of(context: &AgentContext, state: &State, vm: &VmRecord<'_>)
 /// The next step of a VM that an operator considers down, as a remedy.
 pub(crate) async fn if_down(context: &AgentContext, vm: VmId) -> Option<String> {
     Some(super::of_replicated(context, vm, true).await?.next?.sentence)
+}
+
+/// Returns true if the site that `vm` was failed over from reports that its own copy is running.
+async fn runs_at_peer(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> bool {
+    let Some(peer) = vm.peer().and_then(|site| state.peers.get(site)) else { return false };
+    let answer = timeout(WAY_BACK_DEADLINE / 3, peers::first_answer(&context.node, peer, &question::runs(vm.id))).await;
+    matches!(answer, Ok(Ok(Ok(Some(true)))))
 }

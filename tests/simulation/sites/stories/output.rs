@@ -63,6 +63,7 @@ fn the_story_of_the_tutorial_reads_as_its_snapshot() {
             history.pass(2 * MINUTE).await;
             story += &history.show(HOME, &["status"]).await;
             story += &history.show(AWAY, &["status", "site failback --dry-run"]).await;
+            assert_eq!(story.matches("db is running at both sites").count(), 2, "{story}");
             story += &history.perform(AWAY, "site failback --yes").await;
             history.pass(2 * MINUTE).await;
             story += &history.show(HOME, &["status"]).await;
@@ -132,12 +133,12 @@ fn a_disk_is_excluded_and_included_while_its_vm_replicates() {
 fn a_failover_to_an_older_point_keeps_a_disk_that_was_excluded_since() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
-            history.expect(HOME, "point create db --name before --wait", 0).await;
+            let point = history.world.read(HOME, "point create db").await["point"].clone();
             history.expect(HOME, "vm set db --exclude vdb", 0).await;
             history.pass(MINUTE).await;
             history.lose(HOME).await;
             history.pass(2 * MINUTE).await;
-            history.expect(AWAY, "failover unplanned db --point before --yes --wait", 0).await;
+            history.expect(AWAY, &format!("failover unplanned db --point {point} --yes --wait"), 0).await;
             let db = history.id(DB);
             assert!(history.hypervisors().hosts[AWAY].domains[&db].definition.disks.contains_key("vdb"));
         })
