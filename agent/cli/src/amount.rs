@@ -1,4 +1,4 @@
-//! Durations, bytes and folders as people write and read them.
+//! Parses and formats durations, byte counts and paths for the command line.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,13 +10,13 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 
-/// Reads a duration, such as 30s, 15 min, 1h30m or 7d.
+/// Parses a duration, such as 30s, 15 min, 1h30m or 7d.
 pub(super) fn duration(text: &str) -> Result<Duration, Refusal> {
     landfall_api::duration::parse(text)
         .ok_or_else(|| Refusal::invalid("duration", text, "give a number with a unit: 30s, 15m, 1h30m or 7d"))
 }
 
-/// A duration of at least a second, for `--timeout`.
+/// Parses the value of `--timeout`, which must be between one second and seven days.
 pub(super) fn timeout(text: &str) -> Result<WaitSeconds, Refusal> {
     WaitSeconds::try_from(duration(text)?.as_secs())
         .map_err(|_| Refusal::invalid("timeout", text, "use a duration from 1s to 7d"))
@@ -37,23 +37,24 @@ pub(super) struct Waiting<const DEFAULT: u64> {
 }
 
 impl<const DEFAULT: u64> Waiting<DEFAULT> {
-    /// How long to wait, if at all.
+    /// Returns how long to wait, or `None` if neither option was given.
     pub(super) fn limit(self) -> Option<WaitSeconds> {
         self.or(DEFAULT)
     }
 
-    /// The same for a transfer, which can take days. A person at a terminal sees its progress, and can press Ctrl-C.
+    /// Returns how long to wait for a transfer, which can take days. On a terminal, the default is the maximum, because
+    /// the user sees the progress and can press Ctrl-C.
     pub(super) fn for_transfer(self, is_terminal: bool) -> Option<WaitSeconds> {
         self.or(if is_terminal { WaitSeconds::MAX } else { DEFAULT })
     }
 
-    /// The same with another default.
+    /// Returns how long to wait, with `default_seconds` as the timeout of a plain `--wait`.
     pub(super) fn or(self, default_seconds: u64) -> Option<WaitSeconds> {
         self.timeout.or_else(|| WaitSeconds::try_from(default_seconds).ok().filter(|_| self.wait))
     }
 }
 
-/// Seconds as [`duration`] reads them: 30s, 5m, 1h.
+/// Formats seconds in the largest unit that divides them, as [`duration`] accepts: 30s, 5m, 1h.
 pub(super) fn whole_units(count: u64) -> String {
     match (count % HOUR, count % MINUTE) {
         (0, _) => format!("{}h", count / HOUR),
@@ -62,32 +63,32 @@ pub(super) fn whole_units(count: u64) -> String {
     }
 }
 
-/// A folder for a request. The path is made absolute, because the agent has another working directory.
+/// Makes a path absolute for use in a request, because the agent has a different working directory.
 pub(super) fn folder(dir: &Path) -> Result<PathBuf, Refusal> {
     std::path::absolute(dir).map_err(|error| {
         Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{}: {error}", dir.display())).field("dir")
     })
 }
 
-/// `?wait_seconds=`, for requests without a body.
+/// Returns the `?wait_seconds=` query string for a request that has no body.
 pub(super) fn query(wait: Option<WaitSeconds>) -> String {
     wait.map_or(String::new(), |wait| format!("?wait_seconds={}", u64::from(wait)))
 }
 
-/// Bytes for people: 512 B, 1.5 GiB.
+/// Formats a byte count: 512 B, 1.5 GiB.
 pub(super) fn bytes(count: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     if count < 1024 {
         return format!("{count} B");
     }
-    // The unit in which the number has at most four digits before its point.
+    // Choose the unit that leaves at most four digits before the decimal point.
     let power = (count.ilog2() / 10).min(UNITS.len() as u32);
-    // Ten times the number in that unit, rounded down: 1023.99 GiB stays below the next unit.
+    // Round down to tenths, so that 1023.99 GiB is not printed as 1024.0 GiB.
     let tenths = (u128::from(count) * 10) >> (10 * power);
     format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[power as usize - 1])
 }
 
-/// Seconds for people: 14s, 3m20s, 2h05m, 3d04h.
+/// Formats a duration in seconds: 14s, 3m20s, 2h05m, 3d04h.
 pub(super) fn seconds(count: u64) -> String {
     match count {
         0..60 => format!("{count}s"),
@@ -97,7 +98,7 @@ pub(super) fn seconds(count: u64) -> String {
     }
 }
 
-/// The average rate of `count` bytes in `millis`, in the unit of bandwidth limits.
+/// Formats the average rate of `count` bytes over `millis` in bits per second, like bandwidth limits.
 pub(super) fn rate(count: u64, millis: u64) -> Option<String> {
     Some(match count.saturating_mul(8).checked_div(millis)? {
         0 if count > 0 => "below 1 kbit/s".to_owned(),
@@ -106,7 +107,7 @@ pub(super) fn rate(count: u64, millis: u64) -> Option<String> {
     })
 }
 
-/// The progress of a copy; `what` names it.
+/// Formats a progress line for a copy, with its rate and the estimated time left.
 pub(super) fn progress(what: &str, CopyProgress { done_bytes, total_bytes, bytes_per_second }: CopyProgress) -> String {
     // The rate of the first second is too low for an estimate.
     let left = total_bytes.saturating_sub(done_bytes).checked_div(bytes_per_second);

@@ -1,4 +1,4 @@
-//! The top of the command line: the nouns.
+//! Defines the global options and the top-level subcommands.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -181,10 +181,10 @@ pub(super) enum Command {
     },
 }
 
-/// The refusal for a command line that does not parse.
+/// Converts a clap parse error into a usage error.
 pub(super) fn usage(error: &clap::Error) -> Refusal {
     let text = error.render().to_string();
-    // The first paragraph says what is wrong; the usage that follows is for people.
+    // Keep the first paragraph, which states the problem, and drop the usage text after it.
     let message = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
     let message = match error.kind() {
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand | ErrorKind::MissingSubcommand => "a command is missing",

@@ -1,4 +1,4 @@
-//! Where a command reads and writes: the process's own streams, or a test's.
+//! Standard input, output and error of a command, which tests can replace.
 
 use std::fmt;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
@@ -10,7 +10,7 @@ use crate::codes;
 use crate::style::Style;
 use crate::table::printable;
 
-/// The streams of a command.
+/// The input and output streams of a command.
 pub struct Console {
     stdin: Box<dyn BufRead>,
     stdout: Box<dyn Write>,
@@ -19,9 +19,9 @@ pub struct Console {
     stderr_is_terminal: bool,
     /// Whether all three streams are terminals.
     interactive: bool,
-    /// The format of failures.
+    /// The format in which errors are printed.
     pub(super) failure_format: FailureFormat,
-    /// How text is shown.
+    /// The width and time zone of human-readable output.
     pub(super) style: Style,
 }
 
@@ -34,12 +34,12 @@ pub(super) enum Format {
     Json,
 }
 
-/// The format of failures.
+/// The format in which errors are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FailureFormat {
-    /// One JSON object a failure.
+    /// One JSON object per error.
     Json,
-    /// For people.
+    /// Human-readable text.
     Plain,
 }
 
@@ -49,11 +49,11 @@ impl fmt::Debug for Console {
     }
 }
 
-/// The limit of a line from standard input, in bytes: many times the longest token.
+/// The maximum length in bytes of a line from standard input. Far more than the longest token needs.
 const SECRET_MAX: u64 = 16 * 1024;
 
 impl Console {
-    /// The process's own streams.
+    /// Creates a console on the standard streams of this process.
     pub fn process() -> Self {
         let (stdout, stderr) = (io::stdout(), io::stderr());
         let terminals = (stdout.is_terminal(), stderr.is_terminal());
@@ -63,7 +63,7 @@ impl Console {
         Self { interactive, style, ..Self::new(stdin, Box::new(stdout), Box::new(stderr), terminals) }
     }
 
-    /// Other streams; `terminals` says whether standard output and standard error are terminals.
+    /// Creates a console on the given streams. `terminals` says whether `stdout` and `stderr` are terminals.
     pub fn new(
         stdin: Box<dyn BufRead>,
         stdout: Box<dyn Write>,
@@ -84,7 +84,7 @@ impl Console {
         }
     }
 
-    /// Formats the output as for a person at a terminal of this width, with times in UTC.
+    /// Formats output as on a terminal of the given width, with times in UTC.
     #[must_use]
     pub fn with_width(self, columns: usize) -> Self {
         Self {
@@ -93,47 +93,46 @@ impl Console {
         }
     }
 
-    /// Chooses the format of failures: JSON if a script reads them.
+    /// Selects JSON for errors if JSON output was requested or standard output is not a terminal.
     pub(super) fn choose_failure_format(&mut self, asks_for_json: bool) {
         let script = asks_for_json || !self.stdout_is_terminal;
         self.failure_format = if script { FailureFormat::Json } else { FailureFormat::Plain };
     }
 
-    /// Writes data.
+    /// Writes to standard output and flushes it.
     pub(super) fn data(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stdout.write_all(bytes)?;
         self.stdout.flush()
     }
 
-    /// Writes a message. It is not an error if standard error is closed.
+    /// Writes to standard error, ignoring write errors.
     pub(super) fn message(&mut self, text: &str) {
         let _ = self.stderr.write_all(text.as_bytes()).and_then(|()| self.stderr.flush());
     }
 
-    /// Writes a hint for a person. It is left out if standard error is no terminal: a script takes any text there for a
-    /// failure.
+    /// Writes a hint to standard error if that is a terminal. Scripts often treat any error output as a failure.
     pub(super) fn hint(&mut self, text: &str) {
         if self.stderr_is_terminal {
             self.message(&self.style.paragraph("", text));
         }
     }
 
-    /// Writes a progress line, which the next one replaces. It is left out if standard error is no terminal.
+    /// Overwrites the current progress line. Does nothing unless standard error is a terminal.
     pub(super) fn progress(&mut self, text: &str) {
         if self.stderr_is_terminal {
-            // A line that wraps could not be replaced.
+            // Truncate to the terminal width, because a wrapped line cannot be overwritten.
             let text: String =
                 printable(text).chars().take(self.style.width.map_or(usize::MAX, |all| all - 1)).collect();
             self.message(&format!("\r\x1b[K{text}"));
         }
     }
 
-    /// Whether a person can be asked something: all streams are terminals, and no script wants JSON.
+    /// Returns true if the user can be prompted: all streams are terminals, and JSON was not requested.
     pub(super) fn can_ask(&self) -> bool {
         self.interactive && self.failure_format == FailureFormat::Plain
     }
 
-    /// Asks a person for one line; it is empty if the input has ended.
+    /// Prompts for one line of input. Returns an empty string at end of file.
     pub(super) fn prompt(&mut self, question: &str) -> String {
         self.message(&format!("{question} "));
         let mut line = String::new();
@@ -141,7 +140,7 @@ impl Console {
         line.trim().to_owned()
     }
 
-    /// Asks a person for a yes; anything else is a no, which is a refusal that changed nothing.
+    /// Asks for confirmation, and fails on any answer other than yes.
     pub(super) fn confirm(&mut self, question: &str) -> Result<(), Refusal> {
         if ["y", "yes"].contains(&self.prompt(&format!("{question} [y/N]")).to_lowercase().as_str()) {
             return Ok(());
@@ -150,7 +149,7 @@ impl Console {
             .remedy("to proceed, repeat the command and answer yes, or add --yes"))
     }
 
-    /// Writes a failure.
+    /// Prints an error and its remedy to standard error.
     pub(super) fn failure(&mut self, refusal: &Refusal) {
         let text = match self.failure_format {
             FailureFormat::Json => serde_json::to_string(&Failure::from(refusal.clone())).unwrap_or_default() + "\n",
@@ -163,7 +162,7 @@ impl Console {
         self.message(&text);
     }
 
-    /// The secret that an argument gives: the argument itself, or the first line of standard input if it is `-`.
+    /// Returns `argument`, or the first line of standard input if `argument` is `-`.
     pub(super) fn secret(&mut self, argument: String) -> Result<String, Refusal> {
         if argument != "-" {
             return Ok(argument);

@@ -1,8 +1,8 @@
-//! `landfall --help`: the everyday commands first, and the others in groups.
+//! Groups the commands in `landfall --help` under headings, with the everyday commands first.
 
 use clap::Command;
 
-/// Each heading with its commands. A command that is missing here is listed under the last one.
+/// The headings and their commands. Any other command is listed under the last heading.
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Every day", &["status", "site", "vm", "point", "doctor", "web"]),
     ("One VM at a time", &["failover", "network"]),
@@ -14,13 +14,13 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Other", &["demo", "completions", "agent", "vm-service"]),
 ];
 
-/// The name of `command` and the first sentence of its help.
+/// Formats the name of `command` and the first sentence of its help.
 fn line(command: &Command) -> String {
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     format!("  {:<15}{}\n", command.get_name(), about.split(". ").next().unwrap_or_default())
 }
 
-/// `program` with its commands under the headings.
+/// Sets a help template on `program` that lists its commands by group.
 pub(crate) fn grouped(program: Command) -> Command {
     let mut listed = String::new();
     for (heading, names) in GROUPS {

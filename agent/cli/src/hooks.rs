@@ -1,4 +1,4 @@
-//! What the program provides to the command line.
+//! The callbacks through which the command line reaches code that this crate does not depend on.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -7,26 +7,26 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 
-/// What the program provides to the command line: commands that run in this process, and texts of other crates.
+/// Callbacks that the executable supplies: commands that run in this process, and help text from other crates.
 ///
-/// Each call blocks until its work is done, and writes to standard output and error itself. Several faults are returned
-/// together; the first one's class is the exit code.
+/// Each call blocks until it is done, and writes its own output. A call may return several errors, in which case the
+/// class of the first determines the exit code.
 pub trait Hooks {
     /// `landfall agent`: runs the daemon until it is asked to stop.
     fn agent(&self, config: &Path) -> Result<(), Vec<Refusal>>;
-    /// `landfall agent --no-vm-service`.
+    /// `landfall agent --no-vm-service`: runs the daemon without starting a VM service.
     fn agent_alone(&self, _config: &Path) -> Result<(), Vec<Refusal>> {
         Err(vec![Refusal::new(Class::Usage, codes::NOT_SUPPORTED, "this program does not support --no-vm-service")])
     }
     /// `landfall vm-service`: runs the VM service of the host until it is asked to stop.
     fn vm_service(&self, config: &Path) -> Result<(), Vec<Refusal>>;
-    /// `landfall demo`.
+    /// `landfall demo`: runs the demo.
     fn demo(&self, demo: &Demo) -> Result<(), Vec<Refusal>>;
-    /// `landfall config check`: every fault of the file.
+    /// `landfall config check`: validates a configuration file and returns all of its errors.
     fn config_check(&self, file: &Path) -> Result<(), Vec<Refusal>>;
-    /// `landfall guest`, which is not in the help: the guest of tests and of the demo.
+    /// `landfall guest`, a hidden command: runs the simulated guest of the tests and the demo.
     fn guest(&self, arguments: &[OsString]) -> Result<(), Vec<Refusal>>;
-    /// The list of settings for `landfall settings set --help`: one a line, with values and default.
+    /// Returns the list of settings for `landfall settings set --help`, one per line with its values and default.
     fn settings_help(&self) -> String;
 }
 

@@ -1,13 +1,13 @@
-//! The command line: noun, then verb.
+//! The `landfall` command line. Commands consist of a noun and a verb, as in `landfall vm list`.
 //!
 //! ```text
 //! arguments -> Command -> a noun's run() -> Client -> the agent's socket
 //!                      -> Hooks, for what runs in this process: the agent, the VM service, the demo
 //! ```
 //!
-//! Data goes to standard output, messages go to standard error. There is no private way into an agent: commands use
-//! the requests of docs/api.md. [`run`] never ends the process; its answer is the exit code: 0 done, 1 failed, 2 usage,
-//! 3 refused for safety, 4 not found, 5 no quorum or unreachable.
+//! Data goes to standard output, and messages go to standard error. Commands use only the agent's documented local API.
+//! [`run`] never exits the process, but returns the exit code: 0 done, 1 failed, 2 usage, 3 refused for safety, 4 not
+//! found, 5 no quorum or unreachable.
 
 mod amount;
 #[doc(hidden)]
@@ -38,7 +38,7 @@ use landfall_api::client::Client;
 use landfall_proto::{Class, Refusal};
 use session::{Ended, Session};
 
-/// The declaration of the command line, with the settings in the help of `settings set`.
+/// Builds the clap command, including the list of settings in the help of `settings set`.
 pub fn command(hooks: &dyn Hooks) -> clap::Command {
     let settings = hooks.settings_help();
     groups::grouped(Cli::command()).mut_subcommand("settings", |noun| {
@@ -49,12 +49,12 @@ pub fn command(hooks: &dyn Hooks) -> clap::Command {
 /// Runs one command line (with the program's name first) and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>, console: &mut Console, hooks: &dyn Hooks) -> u8 {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
-    // Chosen before parsing, because a parse error is printed in the same format.
+    // Choose the format before parsing, because it also applies to parse errors.
     console.choose_failure_format(asks_for_json(&arguments));
     let parsed = command(hooks).try_get_matches_from(&arguments).and_then(|matches| Cli::from_arg_matches(&matches));
     let outcome = match parsed {
         Ok(cli) => dispatch(cli, console, hooks),
-        // Requested help or version text is data, not a message.
+        // The output of `--help` and `--version` goes to standard output.
         Err(text) if !text.use_stderr() => console.data(text.render().to_string().as_bytes()).map_err(Ended::from),
         Err(error) if is_check(&arguments) => noun::check::unknown(console, &command::usage(&error)),
         Err(error) if console.failure_format == FailureFormat::Plain => {
@@ -66,7 +66,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, console: &mut Console,
     finish(console, outcome)
 }
 
-/// [`run`] for a command that an agent answers, on the caller's runtime and with the caller's `client`.
+/// Like [`run`], but uses the caller's runtime and `client`. Supports only commands that are sent to an agent.
 pub async fn run_with(client: Client, arguments: Vec<OsString>, console: &mut Console) -> u8 {
     console.choose_failure_format(asks_for_json(&arguments));
     let outcome = match Cli::try_parse_from(arguments) {
@@ -78,7 +78,7 @@ pub async fn run_with(client: Client, arguments: Vec<OsString>, console: &mut Co
 
 fn finish(console: &mut Console, outcome: Result<(), Ended>) -> u8 {
     match outcome {
-        // The reader that closed our output has read all that it wanted.
+        // A closed pipe, as with `| head`, is not an error.
         Ok(()) | Err(Ended::OutputClosed) => 0,
         Err(Ended::Exit(code)) => code,
         Err(Ended::Failed(faults)) => {
@@ -117,7 +117,7 @@ fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), En
     }
 }
 
-/// The commands that an agent answers.
+/// Runs a command that needs an agent. Does nothing for commands that run in this process.
 async fn ask(command: Command, mut session: Session<'_>) -> Result<(), Ended> {
     let session = &mut session;
     match command {
@@ -152,13 +152,13 @@ async fn ask(command: Command, mut session: Session<'_>) -> Result<(), Ended> {
     }
 }
 
-/// Whether the command is `check`, whose exit code 2 would mean critical.
+/// Returns true for `landfall check`, where monitoring would read the usage exit code 2 as critical.
 fn is_check(arguments: &[OsString]) -> bool {
     let nouns = Cli::command();
     arguments.iter().skip(1).find(|word| nouns.find_subcommand(word).is_some()).is_some_and(|noun| noun == "check")
 }
 
-/// Whether `-o json` is among the arguments, in any of its spellings.
+/// Returns true if the arguments contain `-o json` in any spelling.
 fn asks_for_json(arguments: &[OsString]) -> bool {
     let spelled = |argument: &OsString| matches!(argument.to_str(), Some("-ojson" | "-o=json" | "--output=json"));
     let apart = |pair: &[OsString]| matches!(pair[0].to_str(), Some("-o" | "--output")) && pair[1] == "json";

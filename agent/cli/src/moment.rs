@@ -1,4 +1,4 @@
-//! A time as people type it: on the wall clock of this machine, or relative to now.
+//! Parses times given on the command line: local times, times with a zone, and durations relative to now.
 
 use jiff::civil::{DateTime, Time};
 use jiff::{Timestamp, ToSpan, Zoned};
@@ -9,14 +9,14 @@ use landfall_proto::id::UnixMillis;
 use crate::amount::duration;
 use crate::pasted_time;
 
-/// Reads a time that is to come.
+/// Parses a time, reading a bare duration or time of day as being in the future.
 pub(super) fn coming(text: &str) -> Result<Utc, Refusal> {
     let remedy = "use a time of day (22:00), a date and time (2026-11-22 22:00), or a duration from now (+8h)";
     let now = Zoned::now();
     read(&usual_form(text, &now, 1), &now, 1).ok_or_else(|| Refusal::invalid("start", text, remedy))
 }
 
-/// Reads a time that has passed.
+/// Parses a time, reading a bare duration or time of day as being in the past.
 pub(super) fn past(text: &str) -> Result<Utc, Refusal> {
     past_from(text, &Zoned::now())
 }
@@ -29,13 +29,13 @@ fn past_from(text: &str, now: &Zoned) -> Result<Utc, Refusal> {
     read(&usual, now, -1).ok_or_else(|| Refusal::invalid("before", text, remedy))
 }
 
-/// `text` in a form that [`read`] knows, if it has one.
+/// Rewrites `text` into a format that [`read`] accepts. Returns it unchanged if that is unnecessary or impossible.
 fn usual_form(text: &str, now: &Zoned, way: i16) -> String {
     let pasted = || pasted_time::rewritten(text, now.date(), way);
     read(text, now, way.into()).is_none().then(pasted).flatten().unwrap_or_else(|| text.to_owned())
 }
 
-/// Refuses a past local time that the clocks have shown twice, or have skipped. The wrong guess would be an hour off.
+/// Fails for a past local time that a daylight saving change repeated or skipped. A guess could be an hour off.
 fn refuse_ambiguous(text: &str, now: &Zoned) -> Result<(), Refusal> {
     let Some(local) = local(text.trim(), now, -1) else { return Ok(()) };
     let both = now.time_zone().to_ambiguous_zoned(local);
@@ -52,11 +52,11 @@ fn refuse_ambiguous(text: &str, now: &Zoned) -> Result<(), Refusal> {
     }
 }
 
-/// What the clock on the wall shows at `text`, unless that names its zone.
+/// Parses `text` as a local date and time. Returns `None` if `text` has a UTC offset.
 fn local(text: &str, now: &Zoned, way: i64) -> Option<DateTime> {
     let iso = Some(as_iso(text)).filter(|iso| iso.parse::<Timestamp>().is_err())?;
     iso.parse().ok().or_else(|| {
-        // jiff would read a time of day with an offset, and drop that.
+        // Reject a time of day with an offset, because jiff would silently ignore the offset.
         let (hour, rest) = text.split_once(':').filter(|_| !text.contains(['+', '-']))?;
         let today = now.date().to_datetime(format!("{hour:0>2}:{rest}").parse::<Time>().ok()?);
         let is_that_way = (today.to_zoned(now.time_zone().clone()).ok()? > *now) == (way > 0);
@@ -64,7 +64,7 @@ fn local(text: &str, now: &Zoned, way: i64) -> Option<DateTime> {
     })
 }
 
-/// `way` is 1 if a bare duration or time of day lies after `now`, and -1 if before.
+/// Parses a time. `direction` is 1 if a bare duration or time of day is after `now`, and -1 if before.
 fn read(text: &str, now: &Zoned, way: i64) -> Option<Utc> {
     let (text, sign) = (text.trim(), if way > 0 { '+' } else { '-' });
     let relative = || {
@@ -74,7 +74,7 @@ fn read(text: &str, now: &Zoned, way: i64) -> Option<Utc> {
             .ok()
     };
     let on_the_wall = || Some(local(text, now, way)?.to_zoned(now.time_zone().clone()).ok()?.timestamp());
-    // As a terminal gets it printed: 2026-10-25 02:30:00 CEST.
+    // The format that Landfall prints on a terminal: 2026-10-25 02:30:00 CEST.
     let printed = || {
         let (time, zone) = text.rsplit_once(' ')?;
         let both = now.time_zone().to_ambiguous_zoned(local(time, now, way)?);
@@ -85,7 +85,7 @@ fn read(text: &str, now: &Zoned, way: i64) -> Option<Utc> {
     u64::try_from(time.as_millisecond()).ok().map(|millis| Utc(UnixMillis(millis)))
 }
 
-/// Rewrites `27.12.2026 8:00 +01:00` to `2026-12-27T08:00+01:00`. A date with slashes has two readings, and stays.
+/// Rewrites `27.12.2026 8:00 +01:00` to `2026-12-27T08:00+01:00`. Dates with slashes are ambiguous and not converted.
 fn as_iso(text: &str) -> String {
     let mut words = text.split_whitespace();
     let date = words.next().unwrap_or_default().trim_end_matches(',');

@@ -1,4 +1,4 @@
-//! Times as logs and `date` print them, and as people say them. They are rewritten to the form `2026-12-29 07:55:38 UTC`.
+//! Normalizes times pasted from logs or `date`, and phrases like "yesterday 7:55pm", to `2026-12-29 07:55:38 UTC`.
 
 use jiff::ToSpan;
 use jiff::civil::{Date, Time, Weekday};
@@ -18,7 +18,7 @@ const MONTHS: [&str; 12] = [
     "december",
 ];
 const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
-/// The most years between two 29 Februaries.
+/// The longest gap between two leap years.
 const LEAP_YEARS_APART: i16 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ enum Half {
     Pm,
 }
 
-/// What the words of a time have said. None of it may be said twice.
+/// The date and time fields parsed so far. Each field may be given only once.
 #[derive(Default)]
 struct Parts {
     year: Option<i16>,
@@ -39,12 +39,12 @@ struct Parts {
     zone: Option<String>,
 }
 
-/// Fills `part`, unless it is filled already.
+/// Sets `field`. Returns `None` if it was already set.
 fn set<T>(part: &mut Option<T>, value: T) -> Option<()> {
     part.replace(value).is_none().then_some(())
 }
 
-/// The number, from 1, of the name that is `word` or begins with its three letters.
+/// Returns the 1-based index of the name that `word` matches, in full or as a three-letter abbreviation.
 fn number_among(names: &[&str], word: &str) -> Option<i8> {
     let found = names.iter().position(|name| *name == word || name[..3] == *word)?;
     i8::try_from(found + 1).ok()
@@ -55,7 +55,7 @@ fn is_number(word: &str) -> bool {
 }
 
 impl Parts {
-    /// Takes in one word, in lower case.
+    /// Parses one lowercase word into the matching field.
     fn read(&mut self, word: &str, today: Date) -> Option<()> {
         if let Some(month) = number_among(&MONTHS, word) {
             return set(&mut self.month, month);
@@ -84,7 +84,8 @@ impl Parts {
         set(&mut self.day, date.day())
     }
 
-    /// `2026/12/29`, or a web server's `29/dec/2026:07:55:38`. Three numbers with the year last have two readings.
+    /// Parses `2026/12/29` or a web server's `29/dec/2026:07:55:38`. Rejects numeric dates that end in the year, which
+    /// are ambiguous.
     fn read_date(&mut self, word: &str, today: Date) -> Option<()> {
         let date = match word.split_once(':') {
             Some((date, time)) => self.read_time(time, today).map(|()| date)?,
@@ -99,7 +100,7 @@ impl Parts {
         self.set_date(date.ok()?)
     }
 
-    /// `7:55`, `07:55:38.120` or `7:55pm`.
+    /// Parses a time of day, such as `7:55`, `07:55:38.120` or `7:55pm`.
     fn read_time(&mut self, word: &str, today: Date) -> Option<()> {
         let digits = word.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
         if digits != word {
@@ -109,7 +110,7 @@ impl Parts {
         set(&mut self.time, format!("{hour:0>2}:{rest}").parse().ok()?)
     }
 
-    /// The time of day on a clock of 24 hours. `None` if it does not fit its half of the day.
+    /// Returns the time in 24-hour form, or `None` if it is missing or its hour is invalid with am or pm.
     fn time_of_day(&self) -> Option<Time> {
         let time = self.time?;
         let hour = match (self.half, time.hour()) {
@@ -121,10 +122,10 @@ impl Parts {
         time.with().hour(hour).build().ok()
     }
 
-    /// Without a year, it is the nearest such day in the direction `way` from `today`.
+    /// Returns the date. If the year is missing, picks the nearest match from `today` in `direction`.
     fn date(&self, today: Date, way: i16) -> Option<Date> {
         let in_year = |year| Date::new(year, self.month?, self.day?).ok();
-        // A log may come from a host whose day has already begun.
+        // Accept tomorrow as a past date, because a log may come from a time zone that is ahead.
         let limit = today.checked_sub(way.days()).ok()?;
         let is_that_way = |date: &Date| if way > 0 { *date > limit } else { *date <= limit };
         let date = match self.year {
@@ -135,7 +136,7 @@ impl Parts {
     }
 }
 
-/// `text` in the usual form. `way` is 1 if it lies after `today`, and -1 if before.
+/// Rewrites `text` in the normalized form. `direction` is 1 for a future time and -1 for a past time.
 pub(super) fn rewritten(text: &str, today: Date, way: i16) -> Option<String> {
     let text = text.trim().trim_matches(['[', ']']).to_lowercase();
     if let Some(seconds) = text.strip_prefix('@') {

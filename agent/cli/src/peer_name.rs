@@ -1,4 +1,4 @@
-//! Another cluster in an argument: by its CAP, or by the name of a paired cluster.
+//! Resolves an argument that identifies another site, either by its client access point (CAP) or by its name.
 
 use std::str::FromStr;
 
@@ -11,7 +11,7 @@ use crate::codes;
 use crate::session::Session;
 use crate::table::joined;
 
-/// What was typed. `T` is the type of a CAP in the request.
+/// A site as given on the command line. `T` is the type that the request uses for a CAP.
 #[derive(Clone, Debug)]
 pub(crate) enum PeerName<T = Fqdn> {
     Cap(T),
@@ -26,8 +26,8 @@ impl<T: FromStr<Err = Refusal>> FromStr for PeerName<T> {
 }
 
 impl<T: FromStr<Err = Refusal>> PeerName<T> {
-    /// The CAP, for a command that also takes one that is not paired. A peer chooses its own name, so text that has
-    /// the form of a CAP is never taken for a name.
+    /// Resolves the CAP for a command that also accepts unpaired sites. Text in the form of a CAP is never treated as a
+    /// name, because a peer chooses its own name and could pose as another site.
     pub(crate) async fn any_cap(self, field: &str, session: &Session<'_>) -> Result<T, Refusal> {
         match self {
             Self::Cap(cap) => Ok(cap),
@@ -41,10 +41,10 @@ impl<T: FromStr<Err = Refusal>> PeerName<T> {
 }
 
 impl PeerName {
-    /// The CAP, for a command that needs a paired site. Here a name may have dots, unless it is a peer's CAP.
+    /// Resolves the CAP of a paired site. Text with dots is tried as a CAP first, and then as a name.
     pub(crate) async fn paired_cap(self, field: &str, session: &Session<'_>) -> Result<Fqdn, Refusal> {
         let Self::Cap(cap) = self else { return self.any_cap(field, session).await };
-        // If the agent cannot list its peers, the command itself reports that.
+        // Ignore errors here. The command's own request will report them.
         let peers: Vec<PeerStatus> = session.fetch("/v1/peers").await.unwrap_or_default();
         by_cap_or_name(cap, field, &peers)
     }
@@ -57,7 +57,7 @@ fn by_cap_or_name(text: Fqdn, field: &str, peers: &[PeerStatus]) -> Result<Fqdn,
     Ok(by_name(text.as_str(), field, peers)?.unwrap_or(text))
 }
 
-/// The CAP of the one peer with this name, in any case.
+/// Returns the CAP of the peer called `name`, ignoring case. Fails if several peers have that name.
 fn by_name(name: &str, field: &str, peers: &[PeerStatus]) -> Result<Option<Fqdn>, Refusal> {
     let named = peers.iter().filter(|peer| peer.cluster.as_str().eq_ignore_ascii_case(name));
     let mut caps: Vec<Fqdn> = named.map(|peer| peer.cap.clone()).collect();
@@ -76,7 +76,7 @@ fn unknown(name: &str, field: &str, peers: &[PeerStatus]) -> Refusal {
         false => format!("use the name of one of these paired sites: {}", joined(&choices)),
     };
     let message = format!("{} is neither the name of a paired site nor a fully qualified name", quoted(name));
-    // Scripts know this code for a value that is no CAP.
+    // Scripts expect this code for an invalid CAP.
     Refusal::new(Class::Usage, codes::USAGE, message).field(field).remedy(remedy)
 }
 

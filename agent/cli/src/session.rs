@@ -1,4 +1,4 @@
-//! One command's exchange with an agent: send the request, wait, print the answer.
+//! Sends a command's requests to the agent, shows progress while waiting, and prints the responses.
 
 use std::io;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::console::{Console, Format};
 use crate::summary::Summary;
 use crate::table::ToText;
 
-/// How a command ended early.
+/// The reason why a command returned early.
 #[derive(Debug)]
 pub(super) enum Ended {
-    /// It failed with these errors.
+    /// The command failed with these errors.
     Failed(Vec<Refusal>),
-    /// Nobody reads its output any more.
+    /// Standard output was closed by its reader.
     OutputClosed,
-    /// It has printed its result, and ends with this exit code.
+    /// The command has printed its result and exits with this code.
     Exit(u8),
 }
 
@@ -49,15 +49,15 @@ impl From<io::Error> for Ended {
     }
 }
 
-/// One command's exchange with an agent.
+/// The API client, console and output format of one command.
 #[derive(Debug)]
 pub(super) struct Session<'a> {
     client: Client,
     format: Format,
     console: &'a mut Console,
-    /// A route that is polled while a person waits, and the progress line for its answer.
+    /// The route to poll while waiting, and the function that turns its response into a progress line.
     watched: Option<(String, ProgressLine)>,
-    /// Where a person finds the progress after Ctrl-C.
+    /// The hint printed after Ctrl-C, which says how to keep following the progress.
     progress_hint: &'static str,
 }
 
@@ -69,12 +69,12 @@ impl<'a> Session<'a> {
         Self { client, format, console, watched: None, progress_hint }
     }
 
-    /// The client of the agent.
+    /// Returns the client for the agent's API.
     pub(super) fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Prints a shape that the command has built.
+    /// Prints a value as JSON or text, depending on the output format.
     pub(super) fn show<T: Serialize + ToText>(&mut self, shape: &T) -> Result<(), Ended> {
         let text = match self.format {
             Format::Json => serde_json::to_string(shape).unwrap_or_default() + "\n",
@@ -83,12 +83,12 @@ impl<'a> Session<'a> {
         Ok(self.console.data(text.as_bytes())?)
     }
 
-    /// The streams.
+    /// Returns the command's console.
     pub(super) fn console(&mut self) -> &mut Console {
         self.console
     }
 
-    /// Reads `path`.
+    /// Sends a GET request to `path` and deserializes the response.
     pub(super) async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T, Refusal> {
         self.get(path).await?.shape()
     }
@@ -97,7 +97,7 @@ impl<'a> Session<'a> {
         self.learn_vm_names(self.client.send(Method::GET, path, None::<&()>, Patience::Quick).await).await
     }
 
-    /// Passes `reply` on, after fetching the VM names that a person needs to read it.
+    /// Returns `reply` unchanged, after fetching the VM names needed to display it on a terminal.
     async fn learn_vm_names(&self, reply: Result<Answer, Refusal>) -> Result<Answer, Refusal> {
         if self.is_brief() {
             let text = match &reply {
@@ -109,23 +109,23 @@ impl<'a> Session<'a> {
         reply
     }
 
-    /// Whether answers are printed as text, not as JSON.
+    /// Returns true if the output format is text rather than JSON.
     pub(super) fn prints_tables(&self) -> bool {
         self.format == Format::Table
     }
 
-    /// Whether a person gets the short form: on a terminal, without `--wide` or JSON.
+    /// Returns true if output uses the short form: on a terminal, without `--wide` or JSON.
     pub(super) fn is_brief(&self) -> bool {
         self.prints_tables() && self.console.style.is_brief()
     }
 
-    /// Reads `path` and prints it.
+    /// Sends a GET request to `path` and prints the response.
     pub(super) async fn read<T: DeserializeOwned + ToText>(&mut self, path: &str) -> Result<(), Ended> {
         let answer = self.get(path).await?;
         self.print::<T>(&answer)
     }
 
-    /// Requests a change; `doing` is the progress text.
+    /// Sends a request, showing `label` as progress. Without `wait`, the client's default timeout applies.
     pub(super) async fn ask<B: Serialize>(
         &mut self,
         method: Method,
@@ -138,7 +138,7 @@ impl<'a> Session<'a> {
         self.send(method, path, body, patience, doing).await
     }
 
-    /// Requests work that has no time limit unless `wait` gives one.
+    /// Sends a request that has no time limit unless `wait` sets one.
     pub(super) async fn ask_to_end<B: Serialize>(
         &mut self,
         method: Method,
@@ -179,12 +179,12 @@ impl<'a> Session<'a> {
         Ok(self.learn_vm_names(reply).await?)
     }
 
-    /// From now on, the progress line is what `line` makes of the answer of `route`, if anything.
+    /// Makes later waits poll `route` and show the progress line that `line` derives from each response.
     pub(super) fn watch(&mut self, route: String, line: ProgressLine) {
         self.watched = Some((route, line));
     }
 
-    /// Shows the progress line until `work` is done. If the agent works `in_background`, Ctrl-C ends only the waiting.
+    /// Shows progress until `work` completes. If `in_background` is set, Ctrl-C notes that the agent keeps working.
     pub(super) async fn wait_for<T>(
         &mut self,
         work: impl Future<Output = T>,
@@ -229,7 +229,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Prints the answer to a change: its summary on a terminal, otherwise all of it.
+    /// Prints the response to a change: a summary on a terminal, and the full response otherwise.
     pub(super) fn report<T: DeserializeOwned + ToText>(
         &mut self,
         answer: &Answer,
@@ -242,7 +242,7 @@ impl<'a> Session<'a> {
         Ok(self.console.data(text.as_bytes())?)
     }
 
-    /// Prints an answer: as it came, or as tables.
+    /// Prints a response, either as the original JSON or as text.
     pub(super) fn print<T: DeserializeOwned + ToText>(&mut self, answer: &Answer) -> Result<(), Ended> {
         match self.format {
             Format::Json => Ok(self.console.data(&answer.line())?),
@@ -258,7 +258,7 @@ impl<'a> Session<'a> {
         Ok(self.client.feed(path).await?)
     }
 
-    /// Prints one event: its JSON as it came, or as a line of text.
+    /// Prints an event, either as the original JSON or as one line of text.
     pub(super) fn print_event<T: DeserializeOwned>(
         &mut self,
         message: &Message,
@@ -272,8 +272,8 @@ impl<'a> Session<'a> {
     }
 }
 
-/// The interval of the progress line.
+/// The interval at which the progress line is updated.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The exit code after Ctrl-C, as shells give it.
+/// The conventional exit code after SIGINT.
 const INTERRUPTED: u8 = 130;

@@ -1,14 +1,14 @@
-//! How text is shown. A person gets lines that fit the terminal and local times; a pipe gets whole rows and UTC.
+//! Output style. Terminals get wrapped lines and local times, while pipes get complete rows and UTC.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
 use crate::vm_names::VmNames;
 
-/// A time as the agent writes it.
+/// An example of the agent's timestamp format, used for its length.
 const UTC: &str = "2026-01-01T00:00:00.000Z";
 
-/// What a pipe gets, and what a terminal gets instead.
+/// Pairs of a heading in piped output and its replacement on a terminal.
 const PLAIN_HEADINGS: [(&str, &str); 10] = [
     ("NODE", "HOST"),
     ("CLUSTER", "SITE"),
@@ -22,19 +22,19 @@ const PLAIN_HEADINGS: [(&str, &str); 10] = [
     ("first copy", "initial replication"),
 ];
 
-/// The default is that of a pipe.
+/// Options for formatting text. The default is the style for pipes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Style {
     /// The width of the terminal; `None` for a pipe and for `--wide`.
     pub width: Option<usize>,
-    /// The zone in which times are shown.
+    /// The time zone in which times are shown. `None` leaves them in UTC.
     pub zone: Option<TimeZone>,
     /// The names that replace UUIDs in suggested commands.
     pub vm_names: VmNames,
 }
 
 impl Style {
-    /// For the terminal at standard output; 80 columns if it reports no width.
+    /// Returns the style for the terminal on standard output, assuming 80 columns if it reports no width.
     pub(super) fn of_terminal() -> Self {
         let columns = rustix::termios::tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col);
         Self {
@@ -44,18 +44,18 @@ impl Style {
         }
     }
 
-    /// Whether the short form is shown: on a terminal, without `--wide`.
+    /// Returns true if output uses the short form: on a terminal, without `--wide`.
     pub(super) fn is_brief(&self) -> bool {
         self.width.is_some()
     }
 
-    /// A table's heading or a fact's name as a person reads it. A pipe keeps the older words, which scripts may look for.
+    /// Returns the heading to display for `name`. Piped output keeps the older headings, which scripts may depend on.
     pub(super) fn heading<'a>(&self, name: &'a str) -> &'a str {
         let plain = PLAIN_HEADINGS.iter().find(|(older, _)| *older == name);
         plain.filter(|_| self.zone.is_some()).map_or(name, |(_, plain)| plain)
     }
 
-    /// `text` with local times. They are replaced here because the agent's sentences have times in them, too.
+    /// Converts the UTC timestamps in `text` to local time. Works on text because the agent's messages contain times.
     pub(super) fn times(&self, text: &str) -> String {
         let local = |word: &str| {
             let (time, rest) = word.split_at_checked(UTC.len())?;
@@ -65,8 +65,8 @@ impl Style {
         text.split_inclusive(char::is_whitespace).map(|word| local(word).unwrap_or_else(|| word.to_owned())).collect()
     }
 
-    /// `label` and `text`, wrapped with a hanging indent. Words and `commands` stay whole, so that they can be copied;
-    /// one that is too long gets less indent.
+    /// Wraps `text` after `label` with a hanging indent. Words and backquoted commands are never split, so that they
+    /// can be copied. If one is too long, its indent is reduced.
     pub(super) fn paragraph(&self, label: &str, text: &str) -> String {
         let (text, indent) = (self.times(&self.vm_names.substitute(text)), label.chars().count());
         let Some(width) = self.width else { return format!("{}\n", format!("{label}{text}").trim_end()) };

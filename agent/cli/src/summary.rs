@@ -1,4 +1,4 @@
-//! What a command that changes something says on a terminal: what happened, and what comes next.
+//! The short summary that a command prints on a terminal after a change: what happened, and what to do next.
 
 use std::fmt::Display;
 
@@ -9,12 +9,12 @@ use crate::style::Style;
 use crate::table::printable;
 use crate::vm_names::is_plain_word;
 
-/// A few sentences, each with its label.
+/// A list of sentences, each with an optional label.
 #[derive(Debug)]
 pub(super) struct Summary(Vec<(&'static str, String)>);
 
 impl Summary {
-    /// Begins with what happened.
+    /// Creates a summary whose first sentence says what happened.
     pub(super) fn of(sentence: impl Display) -> Self {
         Self(Vec::new()).and([sentence])
     }
@@ -31,34 +31,34 @@ impl Summary {
         self.each("Next: ", [advice])
     }
 
-    /// Adds sentences behind a label such as "Warning: ".
+    /// Adds sentences, each prefixed with a label such as "Warning: ".
     #[must_use]
     pub(super) fn each(mut self, label: &'static str, sentences: impl IntoIterator<Item = impl Display>) -> Self {
         self.0.extend(sentences.into_iter().map(|sentence| (label, sentence.to_string())));
         self
     }
 
-    /// The text, in whole lines.
+    /// Renders the summary as newline-terminated lines.
     pub(super) fn text(&self, style: &Style) -> String {
         self.0.iter().map(|(label, sentence)| style.paragraph(label, &printable(sentence))).collect()
     }
 }
 
-/// The VM in a suggested command: as it was typed if a shell takes that as one plain word, else its UUID.
+/// Returns the VM argument for a suggested command: the user's own text, or the UUID if that text needs quoting.
 pub(super) fn vm_argument(typed: &VmSelector, uuid: VmId) -> String {
     let typed = typed.to_string();
     if is_plain_word(&typed) { typed } else { uuid.to_string() }
 }
 
-/// `count` with its noun: 1 host, 2 hosts.
+/// Formats a count with its noun: 1 host, 2 hosts.
 pub(super) fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// The most VMs that a sentence names.
+/// The maximum number of VMs listed by name in one sentence.
 const NAMED_MAX: usize = 8;
 
-/// The names of VMs for a sentence; `None` if there are none.
+/// Joins VM names for use in a sentence, abbreviating long lists. Returns `None` if there are no VMs.
 pub(super) fn vm_names<'a>(vms: impl IntoIterator<Item = &'a String>) -> Option<String> {
     let mut vms = vms.into_iter();
     let names: Vec<String> = vms.by_ref().take(NAMED_MAX).map(|name| printable(name)).collect();

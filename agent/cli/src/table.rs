@@ -1,26 +1,26 @@
-//! Plain text for people: aligned columns, no colour.
+//! Renders tables and name-value lists as aligned plain text, without color.
 
 use std::fmt::Display;
 
 use crate::style::Style;
 
-/// A shape with a text form for people.
+/// A value that can be rendered as human-readable text.
 pub(super) trait ToText {
-    /// The text, in whole lines.
+    /// Renders the value as newline-terminated lines.
     fn text(&self, style: &Style) -> String;
 }
 
 /// The columns that are dropped, in this order, if a table is too wide for the terminal.
 const SPARE: [&str; 6] = ["UUID", "ROOT", "LAG", "IN SYNC", "SETTINGS", "ROLE"];
 
-/// Rows below a heading.
+/// A table with a header row.
 #[derive(Debug)]
 pub(super) struct Table {
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    /// A table with these columns.
+    /// Creates a table with the given column headings.
     pub(super) fn new<const N: usize>(head: [&str; N]) -> Self {
         Self { rows: vec![head.map(str::to_owned).into()] }
     }
@@ -30,13 +30,13 @@ impl Table {
         self.rows.push(cells.map(|cell| printable(&cell)).into());
     }
 
-    /// Takes the last column out.
+    /// Removes the last column.
     pub(super) fn drop_last_column(&mut self) {
         self.rows.iter_mut().for_each(|row| drop(row.pop()));
     }
 
-    /// The table as text: columns two spaces apart. If it is too wide, spare columns are dropped, and then the widest ones
-    /// move below their rows.
+    /// Renders the table with two spaces between columns. If it is too wide, optional columns are dropped first, and
+    /// then the widest columns are printed below their rows.
     pub(super) fn text(&self, style: &Style) -> String {
         let mut rows: Vec<Vec<String>> =
             self.rows.iter().map(|row| row.iter().map(|cell| style.times(cell)).collect()).collect();
@@ -68,21 +68,21 @@ impl Table {
     }
 }
 
-/// Names with their values, one a line.
+/// A list of name-value pairs, printed one per line.
 #[derive(Debug, Default)]
 pub(super) struct Facts {
     facts: Vec<(String, String)>,
 }
 
 impl Facts {
-    /// Adds a fact.
+    /// Adds a row.
     #[must_use]
     pub(super) fn fact(mut self, name: &str, value: impl Display) -> Self {
         self.facts.push((name.to_owned(), printable(&value.to_string())));
         self
     }
 
-    /// Adds one fact for each value.
+    /// Adds one row for each value, all with the same name.
     #[must_use]
     pub(super) fn each<T: Display>(mut self, name: &str, values: impl IntoIterator<Item = T>) -> Self {
         for value in values {
@@ -91,14 +91,14 @@ impl Facts {
         self
     }
 
-    /// Drops the facts without a value, except for scripts and `--wide`.
+    /// Drops the rows that have no value, unless output is piped or `--wide` is given.
     #[must_use]
     pub(super) fn known_only(mut self, style: &Style) -> Self {
         self.facts.retain(|(_, value)| !style.is_brief() || value != "-");
         self
     }
 
-    /// The facts as text.
+    /// Renders the rows with their values aligned.
     pub(super) fn text(&self, style: &Style) -> String {
         let facts = || self.facts.iter().map(|(name, value)| (style.heading(name), value));
         let width = facts().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
@@ -106,12 +106,12 @@ impl Facts {
     }
 }
 
-/// A value, or a dash if there is none.
+/// Formats `value`, or returns a dash for `None`.
 pub(super) fn or_dash<T: Display>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Values separated by commas, or a dash if there are none.
+/// Joins values with commas, or returns a dash if there are none.
 pub(super) fn joined<T: Display>(values: &[T]) -> String {
     match values {
         [] => "-".to_owned(),
@@ -119,7 +119,7 @@ pub(super) fn joined<T: Display>(values: &[T]) -> String {
     }
 }
 
-/// The word of a snake_case enum, as JSON has it.
+/// Returns the name of an enum variant as it appears in JSON.
 pub(super) fn word<T: serde::Serialize>(value: &T) -> String {
     match serde_json::to_value(value) {
         Ok(serde_json::Value::String(word)) => word,
@@ -128,7 +128,7 @@ pub(super) fn word<T: serde::Serialize>(value: &T) -> String {
     }
 }
 
-/// `text` without control characters, which could change the terminal: it may come from another machine.
+/// Escapes control characters, so that text from another machine cannot manipulate the terminal.
 pub(super) fn printable(text: &str) -> String {
     if text.chars().any(char::is_control) {
         return text

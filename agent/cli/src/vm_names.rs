@@ -11,14 +11,14 @@ use landfall_api::client::{Client, Patience};
 use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::id::VmId;
 
-/// After this time, the UUIDs are shown.
+/// The timeout for fetching VM names, after which UUIDs are shown instead.
 const DEADLINE: Duration = Duration::from_secs(3);
 
 /// The names that select exactly one VM and need no shell quoting. They are fetched at most once.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VmNames(OnceLock<BTreeMap<VmId, String>>);
 
-/// Returns the UUID in `command`. `storage` commands are about the files of former VMs, whose names may have been reused.
+/// Returns the VM UUID in `command`. Skips `storage` commands, which refer to former VMs whose names may be reused.
 fn vm_in(command: &str) -> Option<VmId> {
     let words = command.strip_prefix("landfall ").filter(|words| !words.starts_with("storage"))?;
     words.split(' ').find_map(|word| word.parse().ok())
@@ -53,7 +53,7 @@ impl VmNames {
     }
 }
 
-/// Whether a shell and the argument parser take `name` literally.
+/// Returns true if `name` needs no shell quoting and cannot be mistaken for an option.
 pub(super) fn is_plain_word(name: &str) -> bool {
     !name.starts_with('-') && name.chars().all(|letter| letter.is_alphanumeric() || "._-".contains(letter))
 }

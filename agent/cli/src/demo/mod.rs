@@ -1,12 +1,11 @@
-//! `landfall demo`: two clusters of real processes on this machine, which show replication and failover step by step.
+//! `landfall demo`: demonstrates replication and failover step by step, with two clusters of real local processes.
 //!
 //! ```text
-//! run -> Nodes (folders, processes) + Output -> steps, in order -> processes stopped, files removed
+//! run -> Nodes (directories, processes) + Output -> steps, in order -> processes stopped, files removed
 //! ```
 //!
-//! The demo uses its agents only as a user could: by command lines, which it prints, by requests to the local API while
-//! it waits, by signals to processes, and by moving a folder. Each step verifies what it prints. The first wrong result
-//! ends the demo and is printed.
+//! The demo controls its agents only as a user could: it runs and prints commands, polls the local API, signals
+//! processes and moves a directory. Each step verifies what it prints, and the first failed check stops the demo.
 
 mod libvirt;
 mod node;
@@ -29,10 +28,10 @@ use self::scale::Scale;
 use self::scenario::Scenario;
 use crate::hooks::Demo;
 
-/// Threads that run the demo: it mostly waits.
+/// The number of runtime threads. The demo mostly waits.
 const WORKERS: usize = 2;
 
-/// Runs the demo; it succeeds only if every step did and nothing was left behind.
+/// Runs the demo. Fails if any step or the cleanup fails.
 pub fn run(asked: &Demo) -> Result<(), Vec<Refusal>> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(WORKERS).enable_all().build();
     let runtime = runtime.map_err(|error| {
@@ -42,7 +41,7 @@ pub fn run(asked: &Demo) -> Result<(), Vec<Refusal>> {
 }
 
 async fn run_steps(asked: &Demo) -> Result<(), Refusal> {
-    // Before anything is started, so that a signal never leaves processes or files behind.
+    // Install the handlers first, so that a signal never leaves processes or files behind.
     let stop = stop_signal()?;
     let scale = Scale::of(asked);
     let (scenario, lab) = match asked.libvirt {

@@ -1,4 +1,4 @@
-//! One node: its folder and file, its agent, its VM service, and requests to them.
+//! One demo host: its directory, configuration file, agent and VM service.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -22,31 +22,31 @@ use landfall_api::shapes::event::Event;
 use landfall_vm::attach::Remote;
 use landfall_vm::directory::service_socket;
 
-/// How long an agent may take until it answers.
+/// The timeout for a newly started agent to respond.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
-/// How long one command may take; each has its own, lower limit.
+/// The overall timeout for a command. Each command also has a shorter timeout of its own.
 const COMMAND_MAX: Duration = Duration::from_secs(90);
-/// How many lines of a log are printed after a failure, and how many bytes are searched for them.
+/// The number of log lines printed after a failure, and the number of bytes read to find them.
 const TAIL_LINES: usize = 8;
 const TAIL_BYTES: u64 = 16 * 1024;
 
-/// What a host's file says besides names, folders and ports.
+/// The per-host options of the configuration file, apart from names, directories and ports.
 #[derive(Clone, Debug, Default)]
 pub struct Part {
-    /// Whether it is a witness.
+    /// Whether the host is a witness, which only votes.
     pub witness: bool,
-    /// Milliseconds between change sets of VMs that run there.
+    /// The replication interval of the host's VMs, in milliseconds.
     pub interval_ms: Option<u64>,
-    /// Whether it does not notify primaries when a replica moves.
+    /// If true, the host does not notify primaries when a replica moves.
     pub drop_moved_notices: bool,
-    /// Its address, and the words that run a command there, if it has a host with libvirt.
+    /// For a libvirt host, its IP address and the command prefix that enters its namespaces.
     pub host: Option<(String, Vec<String>)>,
 }
 
-/// A host.
+/// A demo host and its agent process.
 #[derive(Debug)]
 pub struct Node {
-    /// Its name.
+    /// The host's name.
     pub name: String,
     folder: PathBuf,
     program: PathBuf,
@@ -56,14 +56,14 @@ pub struct Node {
     agent: Mutex<Option<Child>>,
 }
 
-/// What a VM service writes into its lock file.
+/// The content of a VM service's lock file.
 #[derive(Deserialize)]
 struct Owner {
     pid: i32,
 }
 
 impl Node {
-    /// Makes the host's folders and file under `parent`. `ports` are its control and data ports.
+    /// Creates the host's directories and configuration file under `parent`. `ports` is (control, data).
     pub fn create(parent: &Path, program: &Path, name: &str, part: &Part, ports: (u16, u16)) -> Result<Self, Refusal> {
         let folder = parent.join(name);
         let node = Self {
@@ -95,9 +95,10 @@ impl Node {
         }
         text += &format!("[vm_service]\nkind = \"{kind}\"\npath = {}\n", place("vms"));
         text += &format!("[[storage]]\nname = \"default\"\npath = {}\n", place("replicas"));
-        // The demo is shorter than an hour: every change set becomes a point.
+        // Make every change set a recovery point, since the demo is too short for hourly points.
         text += "[testing]\npoint_interval_ms = 0\nday_ms = 288000\n";
-        // A run waits some minutes for a guest, and an emulated guest on a busy machine needs a real one to boot.
+        // Scale minutes down less with libvirt: a failover waits a few of them for a guest, and an emulated guest can
+        // take a real minute to boot.
         text += if part.host.is_some() { "minute_ms = 15000\n" } else { "minute_ms = 2000\n" };
         if let Some(interval) = part.interval_ms {
             text += &format!("interval_ms = {interval}\n");
@@ -112,27 +113,27 @@ impl Node {
         self.folder.join("node.toml")
     }
 
-    /// The folder of its VMs.
+    /// Returns the directory of the host's VMs.
     pub fn vms(&self) -> PathBuf {
         self.folder.join("vms")
     }
 
-    /// The folder of its replicas' disks.
+    /// Returns the directory of the host's replicas.
     pub fn replicas(&self) -> PathBuf {
         self.folder.join("replicas")
     }
 
-    /// A client of its agent.
+    /// Returns a client for the host's agent.
     pub fn client(&self) -> Client {
         self.client.clone()
     }
 
-    /// A client of its VM service.
+    /// Returns a client for the host's VM service.
     pub fn vm_service(&self) -> Remote {
         Remote::new(service_socket(&self.vms()))
     }
 
-    /// The process of its VM service.
+    /// Returns the process ID of the host's VM service.
     pub fn vm_service_pid(&self) -> Result<i32, Refusal> {
         let file = self.vms().join(".landfall").join("lock");
         let text = fs::read(&file).map_err(|error| io(&file, &error))?;
@@ -141,7 +142,7 @@ impl Node {
         Ok(owner.pid)
     }
 
-    /// Stops or continues its VM service.
+    /// Sends `signal` to the host's VM service.
     pub fn signal_vm_service(&self, signal: Signal) -> Result<(), Refusal> {
         processes::signal(self.vm_service_pid()?, signal)
     }
@@ -155,14 +156,14 @@ impl Node {
         command.args(&words[1..]);
         command.arg("agent").arg("--config").arg(self.file()).env(MARK, &self.mark);
         command.stdin(Stdio::null()).stdout(open()?).stderr(open()?);
-        // Not in the terminal's group: a Ctrl-C there ends the demo, which then ends the agents.
+        // Use a separate process group, so that Ctrl-C reaches only the demo, which then stops the agents.
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
         let child = command.spawn().map_err(|error| io(&self.program, &error))?;
         *self.agent() = Some(child);
         Ok(())
     }
 
-    /// Returns once the agent answers.
+    /// Waits until the agent responds. Fails if the agent exits first.
     pub async fn answers(&self) -> Result<(), Refusal> {
         let ended = until(&format!("the agent of {} to answer", self.name), ANSWERS_WITHIN, async || {
             if let Some(status) = self.agent().as_mut().and_then(|child| child.try_wait().ok().flatten()) {
@@ -170,7 +171,7 @@ impl Node {
             }
             match self.get::<Value>("/v1/cluster").await {
                 Err(refusal) if refusal.code == "unreachable" => Err(refusal.into()),
-                // An error is an answer, too: the agent is in no cluster yet.
+                // Any other error also counts as a response: the agent may not have joined a cluster yet.
                 _ => Ok(None),
             }
         })
@@ -195,7 +196,7 @@ impl Node {
         vm_service.map_or(Ok(()), processes::kill)
     }
 
-    /// Kills its guests, too.
+    /// Kills the agent, the VM service and all guests of this host.
     pub fn cut_power(&self) -> Result<(), Refusal> {
         self.kill()?;
         let folders = fs::read_dir(self.vms()).into_iter().flatten().flatten();
@@ -206,7 +207,7 @@ impl Node {
         self.agent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs one command line at this host and returns what it printed as data.
+    /// Runs a `landfall` command on this host and returns its JSON output.
     pub async fn command(&self, words: &[&str]) -> Result<Vec<u8>, Refusal> {
         let mut command = tokio::process::Command::new(&self.program);
         command.arg("--socket").arg(self.client.socket()).args(["-o", "json"]).args(words).env(MARK, &self.mark);
@@ -228,12 +229,12 @@ impl Node {
         ))
     }
 
-    /// Sends a request to the local API and prints nothing: for polling.
+    /// Sends a GET request to the local API without printing it. Used for polling.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Refusal> {
         self.client.send(Method::GET, path, None::<&()>, Patience::Quick).await?.shape()
     }
 
-    /// The recent events of the agent.
+    /// Returns the agent's recent events.
     pub async fn events(&self) -> Result<Vec<Event>, Refusal> {
         let mut feed = self.client.feed("/v1/events?recent=200&follow=false").await?;
         let mut events = Vec::new();
@@ -243,7 +244,7 @@ impl Node {
         Ok(events)
     }
 
-    /// The last lines of its logs, each with the log's name.
+    /// Returns the title and last lines of each of the host's logs.
     pub fn log_tails(&self) -> Vec<(String, Vec<String>)> {
         let logs = [self.folder.join("agent.log"), self.vms().join(".landfall").join("vm-service.log")];
         let kinds = ["agent", "VM service"];
@@ -254,7 +255,7 @@ impl Node {
     }
 }
 
-/// The last lines of a log; `None` if it is empty or missing.
+/// Returns the last lines of a log, or `None` if the log is empty or missing.
 fn tail(path: &Path) -> Option<Vec<String>> {
     use std::os::unix::fs::FileExt;
     let file = File::open(path).ok()?;
@@ -268,11 +269,11 @@ fn tail(path: &Path) -> Option<Vec<String>> {
     (!lines.is_empty()).then(|| lines.into_iter().skip(skipped).collect())
 }
 
-/// `count` pairs of ports that were free a moment ago, all different.
+/// Returns `count` pairs of distinct ports that were free at the time of the call.
 pub fn free_ports(count: usize) -> Result<Vec<(u16, u16)>, Refusal> {
     let failed = |error: std::io::Error| step_failed(format!("no free port on 127.0.0.1: {error}"));
     let open = || UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).map_err(failed);
-    // All stay open until the last one is found.
+    // Keep all sockets open until the end, so that no port is returned twice.
     let held = (0..count).map(|_| Ok((open()?, open()?))).collect::<Result<Vec<_>, Refusal>>()?;
     let port = |socket: &UdpSocket| socket.local_addr().map(|address| address.port()).map_err(failed);
     held.iter().map(|(control, data)| Ok((port(control)?, port(data)?))).collect()

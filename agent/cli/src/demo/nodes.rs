@@ -1,4 +1,4 @@
-//! The nodes of both clusters, in a new folder.
+//! The hosts of both demo clusters, and the temporary directory that holds their files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,7 +13,7 @@ use super::processes::Processes;
 use super::scale::Scale;
 use super::until::{io, step_failed};
 
-/// The host that does not notify primaries when a replica moves: its file says so, for the test.
+/// The host that is configured, for testing, not to notify primaries when a replica moves.
 pub const NOT_NOTIFYING: &str = "r2";
 
 /// The hosts, their processes and their folder.
@@ -25,7 +25,7 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Makes the folder, without hosts.
+    /// Creates the temporary directory, with no hosts yet.
     pub fn none() -> Result<Self, Refusal> {
         let id = uuid::Uuid::new_v4().simple().to_string();
         let folder = std::env::temp_dir().join(format!("landfall-demo-{}", &id[..8]));
@@ -33,21 +33,21 @@ impl Nodes {
         Ok(Self { processes: Processes::of(&folder), nodes: BTreeMap::new(), folder })
     }
 
-    /// Makes the folder and the file of one more host.
+    /// Adds a host and creates its directory and configuration file.
     pub fn add(&mut self, name: &str, part: &Part, ports: (u16, u16)) -> Result<(), Refusal> {
         let program = std::env::current_exe().map_err(|error| io(Path::new("/proc/self/exe"), &error))?;
         self.nodes.insert(name.to_owned(), Node::create(&self.folder, &program, name, part, ports)?);
         Ok(())
     }
 
-    /// Makes the folder, and in it a folder and a file for each host. Starts nothing.
+    /// Creates the directories and configuration files of all hosts, without starting any process.
     pub fn create(scale: &Scale) -> Result<Self, Refusal> {
         let mut nodes = Self::none()?;
         let sends = Part { interval_ms: Some(scale.interval_ms), ..Part::default() };
         let parts = [
             ("p1", sends.clone()),
             ("p2", sends.clone()),
-            // It has many small VMs, which need only their first point.
+            // p3 runs many small VMs that need only one recovery point, so it keeps the default interval.
             ("p3", Part::default()),
             ("p4", sends),
             ("r1", Part::default()),
@@ -60,12 +60,12 @@ impl Nodes {
         Ok(nodes)
     }
 
-    /// The host called `name`.
+    /// Returns the host called `name`.
     pub fn at(&self, name: &str) -> Result<&Node, Refusal> {
         self.nodes.get(name).ok_or_else(|| step_failed(format!("the demo has no host {name}")))
     }
 
-    /// The folder that holds everything.
+    /// Returns the demo's temporary directory.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
@@ -77,7 +77,7 @@ impl Nodes {
         }
     }
 
-    /// Ends every process and removes every file.
+    /// Kills all demo processes and removes the temporary directory.
     pub fn remove(&self) -> Result<(), Refusal> {
         self.processes.end()?;
         match fs::remove_dir_all(&self.folder) {
@@ -88,7 +88,7 @@ impl Nodes {
 }
 
 impl Drop for Nodes {
-    /// Cleans up after a panic, too; after [`Nodes::remove`] there is nothing left to do.
+    /// Cleans up after a panic. Has no effect after [`Nodes::remove`].
     fn drop(&mut self) {
         let _ = self.remove();
     }

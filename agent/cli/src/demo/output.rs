@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use landfall_proto::Refusal;
 
-/// The width that lines are wrapped to: what every terminal has.
+/// The column at which lines are wrapped.
 const WIDTH: usize = 100;
 
 /// Prints the steps and measures their time.
@@ -18,7 +18,7 @@ pub struct Output {
 }
 
 impl Output {
-    /// Starts the clock.
+    /// Creates the output and starts timing the demo.
     pub fn open() -> Self {
         Self { began: Instant::now(), number: Cell::new(None), held: RefCell::default() }
     }
@@ -36,12 +36,12 @@ impl Output {
         Ok(())
     }
 
-    /// Explains what is done.
+    /// Prints an explanation of the current step.
     pub fn explain(&self, text: &str) {
         wrapped("   ", "   ", text);
     }
 
-    /// A command line as a user would type it at `node`.
+    /// Prints a command as a user would type it on `node`.
     pub fn command(&self, node: &str, words: &str) {
         line(&format!("   {node}$ landfall {words}"));
     }
@@ -65,7 +65,7 @@ impl Output {
         tail.iter().for_each(|text| line(text));
     }
 
-    /// Prints the summary: all steps with their times.
+    /// Prints the total time and, if the demo succeeded, the time of each step.
     pub fn close(&self, well: bool) {
         let took = self.began.elapsed();
         if !well {
@@ -81,7 +81,7 @@ impl Output {
     }
 }
 
-/// A closed terminal is not an error: the exit code still gives the result.
+/// Prints a line, ignoring write errors. If the terminal is closed, the exit code still reports the result.
 fn line(text: &str) {
     let _ = writeln!(stdout(), "{text}");
 }
@@ -104,7 +104,7 @@ fn wrapped(first: &str, further: &str, text: &str) {
     line(&current);
 }
 
-/// Bytes for people.
+/// Formats a byte count in whole bytes, KiB or MiB.
 pub fn bytes(count: u64) -> String {
     match count {
         0..10_240 => format!("{count} bytes"),

@@ -1,7 +1,7 @@
-//! The processes that the demo has started, whatever their parent is now.
+//! Finds and kills the processes that the demo started, including orphans.
 //!
-//! A VM service outlives its agent, and a VM outlives its VM service, each in its own session. Therefore all of them
-//! carry a mark in their environment, and the demo becomes the parent of orphans.
+//! A VM service outlives its agent, and a VM outlives its VM service, each in its own session. The demo therefore marks
+//! them all with an environment variable, and registers as a subreaper to adopt orphans.
 
 use std::fs;
 use std::path::Path;
@@ -12,26 +12,26 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, set_child_subreape
 
 /// The variable that marks the demo's processes; children inherit it.
 pub const MARK: &str = "LANDFALL_DEMO";
-/// How long killed processes may take to be gone.
+/// The timeout for killed processes to exit.
 const GONE_WITHIN: Duration = Duration::from_secs(15);
-/// The interval at which ending processes are polled.
+/// The interval at which killed processes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The processes that carry one mark.
+/// The set of processes whose environment has the same marker.
 #[derive(Clone, Debug)]
 pub struct Processes {
     mark: String,
 }
 
 impl Processes {
-    /// The processes started with [`MARK`] set to `folder`.
+    /// Tracks the processes started with [`MARK`] set to `folder`, and makes this process a subreaper.
     pub fn of(folder: &Path) -> Self {
-        // If the kernel refuses, orphans get another parent and are still found by their mark.
+        // If this fails, orphans get another parent but can still be found by their marker.
         let _ = set_child_subreaper(Some(rustix::process::getpid()));
         Self { mark: folder.to_string_lossy().into_owned() }
     }
 
-    /// The processes that run now.
+    /// Returns the running processes that have the marker.
     fn members(&self) -> Vec<Pid> {
         let wanted = format!("{MARK}={}", self.mark);
         let carries = |pid: &i32| {
@@ -41,13 +41,13 @@ impl Processes {
         pids().filter(carries).filter_map(Pid::from_raw).collect()
     }
 
-    /// Kills all of them and returns once none is left.
+    /// Kills all marked processes and waits until they have exited.
     pub fn end(&self) -> Result<(), Refusal> {
         let began = Instant::now();
         loop {
             let members = self.members();
             for member in &members {
-                // It may have ended in the meantime.
+                // The process may have exited already.
                 let _ = kill_process(*member, Signal::KILL);
             }
             while matches!(waitpid(None, WaitOptions::NOHANG), Ok(Some(_))) {}
@@ -76,13 +76,13 @@ pub fn signal(pid: i32, signal: Signal) -> Result<(), Refusal> {
     }
 }
 
-/// Kills one process, and returns once it has ended.
+/// Kills a process and waits until it has exited.
 pub fn kill(pid: i32) -> Result<(), Refusal> {
     signal(pid, Signal::KILL)?;
     let began = Instant::now();
     while is_running(pid) {
         if let Some(pid) = Pid::from_raw(pid) {
-            // If it is the child of another process, that one reaps it.
+            // Fails harmlessly if the process has another parent, which then reaps it.
             let _ = waitpid(Some(pid), WaitOptions::NOHANG);
         }
         if began.elapsed() > GONE_WITHIN {
@@ -97,18 +97,18 @@ pub fn kill(pid: i32) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The processes that work in `folder`: those of the VM whose folder it is.
+/// Returns the processes whose working directory is `folder`. This identifies the processes of a VM.
 pub fn working_in(folder: &Path) -> Vec<i32> {
     pids().filter(|pid| fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == folder)).collect()
 }
 
-/// The numbers of all processes.
+/// Returns the IDs of all processes on the machine.
 fn pids() -> impl Iterator<Item = i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// Whether a process is stopped by a signal.
+/// Returns true if the process has been stopped by a signal.
 pub fn is_stopped(pid: i32) -> bool {
     state(pid) == Some('T')
 }

@@ -1,4 +1,4 @@
-//! How large the demo's disks are, and how short its intervals.
+//! Disk sizes and replication intervals of the demo.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,23 +14,22 @@ const MIB: u64 = 1 << 20;
 pub struct Scale {
     /// The user's own image for the first disk.
     pub disk: Option<PathBuf>,
-    /// Bytes of the first disk, if the demo makes it.
+    /// The size of the first disk, if the demo generates it.
     pub image_bytes: u64,
-    /// Bytes of each of the two disks that the guest writes.
+    /// The size of each of the two disks that the guest writes.
     pub guest_bytes: u64,
-    /// Microseconds between two records of the guest: slow enough that what it writes while the VM migrates stays far
-    /// below 2 % of the disks.
+    /// Microseconds between the guest's writes. Keeps the data written during a migration well below 2 % of the disks.
     pub pause_us: u64,
-    /// Milliseconds between change sets: production has 30 s and more.
+    /// The replication interval in milliseconds. Production uses 30 s or more.
     pub interval_ms: u64,
 }
 
 impl Scale {
-    /// The scale for these options.
+    /// Chooses sizes and intervals from the command-line options.
     pub fn of(asked: &Demo) -> Self {
         let disk = asked.disk.clone();
         if asked.web {
-            // It may run for hours, and people read the times.
+            // The web demo may run for hours, and its timestamps should change slowly enough to read.
             return Self { interval_ms: 5_000, ..Self::of(&Demo { web: false, ..asked.clone() }) };
         }
         if asked.fast {
@@ -39,7 +38,7 @@ impl Scale {
         Self { disk, image_bytes: 52 * MIB, guest_bytes: 6 * MIB, pause_us: 40_000, interval_ms: 400 }
     }
 
-    /// The most bytes that the guest writes in `time`.
+    /// Returns the maximum number of bytes that the guest writes in `time`.
     pub fn written_in(&self, time: Duration) -> u64 {
         time.as_micros() as u64 / self.pause_us * RECORD as u64
     }

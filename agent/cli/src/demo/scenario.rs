@@ -1,4 +1,4 @@
-//! What every step needs: the nodes, the output, and frequent requests.
+//! State and helpers shared by all demo steps: the hosts, the output and common API requests.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -39,7 +39,7 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// Makes the main VM's folder. Nothing runs yet.
+    /// Creates the main VM's directory, without starting any process.
     pub fn new(output: Rc<Output>, nodes: Nodes, scale: Scale) -> Result<Self, Refusal> {
         let workload = vms::workload(&nodes.at("p1")?.vms(), &scale)?;
         Ok(Self { output, nodes, scale, workload })
@@ -51,7 +51,7 @@ impl Scenario {
         self.quietly(node, words).await
     }
 
-    /// As [`Scenario::run`] with one more argument, a secret, which is printed as `shown`.
+    /// Like [`Scenario::run`], but appends `secret` as an argument and prints `placeholder` instead of it.
     pub async fn run_secret<T: DeserializeOwned>(
         &self,
         node: &str,
@@ -82,38 +82,38 @@ impl Scenario {
         }
     }
 
-    /// A VM as `node` shows it.
+    /// Returns the details of `vm` as reported by `node`.
     pub async fn show_vm(&self, node: &str, vm: &str) -> Result<VmDetail, Refusal> {
         self.nodes.at(node)?.get(&route(&["vms", vm])).await
     }
 
-    /// The main VM as `node` shows it.
+    /// Returns the details of the main VM as reported by `node`.
     pub async fn show(&self, node: &str) -> Result<VmDetail, Refusal> {
         self.show_vm(node, WORKLOAD).await
     }
 
-    /// The holder of the replica, as `node` reports it.
+    /// Returns the main VM's replica host as reported by `node`.
     pub async fn locate(&self, node: &str) -> Result<VmLocation, Refusal> {
         self.nodes.at(node)?.get(&route(&["vms", WORKLOAD, "location"])).await
     }
 
-    /// The recovery points as `node` lists them.
+    /// Returns the main VM's recovery points as reported by `node`.
     pub async fn points(&self, node: &str) -> Result<Vec<PointStatus>, Refusal> {
         self.nodes.at(node)?.get(&route(&["vms", WORKLOAD, "points"])).await
     }
 
-    /// Those of them that can be restored.
+    /// Returns the main VM's recovery points that can be restored.
     pub async fn listed(&self, node: &str) -> Result<Vec<PointStatus>, Refusal> {
         let points = self.points(node).await?;
         Ok(points.into_iter().filter(|point| point.state == PointState::Listed).collect())
     }
 
-    /// The hosts as `node` sees them.
+    /// Returns the status of all hosts as reported by `node`.
     pub async fn node_list(&self, node: &str) -> Result<Vec<NodeStatus>, Refusal> {
         self.nodes.at(node)?.get("/v1/nodes").await
     }
 
-    /// Waits until `node` names an owner of the CAP that `wanted` accepts.
+    /// Waits until `node` reports a leader that satisfies `wanted`, and returns the leader's name.
     pub async fn owner(&self, node: &str, limit: Duration, wanted: impl Fn(&str) -> bool) -> Result<String, Refusal> {
         until("an owner of the CAP", limit, async || {
             let status: BrokerStatus = self.nodes.at(node)?.get("/v1/broker").await?;
@@ -123,7 +123,7 @@ impl Scenario {
         .await
     }
 
-    /// Waits until a point is acknowledged after `point`, as the primary's host `node` sees it.
+    /// Waits until the primary host `node` reports a newer recovery point than the one in `after`.
     pub async fn next_point(&self, node: &str, after: &VmDetail, limit: Duration) -> Result<VmDetail, Refusal> {
         let before = after.status.last_point_at;
         until("the next recovery point", limit, async || {
@@ -133,23 +133,23 @@ impl Scenario {
         .await
     }
 
-    /// The region that the guest writes on each of its disks.
+    /// Returns the region that the guest writes on each of its disks.
     pub fn region(&self) -> Region {
         Region { offset: 0, length: self.scale.guest_bytes }
     }
 
-    /// The folder that belongs to the replica on `node`.
+    /// Returns the directory of the main VM's replica on `node`.
     pub fn replica_folder(&self, node: &str) -> Result<PathBuf, Refusal> {
         Ok(self.nodes.at(node)?.replicas().join(self.workload.id.to_string()))
     }
 
-    /// Where `node` registers the replica.
+    /// Returns the path of the `vm.toml` that registers the replica on `node`.
     pub fn registration(&self, node: &str) -> Result<PathBuf, Refusal> {
         Ok(self.nodes.at(node)?.vms().join(self.workload.id.to_string()).join("vm.toml"))
     }
 }
 
-/// What a VM's sender does, in one line.
+/// Describes the state of a VM's sender in one line.
 pub fn doing(vm: &VmDetail) -> String {
     let activity = vm.activity.as_deref().unwrap_or("no sender");
     let fault = vm.fault.as_ref().map_or(String::new(), |fault| format!(": {}", fault.message));
@@ -157,7 +157,7 @@ pub fn doing(vm: &VmDetail) -> String {
     format!("state {:?}, sent by {at}, {activity}{fault}", vm.status.state)
 }
 
-/// The first label of a host's name.
+/// Returns the first label of a host name.
 pub fn short(host: &str) -> &str {
     host.split('.').next().unwrap_or(host)
 }

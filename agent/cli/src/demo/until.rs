@@ -1,14 +1,14 @@
-//! Waiting for a condition, with the last value seen in the error.
+//! Polling, assertions and errors for demo steps.
 
 use std::time::{Duration, Instant};
 
 use landfall_proto::{Class, Refusal};
 use tokio::time::sleep;
 
-/// The polling interval: short compared to everything that is measured.
+/// The polling interval, which is short compared with the durations that the demo measures.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The value that was seen instead of the expected one.
+/// Describes what a failed poll observed, for the timeout message.
 #[derive(Debug)]
 pub struct Unexpected(String);
 
@@ -30,7 +30,7 @@ impl From<Refusal> for Unexpected {
     }
 }
 
-/// Polls until `poll` succeeds, at least once after `limit`. `what` completes "waited for".
+/// Calls `poll` until it succeeds, with a last attempt after `limit`. `what` names the condition in the error.
 pub async fn until<T>(
     what: &str,
     limit: Duration,
@@ -50,17 +50,17 @@ pub async fn until<T>(
     }
 }
 
-/// Fails if `holds` is false; `seen` is the message.
+/// Fails the step with `message` unless `condition` is true.
 pub fn check(holds: bool, seen: impl FnOnce() -> String) -> Result<(), Refusal> {
     if holds { Ok(()) } else { Err(step_failed(seen())) }
 }
 
-/// The failure of a step.
+/// Returns the error for a failed step.
 pub fn step_failed(seen: String) -> Refusal {
     Refusal::new(Class::Failed, "demo_failed", seen)
 }
 
-/// The failure to create or read a file of the demo.
+/// Returns the error for a demo file that cannot be created or read.
 pub fn io(what: &std::path::Path, error: &std::io::Error) -> Refusal {
     Refusal::new(Class::Failed, "io", format!("{}: {error}", what.display()))
         .remedy("free up disk space, or set TMPDIR to a writable directory")

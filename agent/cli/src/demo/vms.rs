@@ -1,4 +1,4 @@
-//! The VMs that are replicated: folders, disks, and guests.
+//! Creates the demo's VMs with their disks and guest processes, and hashes their images.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -16,36 +16,36 @@ use landfall_vm::service::{Image, ImageFormat};
 
 /// The VM that most steps use.
 pub const WORKLOAD: &str = "VirtualMachine_Workload";
-/// A second one, placed while another host owns the CAP.
+/// A second VM, whose replica is placed after the leader has failed.
 pub const SECOND: &str = "VirtualMachine_Second";
-/// How many small VMs are placed while one host's VM service is stopped.
+/// The number of small VMs that are placed while one host's VM service is suspended.
 pub const SMALL: usize = 20;
-/// The disks that the guest writes, in its order.
+/// The disks to which the guest writes, in order.
 pub const GUEST_DISKS: [&str; 2] = ["vdb", "vdc"];
 /// The smallest disk that can be replicated.
 const SMALL_BYTES: u64 = 65_536;
-/// Bytes of the second VM's disk.
+/// The disk size of the second VM and of the other single-disk VMs that run a guest.
 const SECOND_BYTES: u64 = 1 << 20;
-/// How much of an image is made at a time.
+/// The buffer size for writing and hashing images.
 const PIECE: usize = 1 << 20;
-/// What a qcow2 file begins with.
+/// The first bytes of a qcow2 file.
 const QCOW2_MAGIC: [u8; 4] = *b"QFI\xfb";
 
 /// The main VM.
 #[derive(Clone, Debug)]
 pub struct Workload {
-    /// Its identity.
+    /// The VM's UUID.
     pub id: VmId,
-    /// What its first disk is, in words.
+    /// A description of the VM's first disk.
     pub image: String,
 }
 
-/// The name of small VM `number`, from 1 on.
+/// Returns the name of a small VM. Numbers start at 1.
 pub fn small(number: usize) -> String {
     format!("small-{number:02}")
 }
 
-/// Makes the main VM as a folder in `vms`.
+/// Creates the main VM in the directory `vms`.
 pub fn workload(vms: &Path, scale: &Scale) -> Result<Workload, Refusal> {
     let folder = new_folder(vms, WORKLOAD)?;
     let (file, image) = match &scale.disk {
@@ -67,7 +67,7 @@ pub fn workload(vms: &Path, scale: &Scale) -> Result<Workload, Refusal> {
     Ok(Workload { id, image })
 }
 
-/// Makes the small VMs and the second one: each has one disk and no guest.
+/// Creates the small VMs and the second VM, each with one disk and no guest process.
 pub fn others(vms: &Path) -> Result<(), Refusal> {
     let small = (1..=SMALL).map(|number| (small(number), SMALL_BYTES));
     for (name, bytes) in small.chain([(SECOND.to_owned(), SECOND_BYTES)]) {
@@ -78,7 +78,7 @@ pub fn others(vms: &Path) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Makes a VM whose guest writes a little, and that says how much memory it needs.
+/// Creates a VM with the given memory size, whose guest writes at a low rate.
 pub fn service(vms: &Path, name: &str, memory_mib: u64) -> Result<(), Refusal> {
     let folder = new_folder(vms, name)?;
     blank(&folder.join("vda.raw"), SECOND_BYTES)?;
@@ -97,7 +97,7 @@ pub fn service(vms: &Path, name: &str, memory_mib: u64) -> Result<(), Refusal> {
     describe(&folder, name, &command.map(str::to_owned), &[("vda", "vda.raw".to_owned())], memory_mib).map(drop)
 }
 
-/// Makes a VM with one disk, whose guest is a shell `script`. Returns its folder.
+/// Creates a VM with one disk that runs a shell `script` as its guest. Returns the VM's directory.
 pub fn scripted(vms: &Path, name: &str, script: &str) -> Result<PathBuf, Refusal> {
     let (folder, command) = (new_folder(vms, name)?, ["/bin/sh", "-c", script].map(str::to_owned));
     blank(&folder.join("vda.raw"), SECOND_BYTES)?;
@@ -135,7 +135,7 @@ fn describe(
     Ok(VmId(id))
 }
 
-/// Copies the user's image; the original is only read.
+/// Copies the user's image into `folder`. Returns the file name and a description.
 fn copied(own: &Path, folder: &Path) -> Result<(&'static str, String), Refusal> {
     let refused = |why: &str| {
         let remedy = format!("specify a raw or qcow2 image that this user can read ({why})");
@@ -156,14 +156,14 @@ fn copied(own: &Path, folder: &Path) -> Result<(&'static str, String), Refusal> 
     Ok((name, format!("a copy of {}", own.display())))
 }
 
-/// Makes an image: a file system with files if mke2fs is installed, else a pattern.
+/// Generates an ext4 image, or a test pattern if mke2fs is unavailable. Returns a description of the image.
 fn made(folder: &Path, bytes: u64) -> Result<String, Refusal> {
     let image = folder.join("vda.raw");
     let files = folder.with_file_name(".files");
     lay_out(&files)?;
     blank(&image, bytes)?;
     let mut mke2fs = Command::new("mke2fs");
-    // It is often not in the PATH of users other than root.
+    // mke2fs is often missing from the PATH of non-root users.
     let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
     mke2fs.env("PATH", path).args(["-q", "-F", "-t", "ext4", "-d"]).arg(&files).arg(&image);
     let ran = mke2fs.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -175,7 +175,7 @@ fn made(folder: &Path, bytes: u64) -> Result<String, Refusal> {
     Ok("a test pattern, because mke2fs is not installed".to_owned())
 }
 
-/// Files such as a small server has: text, and something that does not compress.
+/// Writes sample files like those of a small server: text and incompressible data.
 fn lay_out(files: &Path) -> Result<(), Refusal> {
     let write = |name: &str, content: &[u8]| {
         let path = files.join(name);
@@ -192,12 +192,12 @@ fn lay_out(files: &Path) -> Result<(), Refusal> {
     write("srv/data/photo.raw", &data)
 }
 
-/// A disk of zeroes.
+/// Creates a sparse disk of zeroes.
 fn blank(path: &Path, bytes: u64) -> Result<(), Refusal> {
     File::create(path).and_then(|file| file.set_len(bytes)).map_err(|error| io(path, &error))
 }
 
-/// A disk with different data in every other piece, and holes between them.
+/// Creates a disk in which chunks of pseudorandom data alternate with holes.
 fn pattern(path: &Path, bytes: u64, seed: &str) -> Result<(), Refusal> {
     blank(path, bytes)?;
     let failed = |error: std::io::Error| io(path, &error);
@@ -214,7 +214,7 @@ fn pattern(path: &Path, bytes: u64, seed: &str) -> Result<(), Refusal> {
     (&file).flush().map_err(failed)
 }
 
-/// The BLAKE3 of a raw image, computed by the demo itself.
+/// Computes the BLAKE3 digest of a raw image, independently of the agent's code.
 pub fn digest(image: &Path) -> Result<[u8; 32], Refusal> {
     let mut hasher = blake3::Hasher::new();
     let mut file = File::open(image).map_err(|error| io(image, &error))?;
@@ -227,8 +227,8 @@ pub fn digest(image: &Path) -> Result<[u8; 32], Refusal> {
     }
 }
 
-/// The BLAKE3 of a VM's disk as its guest sees it, whatever the image's format. A raw image is read by the demo itself,
-/// a qcow2 one by the agent's reader, so that no other program has to be installed.
+/// Computes the BLAKE3 digest of a disk's guest-visible content. A qcow2 image is read with the agent's reader, so that
+/// no external program is required.
 pub fn disk_digest(image: &Image) -> Result<[u8; 32], Refusal> {
     if image.format == ImageFormat::Raw {
         return digest(&image.path);
@@ -246,10 +246,10 @@ pub fn disk_digest(image: &Image) -> Result<[u8; 32], Refusal> {
     Ok(*hasher.finalize().as_bytes())
 }
 
-/// Whether `qemu-img` finds the same disk in a qcow2 file and in a VM's image; `None` if it is not installed.
+/// Fails unless `qemu-img` finds `qcow2` and `image` identical. Returns `None` if `qemu-img` is not installed.
 pub fn qemu_img_compare(qcow2: &Path, image: &Image) -> Result<Option<()>, Refusal> {
     let mut compare = Command::new("qemu-img");
-    // Shared: the agent that receives the replica has it open.
+    // `-U` skips image locking, because the receiving agent has the file open.
     let format = image.format.word();
     compare.args(["compare", "-U", "-f", "qcow2", "-F", format]).arg(qcow2).arg(&image.path).stdin(Stdio::null());
     match compare.output() {

@@ -1,4 +1,4 @@
-//! `landfall demo --web`: two sites that keep running, each with its page.
+//! `landfall demo --web`: keeps two sites running and serves the web interface of each.
 
 use landfall_api::shapes::run::{RunState, RunStatus};
 use landfall_api::web::Page;
@@ -11,7 +11,7 @@ use super::steps::{clusters, site};
 use super::until::until;
 use super::vms::{self, WORKLOAD};
 
-/// Runs until it is dropped. Without a `lab`, the VMs are processes.
+/// Runs until the future is dropped. Without a libvirt `lab`, the VMs are plain processes.
 pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> {
     let (output, p1) = (&scenario.output, scenario.nodes.at("p1")?);
     match lab {
@@ -29,7 +29,7 @@ pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> 
         tokio::spawn(page.serve());
     }
     let (pressed, mut presses) = tokio::sync::mpsc::channel(1);
-    // This keeps the channel open if there is no input.
+    // Give the thread a clone, so that the channel stays open at the end of input.
     let reader = pressed.clone();
     std::thread::spawn(move || {
         std::io::stdin().lines().map_while(Result::ok).try_for_each(|_| reader.blocking_send(()))
@@ -79,7 +79,7 @@ async fn set_up(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Gives the pages a proof of boot and screenshots.
+/// Runs a drill, so that the web interface has boot checks and screenshots to show.
 async fn drill(scenario: &Scenario) -> Result<(), Refusal> {
     until("r1 to know the port", LONG, async || {
         let shown = scenario.show("r1").await?;

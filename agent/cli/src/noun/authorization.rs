@@ -1,4 +1,4 @@
-//! `landfall authorization`.
+//! `landfall authorization`: controls which primary sites may replicate to this site.
 
 use clap::Subcommand;
 use hyper::Method;
@@ -123,7 +123,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     }
 }
 
-/// What else is needed before `primary` can replicate to this site.
+/// Returns the setup steps that remain before `primary` can replicate to this site.
 async fn still_missing(primary: &PrimaryPattern, session: &Session<'_>) -> Vec<&'static str> {
     let (peers, settings) =
         tokio::join!(session.fetch::<Vec<PeerStatus>>("/v1/peers"), session.fetch::<Settings>("/v1/settings"));
@@ -135,11 +135,11 @@ async fn still_missing(primary: &PrimaryPattern, session: &Session<'_>) -> Vec<&
     pair.into_iter().chain(enable).collect()
 }
 
-/// Asks for a confirmation if the removal of an entry stops the replication of a VM.
+/// Asks for confirmation if removing the authorization would stop any VM's replication.
 async fn confirm(primary: &PrimaryPattern, path: &str, session: &mut Session<'_>) -> Result<(), Ended> {
     let stopped = match session.fetch::<AuthorizationRemoved>(path).await {
         Ok(preview) => vm_names(preview.stopped.iter().map(|vm| &vm.name)),
-        // An agent of 0.1.0 has no preview.
+        // Version 0.1.0 agents cannot preview the removal.
         Err(refusal) if refusal.code == codes::WRONG_METHOD => Some("every VM that the entry allows".to_owned()),
         Err(refusal) => return Err(refusal.into()),
     };
@@ -147,7 +147,7 @@ async fn confirm(primary: &PrimaryPattern, path: &str, session: &mut Session<'_>
     Ok(session.console().confirm(&format!("Replication will stop for {vms}. Remove {primary}?"))?)
 }
 
-/// What removing an entry would stop.
+/// The result of `authorization remove --dry-run`: the VMs whose replication would stop.
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]
 struct WouldStop(AuthorizationRemoved);
@@ -181,7 +181,7 @@ fn trust(trusted: bool) -> &'static str {
     }
 }
 
-/// The networks of an entry, as `--networks` takes them.
+/// Formats the allowed networks in the syntax of `--networks`.
 fn networks_of(status: &AuthorizationStatus) -> String {
     match &status.networks {
         None => "any".to_owned(),

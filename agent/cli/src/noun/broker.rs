@@ -1,4 +1,4 @@
-//! `landfall broker`.
+//! `landfall broker`: shows or moves the site's leader, which serves the client access point (CAP).
 
 use clap::Subcommand;
 use hyper::Method;
@@ -25,7 +25,7 @@ pub(crate) enum Verb {
     },
 }
 
-/// How long the agent may take: if the host does not take over the CAP, an ordinary election follows.
+/// The timeout for `broker move`. Allows for a regular election if the chosen host does not take over.
 const MOVE_SECONDS: u64 = 30;
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
@@ -55,7 +55,7 @@ impl ToText for BrokerMoved {
     }
 }
 
-/// Where the CAP's address is and what is wrong with it, for people.
+/// Describes which host has the CAP's IP address, followed by any errors and address conflicts.
 pub(crate) fn address_lines(status: &CapAddressStatus) -> Vec<String> {
     let addresses = status.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let at = match &status.holder {

@@ -1,4 +1,4 @@
-//! `landfall check` and `landfall metrics`: for monitoring programs.
+//! `landfall check` and `landfall metrics`: output for Nagios-style monitoring and Prometheus.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::console::Console;
 use crate::session::{Ended, Session};
 use crate::table::{printable, word};
 
-/// NRPE gives a check ten seconds.
+/// Just below NRPE's timeout of ten seconds.
 const DEADLINE: Duration = Duration::from_secs(9);
 
 #[derive(Debug, Args)]
@@ -58,13 +58,13 @@ pub(crate) async fn run(asked: &Check, session: &mut Session<'_>) -> Result<(), 
     }))
 }
 
-/// Ends a check that could not be made.
+/// Prints the UNKNOWN status for a check that could not run, and returns exit code 3.
 pub(crate) fn unknown(console: &mut Console, refusal: &Refusal) -> Result<(), Ended> {
     _ = console.data(format!("LANDFALL UNKNOWN: {}\n", plain(&refusal.to_string())).as_bytes());
     Err(Ended::Exit(3))
 }
 
-/// `text` without a bar, which separates the performance data in a check's output.
+/// Makes `text` printable and replaces `|`, which would start the performance data.
 fn plain(text: &str) -> String {
     printable(text).replace('|', "/")
 }

@@ -1,4 +1,4 @@
-//! `landfall cluster`.
+//! `landfall cluster`: creates, joins, inspects, recovers and leaves a site, and rotates its CA.
 
 use std::net::SocketAddr;
 
@@ -105,10 +105,10 @@ pub(crate) enum Verb {
     },
 }
 
-/// How long `cluster leave` waits by default until replicas are moved and the member is removed.
+/// The default timeout for `cluster leave`, which moves the host's replicas before removing the host.
 const LEAVE_SECONDS: u64 = 3660;
 
-/// How long `cluster recover` may take: it first probes the silent members and ends this host's tasks.
+/// The timeout for `cluster recover`, which first probes unreachable members and stops this host's tasks.
 const RECOVER_SECONDS: u64 = 60;
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
@@ -195,7 +195,7 @@ fn rotated(ClusterRotation { cluster, ca, missed, given_up, .. }: ClusterRotatio
         .each("Warning: ", given_up)
 }
 
-/// Makes the agent join at `address`. It is a member already, so its key replaces the token's secret.
+/// Reconnects a member to its site by joining at `address`. The member's key stands in for a token secret.
 async fn connect(address: SocketAddr, session: &mut Session<'_>) -> Result<Answer, Ended> {
     let doing = "connecting";
     let known = session.ask(Method::GET, "/v1/cluster", None::<&()>, None, doing).await?;
@@ -211,7 +211,7 @@ async fn connect(address: SocketAddr, session: &mut Session<'_>) -> Result<Answe
     })
 }
 
-/// The refusal for a host that already reaches the owner of its site.
+/// Returns the error for `cluster connect` on a host that can already reach its leader.
 fn already_connected(known: &ClusterStatus) -> Refusal {
     let own = known.members.iter().find(|member| member.node == known.node);
     let own = own.map_or_else(|| "ADDRESS".to_owned(), |member| member.address.to_string());
@@ -232,7 +232,7 @@ impl ToText for ClusterLeft {
     }
 }
 
-/// The CAs, a line each.
+/// Adds the CA and the progress of any CA rotation to `facts`.
 fn ca_facts(facts: Facts, ca: &CaStatus) -> Facts {
     let Some(rotation) = &ca.rotation else { return facts.fact("ca", ca.present) };
     let names = |nodes: &[NodeName]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");

@@ -1,4 +1,4 @@
-//! `landfall config`.
+//! `landfall config`: creates and validates configuration files.
 
 use std::path::{Path, PathBuf};
 
@@ -40,7 +40,7 @@ pub(crate) fn run(verb: &Verb, output: Format, console: &mut Console, hooks: &dy
     Ok(console.data(format!("{line}\n").as_bytes())?)
 }
 
-/// The vm.toml that `file` is or contains; `None` if it is a host's file.
+/// Returns the path of the `vm.toml` that `file` is or contains, or `None` for a host configuration file.
 fn vm_file(file: &Path) -> Option<PathBuf> {
     if file.is_dir() {
         return Some(file.join(VM_FILE));

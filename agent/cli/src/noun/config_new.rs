@@ -1,4 +1,4 @@
-//! `landfall config new`: writes a node's file from the machine's name and address.
+//! `landfall config new`: writes a configuration file based on the machine's host name and IP address.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
@@ -18,9 +18,9 @@ use crate::console::{Console, Format};
 use crate::session::Ended;
 use crate::table::Facts;
 
-/// The default path of the host's file.
+/// The default path of the configuration file.
 pub(crate) const DEFAULT_FILE: &str = "/etc/landfall/landfall.toml";
-/// libvirt gives this folder to the user and group of its QEMU processes.
+/// A directory that is owned by the user and group under which libvirt runs QEMU.
 const LIBVIRT: &str = "/var/lib/libvirt/qemu";
 
 #[derive(Debug, Args)]
@@ -105,7 +105,8 @@ fn forwarding(outside: &HostPort) -> String {
     format!("{outside}: at the router, forward UDP port {port} to 7443 and {} to 7444", port.saturating_add(1))
 }
 
-/// Recovery points are plain disk images, so only root may enter, and QEMU, which runs failed-over VMs from them.
+/// Creates the storage directory. Recovery points are plain disk images, so access is limited to root and QEMU, which
+/// runs failed-over VMs from them.
 fn make_storage(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o711).create(folder)?;
     if let Ok(of_qemu) = fs::metadata(LIBVIRT)
@@ -145,8 +146,8 @@ fn own_address() -> Result<IpAddr, Refusal> {
 /// An interface and one of its addresses.
 type Address = (String, IpAddr);
 
-/// The first address of an interface with a default route, IPv4 before IPv6; without such a route, the only one of its
-/// family. The routes are the kernel's tables.
+/// Chooses the first address of an interface with a default route, preferring IPv4. Without a default route, the
+/// address must be the only one of its family. The routing tables are in the format of `/proc/net`.
 fn choose(ipv4: &[Address], routes: &str, ipv6: &[Address], ipv6_routes: &str) -> Result<IpAddr, Refusal> {
     let by_ipv4 = rows(routes).filter_map(|row| match row[..] {
         [name, "00000000", ..] => ipv4.iter().find(|(of, _)| of == name),
@@ -169,7 +170,7 @@ fn choose(ipv4: &[Address], routes: &str, ipv6: &[Address], ipv6_routes: &str) -
     })
 }
 
-/// The addresses in the kernel's table of IPv6 interfaces that other machines can rely on, public ones first.
+/// Returns the stable, global-scope addresses in `/proc/net/if_inet6`, with public addresses first.
 fn lasting_ipv6(table: &str) -> Vec<Address> {
     /// IFA_F_TEMPORARY, IFA_F_DADFAILED and IFA_F_DEPRECATED.
     const PASSING: u32 = 0x01 | 0x08 | 0x20;

@@ -1,4 +1,4 @@
-//! `landfall doctor`.
+//! `landfall doctor`: runs the agent's health checks and prints each finding with its remedy.
 
 use clap::Args;
 use hyper::Method;
@@ -10,7 +10,7 @@ use crate::table::{Table, ToText, printable, word};
 use landfall_api::shapes::doctor::{DoctorReport, Level};
 use landfall_api::shapes::wait::WaitSeconds;
 
-/// How long the agent checks by default.
+/// The default time limit for the checks.
 const DEFAULT_SECONDS: u64 = 10;
 
 #[derive(Debug, Args)]
@@ -39,7 +39,7 @@ impl ToText for DoctorReport {
             .map(|line| format!("{} reaches {} {}", line.from, line.to, line.route.phrase()))
             .collect();
         notes.dedup();
-        // At night, what is broken comes alone.
+        // On a terminal, omit advice when there are critical findings, so that they stand out.
         let advice = self.advice.iter().filter(|_| !style.is_brief() || self.level != Level::Critical);
         notes.extend(advice.map(|note| format!("advice: {}; {} ({})", note.message, note.remedy, note.code)));
         findings(self, style) + &notes.iter().map(|note| style.paragraph("", &printable(note))).collect::<String>()

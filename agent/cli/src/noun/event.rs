@@ -1,4 +1,4 @@
-//! `landfall event`.
+//! `landfall event`: prints and follows the agent's event log.
 
 use clap::Subcommand;
 use landfall_proto::{Class, Refusal};

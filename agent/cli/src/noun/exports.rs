@@ -39,7 +39,7 @@ pub(super) async fn run(Arguments { vm, stop }: Arguments, session: &mut Session
     })
 }
 
-/// Has the next wait of `session` show how far the exports of `vm` are.
+/// Shows the progress of the exports of `vm` during the next wait of `session`.
 pub(super) fn watch(vm: &VmSelector, session: &mut Session<'_>) {
     session.watch(path(vm), |answer: &Answer| {
         let lines: Vec<String> = answer.shape::<VmExports>().ok()?.exports.iter().map(progress).collect();

@@ -1,4 +1,4 @@
-//! `landfall failover`.
+//! `landfall failover`: tests, starts, completes, cancels and reverses the failover of a single VM.
 
 use clap::Subcommand;
 use hyper::Method;
@@ -187,9 +187,9 @@ fn side(text: &str) -> Result<Side, Refusal> {
     }
 }
 
-/// The default wait for a VM's images to be made and for its start.
+/// The default timeout for preparing a VM's images and starting the VM.
 const START: u64 = 15 * MINUTE;
-/// The default wait for a branch to end: its guest has two minutes to shut down.
+/// The default timeout for `failover resolve`. The guest that is not kept has two minutes to shut down.
 const RESOLVE: u64 = 3 * MINUTE;
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     let (vm, request, doing) = match verb {
@@ -262,17 +262,18 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     carry_out(&vm, request, doing, session).await
 }
 
-/// The request to start `vm` on another host than the lost one.
+/// Builds the request to restart `vm` elsewhere after the loss of `host`.
 fn after_loss_of(host: NodeName, vm: &VmSelector, sure: Confirmation, dry_run: bool) -> LostHost {
     let mut request = LostHost::new(host);
     (request.vms, request.dry_run) = (vec![vm.to_string()], dry_run);
-    // The other forms of this command are confirmed by the VM's name.
+    // Accept the VM's name as confirmation, as the other forms of this command do.
     let names_vm = sure.name.as_deref() == Some(&vm.to_string());
     (request.yes, request.name) = (sure.yes || names_vm, sure.name.filter(|_| !names_vm));
     request
 }
 
-/// Has the request confirmed and its point read back. Returns it for that point, which may not be the newest any more.
+/// Confirms the request and verifies its recovery point. Returns the request pinned to the verified point, because a
+/// newer point may have arrived meanwhile.
 async fn verified(
     vm: &VmSelector,
     request: FailoverRequest,
@@ -280,7 +281,7 @@ async fn verified(
 ) -> Result<FailoverRequest, Ended> {
     let path = route(&["vms", &vm.to_string(), "failover"]);
     let request = confirmed(request, &path, session).await?;
-    // With a point the request would mean that the VM starts again from it.
+    // If the VM has already failed over, adding a point to the request would restart it from that point.
     if request.point.is_none()
         && session.fetch::<FailoverStatus>(&path).await.is_ok_and(|is| is.run_vm == Some(is.uuid))
     {
@@ -291,7 +292,7 @@ async fn verified(
         (PointVerify { point: request.point, wait_seconds }, route(&["vms", &vm.to_string(), "points", "verify"]));
     match session.ask(Method::POST, &path, Some(&verify), wait_seconds, "verifying").await {
         Ok(answer) => Ok(FailoverRequest { point: Some(answer.shape::<PointProof>()?.point), ..request }),
-        // The failover now knows of the damage, and looks for a whole copy.
+        // The damage is now recorded, so the failover will look for an intact copy.
         Err(Ended::Failed(errors)) if errors.iter().all(|one| Code::of(one) == Some(Code::Damaged)) => Ok(request),
         Err(ended) => Err(ended),
     }
@@ -332,7 +333,7 @@ async fn status(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended>
     session.print::<FailoverStatus>(&answer)?;
     let status: FailoverStatus = answer.shape()?;
     hint_next(status.next, session);
-    // An agent of an older version names only the branches' IDs.
+    // Ignore errors: older agents report only the IDs of branches.
     if session.prints_tables()
         && !status.branches.is_empty()
         && let Ok(branches) = session.fetch::<Vec<BranchStatus>>(&route(&["vms", &vm.to_string(), "branches"])).await
@@ -342,7 +343,7 @@ async fn status(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended>
     stale_disks(vm, session).await
 }
 
-/// With `--wide`, the rows do not have the next step, so a terminal gets it as a hint.
+/// Prints the next step as a hint on a terminal with `--wide`, whose output does not include it.
 fn hint_next(next: Option<NextStep>, session: &mut Session<'_>) {
     let is_wide = session.prints_tables() && !session.is_brief() && session.console().style.zone.is_some();
     if let Some(next) = next.filter(|next| is_wide && next.need != Need::Optional) {
@@ -350,7 +351,7 @@ fn hint_next(next: Option<NextStep>, session: &mut Session<'_>) {
     }
 }
 
-/// Shows a person what a step that needs a confirmation would do, and asks for the VM's name.
+/// On a terminal, shows the consequences of an unconfirmed destructive action and prompts for the VM's name.
 async fn confirmed(request: FailoverRequest, path: &str, session: &mut Session<'_>) -> Result<FailoverRequest, Ended> {
     use FailoverAction::{Cancel, Discard, Planned, Resolve, Unplanned};
     let is_unconfirmed = !request.yes && !request.dry_run && request.name.is_none();
@@ -362,7 +363,7 @@ async fn confirmed(request: FailoverRequest, path: &str, session: &mut Session<'
     }
     let dry_run = FailoverRequest { dry_run: true, wait_seconds: None, ..request.clone() };
     let plan: FailoverPlan = session.ask(Method::POST, path, Some(&dry_run), None, "checking").await?.shape()?;
-    // The agent refuses what is blocked; a cancel that discards nothing needs no name.
+    // Skip the prompt if the agent will refuse anyway, or if a cancel discards no data.
     if !plan.blockers.is_empty()
         || (request.action == Cancel
             && !session.fetch::<FailoverStatus>(path).await.is_ok_and(|status| status.point.is_some()))
@@ -377,12 +378,12 @@ async fn confirmed(request: FailoverRequest, path: &str, session: &mut Session<'
     }
 }
 
-/// Lists the disks that the VM no longer uses.
+/// Prints the disk images that the VM no longer uses.
 async fn stale_disks(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
     if !session.prints_tables() {
         return Ok(());
     }
-    // The failover's status is printed already: without the VM's details nothing is added.
+    // Ignore errors, since the failover status has already been printed.
     let Ok(VmDetail { stale_images, .. }) = session.fetch(&route(&["vms", &vm.to_string()])).await else {
         return Ok(());
     };

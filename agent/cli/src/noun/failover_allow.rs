@@ -1,4 +1,4 @@
-//! `failover allow`: its options and its confirmation.
+//! `landfall failover allow`: approves a failback that drops encryption or overwrites images that may be in use.
 
 use clap::Args;
 use hyper::Method;

@@ -1,4 +1,4 @@
-//! Failovers as text for people.
+//! Formats failover results, statuses and plans as human-readable text.
 
 use landfall_api::shapes::branch::BranchStatus;
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus, FailoverWord};
@@ -13,11 +13,11 @@ use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Facts, ToText, or_dash, printable, word};
 
-/// Shown instead of the time of verification. The content was compared with its root when it was received, which `vm
-/// show` calls verified, but it was not read from the disk since.
+/// Shown in place of the verification time. The point was checked against its root hash on arrival, which `vm show`
+/// calls verified, but has not been read back from disk.
 const UNVERIFIED: &str = "unverified: not read from disk since it was received";
 
-/// What a verb has done, and what comes next. `is_protected` says that the differences of a reversal have arrived.
+/// Summarizes a failover action and the next step. `is_protected` is true if a reversal has finished its resync.
 pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_protected: bool) -> Summary {
     let (done, name) = (request.action, &status.name);
     let is_over = Step::of(&status.step) == Some(Step::None);
@@ -37,7 +37,7 @@ pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_pro
         _ => position(status),
     };
     let lost = lost(status).filter(|_| done == FailoverAction::Unplanned);
-    // Only a test and a reversal leave something open that is optional: ending the test, and the way home.
+    // Show an optional step only after a test (stop the test) or a reversal (fail back).
     let is_open = matches!(done, FailoverAction::Test | FailoverAction::Reverse);
     let next = status.next.as_ref().filter(|next| next.need != Need::Optional || is_open);
     let label = match next.map(|next| next.need) {
@@ -52,7 +52,7 @@ pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_pro
         .each(label, next.map(|next| &next.sentence))
 }
 
-/// Where the VM is, in a sentence. What goes on meanwhile is the agent's to say, as the next step.
+/// Describes the state of the failover in one sentence. The agent supplies the next step separately.
 fn position(status: &FailoverStatus) -> String {
     let (name, node) = (&status.name, or_dash(status.node.as_ref()));
     let vm = if status.kind == Some(FailoverWord::Test) { format!("A test copy of {name}") } else { name.clone() };
@@ -82,7 +82,7 @@ fn position(status: &FailoverStatus) -> String {
     }
 }
 
-/// What an unplanned failover has lost.
+/// Describes the data lost in an unplanned failover.
 fn lost(status: &FailoverStatus) -> Option<String> {
     let age = status.loss_seconds.filter(|_| status.kind == Some(FailoverWord::Unplanned))?;
     Some(format!(
@@ -92,7 +92,7 @@ fn lost(status: &FailoverStatus) -> Option<String> {
     ))
 }
 
-/// `failover status` on a terminal.
+/// Formats `failover status` for a terminal.
 fn brief(status: &FailoverStatus, style: &Style) -> String {
     let begun = status.kind.zip(status.started_at).map(|(kind, at)| format!("{}, started {at}", word(&kind)));
     let point = status.point.filter(|_| status.run_vm.is_some()).map(|point| match status.point_verified_at {
@@ -115,7 +115,7 @@ fn brief(status: &FailoverStatus, style: &Style) -> String {
     Summary::of(position(status)).text(style) + &with_next(facts, status.next.as_ref()).text(style)
 }
 
-/// Where each kept branch lies, and for how long.
+/// Lists where each retained branch is stored and when it expires.
 pub(super) fn branches(branches: &[BranchStatus]) -> String {
     let one = |BranchStatus { branch, node, point, files, expires_at, .. }: &BranchStatus| {
         let over = point.map(|point| format!(", based on point {point}")).unwrap_or_default();
@@ -126,7 +126,7 @@ pub(super) fn branches(branches: &[BranchStatus]) -> String {
     branches.iter().map(one).collect()
 }
 
-/// What a person must know before confirming a plan.
+/// Returns the data loss, steps and warnings to show before the user confirms a plan.
 pub(super) fn consequences(plan: &FailoverPlan) -> Facts {
     let loss = plan.taken_at.zip(plan.loss_seconds).map(|(at, age)| {
         format!("everything {} has written after {at}: {}", plan.name, loss::text(age, plan.loss_if_died, seconds))
@@ -194,7 +194,7 @@ fn lost_time(age: Option<u64>, if_died: Option<LossIfDied>) -> String {
     or_dash(age.map(|age| loss::text(age, if_died, |seconds| format!("{seconds} s"))))
 }
 
-/// Only changes that were received can be counted; what the VM wrote after them is unknown here.
+/// Formats the size of the lost changes. Only replicated changes can be counted, so zero may mean unknown.
 fn lost_changes(seconds: Option<u64>, counted: Option<u64>) -> String {
     match counted {
         Some(0) if seconds > Some(0) => "unknown".to_owned(),

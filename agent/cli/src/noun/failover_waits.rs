@@ -1,4 +1,4 @@
-//! What `failover` waits for after the agent has answered: the guest of a test, and the differences of a reversal.
+//! Client-side waits after a `failover` request returns: for a test VM to boot, and for a reversal to resync.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use crate::amount::{MINUTE, seconds};
 use crate::session::{Ended, Session};
 use crate::summary::Summary;
 
-/// The longest wait for the guest agent of a test: the VM may have its channel, and the guest no agent.
+/// The timeout for a test VM's guest agent. A VM may have the agent's channel without the agent being installed.
 const PROOF: Duration = Duration::from_secs(3 * MINUTE);
 
-/// How often a reversal or a guest is polled.
+/// The interval at which a reversal or a guest is polled.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Waits for the guest agent of a test, if it has one. What it finds does not change the exit code.
+/// Waits for a test VM's guest agent, if any, and reports whether the VM booted. Does not affect the exit code.
 pub(super) async fn show_proof(vm: &VmSelector, wait: WaitSeconds, session: &mut Session<'_>) -> Result<(), Ended> {
     let (path, client, begun) = (route(&["vms", &vm.to_string(), "guest"]), session.client().clone(), Instant::now());
     let asked = async {
@@ -56,8 +56,8 @@ pub(super) async fn show_proof(vm: &VmSelector, wait: WaitSeconds, session: &mut
     Ok(session.console().data(text.as_bytes())?)
 }
 
-/// Shows the progress until the differences have arrived, and returns whether they have. The agent's own wait ends
-/// when they begin to be sent, which scripts rely on.
+/// Shows progress until a reversal has resynced, and returns true if it has. The agent's own wait ends when the resync
+/// starts, which scripts rely on.
 pub(super) async fn follow_reversal(
     vm: &VmSelector,
     wait: WaitSeconds,

@@ -1,4 +1,4 @@
-//! The nouns of the command line: for each its verbs, their requests, and the text form of the answers.
+//! The subcommands, grouped by noun. Each module defines its verbs, sends their requests and formats the responses.
 
 pub(super) mod authorization;
 pub(super) mod broker;

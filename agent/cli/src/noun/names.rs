@@ -1,4 +1,4 @@
-//! The names of VMs, nodes and peers for a shell's completion, which asks for them before it tries clap's script.
+//! Shell completion of VM, host and peer names. The shell tries these names before clap's static completions.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::session::{Ended, Session};
 
-/// How long a completion may keep the shell waiting.
+/// The maximum time for which a completion may block the shell.
 const DEADLINE: Duration = Duration::from_secs(2);
 
 const BASH: &str = r#"
@@ -31,7 +31,7 @@ compdef _landfall_with_names landfall
 "#;
 const FISH: &str = "complete -c landfall -a '(landfall names -- (commandline -opc)[2..] 2>/dev/null)'\n";
 
-/// The script that is appended to clap's.
+/// Returns the shell code to append to clap's completion script.
 pub(crate) fn script(shell: Shell) -> &'static str {
     match shell {
         Shell::Bash => BASH,
@@ -41,7 +41,7 @@ pub(crate) fn script(shell: Shell) -> &'static str {
     }
 }
 
-/// The name of the value that comes after `words`, as the help has it.
+/// Returns the value name, such as `VM`, of the argument expected after `words`.
 pub(crate) fn next_value(mut top: clap::Command, words: &[String]) -> Option<String> {
     top.build();
     let (mut command, mut option, mut given) = (&top, None, 0);

@@ -1,4 +1,4 @@
-//! `landfall network`.
+//! `landfall network`: configures the IP addresses that VMs get after a failover.
 
 use std::net::IpAddr;
 

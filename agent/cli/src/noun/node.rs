@@ -1,4 +1,4 @@
-//! `landfall node`.
+//! `landfall node`: lists, drains, restores and removes the hosts of a site.
 
 use std::collections::BTreeSet;
 
@@ -130,7 +130,7 @@ impl ToText for NodeDrained {
     }
 }
 
-/// Whether a drained host may be switched off, in a sentence; `None` while its replicas are being moved.
+/// Tells the user whether a drained host may be powered off. Returns `None` while the drain is still in progress.
 fn switch_off(drained: &NodeDrained) -> Option<String> {
     let node = &drained.node;
     let at: BTreeSet<&str> =
@@ -176,7 +176,7 @@ impl ToText for Vec<NodeStatus> {
     }
 }
 
-/// What is wrong with the host.
+/// Describes the host's VM service problem and quarantine, if any.
 fn reasons(node: &NodeStatus) -> Option<String> {
     let held = node.quarantine.as_ref().map(|held| format!("quarantined: it {}", held.reason));
     let all: Vec<String> = node.vm_service_reason.iter().cloned().chain(held).collect();

@@ -1,4 +1,5 @@
-//! `landfall notify`: delivers the agent's notices. It is a separate process, because mail programs fail in the agent's sandbox.
+//! `landfall notify`: delivers the agent's alerts by email or hook program. It runs as a separate process because mail
+//! programs fail in the agent's sandbox.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -19,13 +20,13 @@ use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::table::printable;
 
-/// How long sendmail or the hook may take.
+/// The timeout for sendmail or the hook program.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// The pause while the agent does not answer.
+/// The delay between polls while the agent is unreachable.
 const AGENT_PAUSE: Duration = Duration::from_secs(5);
-/// How many polls are skipped after a notice has reached nobody.
+/// The number of poll intervals to wait after an alert could not be delivered to any recipient.
 const RETRY_POLLS: u64 = 10;
-/// The most characters of a subject.
+/// The maximum length of a subject, in characters.
 const SUBJECT_MAX: usize = 200;
 
 #[derive(Debug, Args)]
@@ -52,7 +53,8 @@ pub(crate) async fn run(asked: &Notify, session: &mut Session<'_>) -> Result<(),
                 if last_failure.replace(refusal.code.clone()) != Some(refusal.code) {
                     session.console().data(format!("waiting: {}\n", refusal.message).as_bytes())?;
                 }
-                // The lost answer may have had another notice. Repeating a notice is better than losing one.
+                // The lost response may have carried a new alert, so do not acknowledge. A duplicate is better than a
+                // lost alert.
                 delivered = false;
                 sleep(AGENT_PAUSE).await;
                 continue;
@@ -116,13 +118,13 @@ async fn deliver(notice: &Notice, mail: Option<&str>, hook: Option<&Path>) -> Ve
     outcomes
 }
 
-/// Runs a program with `input`. It inherits standard error.
+/// Runs `command` with `input` on its standard input. Standard error is inherited.
 async fn feed(command: &mut Command, input: &str) -> Result<(), Refusal> {
     let program = command.as_std().get_program().to_string_lossy().into_owned();
     let run = async {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).kill_on_drop(true).spawn()?;
         if let Some(mut pipe) = child.stdin.take() {
-            // A hook need not read it.
+            // Ignore write errors, because a hook does not have to read its input.
             _ = pipe.write_all(input.as_bytes()).await;
         }
         child.wait().await
@@ -139,7 +141,7 @@ async fn feed(command: &mut Command, input: &str) -> Result<(), Refusal> {
 fn message(to: &str, notice: &Notice) -> String {
     let mut subject = notice.subject.clone();
     if !subject.is_ascii() || subject.contains("=?") {
-        // RFC 2047: each word has whole characters, and a line at most 76 bytes.
+        // RFC 2047: an encoded word must not split a character, and a line is limited to 76 bytes.
         let letters: Vec<char> = subject.chars().collect();
         let word = |some: &[char]| format!("=?UTF-8?B?{}?=", BASE64.encode(String::from_iter(some).as_bytes()));
         subject = letters.chunks(9).map(word).collect::<Vec<_>>().join("\n ");

@@ -1,4 +1,4 @@
-//! `landfall peer`.
+//! `landfall peer`: pairs this site with other sites, and lists, reconnects or removes them.
 
 use std::time::Duration;
 
@@ -97,7 +97,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let peer = peers.into_iter().find(|peer| peer.cap == cap).ok_or_else(|| {
                 Refusal::not_found("peer", cap.as_str()).remedy("run `landfall peer list` to see the paired sites")
             })?;
-            // The peer knows this node by its key, as a member of a cluster that it is paired with.
+            // No secret is needed: the peer recognizes this host's key as that of a paired site's member.
             let invitation = Invitation::by_key_at(cap, peer.ca_key.0, address);
             let code = invitation::to_text(Purpose::Pair, &invitation)?;
             let request = PeerAccept { code, wait_seconds: None };
@@ -144,7 +144,7 @@ async fn invite(ttl: Option<Duration>, authorize: bool, session: &mut Session<'_
 }
 
 fn paired(PeerStatus { cluster, cap, .. }: PeerStatus) -> Summary {
-    // `authorization add` would take a name with a dot for a CAP, and any command one with a leading hyphen for a flag.
+    // Suggest the CAP if the name would be misparsed: with a dot as a CAP, or with a leading hyphen as a flag.
     let is_plain = !cluster.as_str().contains('.') && !cluster.as_str().starts_with('-');
     let peer = if is_plain { cluster.as_str() } else { cap.as_str() };
     Summary::of(format!("This site is paired with {cluster} ({cap}).")).next(format!(
@@ -153,7 +153,7 @@ fn paired(PeerStatus { cluster, cap, .. }: PeerStatus) -> Summary {
     ))
 }
 
-/// Asks for a confirmation of a peer's removal, and names the VMs whose replication with it stops.
+/// Asks for confirmation before removing a peer, listing the VMs whose replication would stop.
 async fn confirm(cap: &Fqdn, session: &mut Session<'_>) -> Result<(), Ended> {
     let vms: Vec<VmStatus> = session.fetch("/v1/vms").await?;
     let names = vm_names(vms.iter().filter(|vm| vm.connection_point.as_ref() == Some(cap)).map(|vm| &vm.name));
@@ -164,7 +164,7 @@ async fn confirm(cap: &Fqdn, session: &mut Session<'_>) -> Result<(), Ended> {
 }
 
 impl ToText for PeerInvited {
-    /// The code alone, so that `CODE=$(landfall peer invite)` works.
+    /// Returns only the code, so that `CODE=$(landfall peer invite)` works.
     fn text(&self, _: &Style) -> String {
         format!("{}\n", self.code)
     }

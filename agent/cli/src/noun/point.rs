@@ -1,4 +1,4 @@
-//! `landfall point`.
+//! `landfall point`: lists, creates, exports, verifies, compares and removes recovery points.
 
 use std::path::PathBuf;
 
@@ -155,7 +155,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     }
 }
 
-/// The state of a point, and the hosts on which it is damaged.
+/// Formats a recovery point's state, including the hosts on which it is damaged.
 fn state(point: &PointStatus) -> String {
     match point.damaged_at.is_empty() {
         true if point.kept_at.is_some() => format!("{}, kept", word(&point.state)),

@@ -1,4 +1,4 @@
-//! `landfall point remove`.
+//! `landfall point remove`: deletes recovery points by number or age, after confirmation.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub(super) async fn run(removal: Removal, session: &mut Session<'_>) -> Result<(
             return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, what).remedy("confirm with --yes").into());
         }
         session.console().confirm(&format!("{what}. Remove them?"))?;
-        // Only what the person has seen: more points may have become old meanwhile.
+        // Remove exactly the confirmed points. Others may have passed the age limit during the prompt.
         request = PointRemove { points: meant.points, ..PointRemove::default() };
         answer = session.ask_to_end(Method::POST, &path, Some(&request), None, "removing").await?;
     }

@@ -9,7 +9,7 @@ use crate::session::{Ended, Session};
 use crate::summary::Summary;
 use crate::table::{ToText, printable};
 
-/// `site failover --lost-host`, and the same for one VM.
+/// Runs `site failover --lost-host` or `failover unplanned --lost-host`.
 pub(super) async fn lost_host(mut request: LostHost, waits: bool, session: &mut Session<'_>) -> Result<(), Ended> {
     const PATH: &str = "/v1/site/lost-host";
     if !request.yes && !request.dry_run && request.name.is_none() && session.console().can_ask() {
@@ -29,7 +29,7 @@ pub(super) async fn lost_host(mut request: LostHost, waits: bool, session: &mut 
         return session.print::<RunStatus>(&answer);
     }
     let begun: RunStatus = answer.shape()?;
-    // The run's record does not keep them.
+    // Print the warnings now, because they are not stored with the run.
     begun.warnings.iter().for_each(|warning| session.console().hint(&format!("Warning: {}", printable(warning))));
     site_run::watch(begun, session).await
 }
@@ -41,7 +41,7 @@ fn sentences(vms: &[RestartedVm], request: &Restart) -> Vec<String> {
     vms.iter().map(|vm| format!("{} {does} {}.", printable(&vm.name), vm.node)).collect()
 }
 
-/// `vm move --restart`.
+/// Runs `vm move --restart`.
 pub(super) async fn move_vm(request: Restart, session: &mut Session<'_>) -> Result<(), Ended> {
     let answer = session.ask(Method::POST, RESTARTS, Some(&request), request.wait_seconds, "moving the VM").await?;
     let text = match session.prints_tables() {
@@ -54,7 +54,7 @@ pub(super) async fn move_vm(request: Restart, session: &mut Session<'_>) -> Resu
     Ok(session.console().data(&text)?)
 }
 
-/// The first half of `node drain --restart`.
+/// Restarts a host's failed-over VMs on other hosts, as the first step of `node drain --restart`.
 pub(super) async fn move_all(request: Restart, session: &mut Session<'_>) -> Result<(), Ended> {
     let doing = "moving failed-over VMs away";
     let answer = session.ask(Method::POST, RESTARTS, Some(&request), request.wait_seconds, doing).await?;

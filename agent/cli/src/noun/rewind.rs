@@ -1,4 +1,5 @@
-//! Going back in time at the command line: `--before`, the trail in `point list`, and `point create`.
+//! Commands and options that use the rewind journal (`trail` in the API): `--before`, `point list`, `point create` and
+//! `vm show`.
 
 use std::time::Duration;
 
@@ -21,9 +22,9 @@ use crate::style::Style;
 use crate::summary::{Summary, counted};
 use crate::table::{Facts, Table, ToText};
 
-/// How many gaps `point list` and `vm show` name.
+/// The maximum number of journal gaps that `point list` and `vm show` print.
 const GAPS_NAMED: usize = 3;
-/// How long they wait for the trail, which may be at a site that is down.
+/// The timeout for fetching optional journal details, which may be stored at a site that is down.
 const TRAIL_DEADLINE: Duration = Duration::from_secs(2);
 
 pub(super) fn at(vm: &VmSelector, rest: &[&str]) -> String {
@@ -42,7 +43,7 @@ pub(crate) struct Chosen {
 }
 
 impl Chosen {
-    /// Its number. A tick is made a point for that.
+    /// Returns the number of the selected recovery point. For `--before`, first creates one from the rewind journal.
     pub(super) async fn number(self, vm: &VmSelector, session: &mut Session<'_>) -> Result<Option<u64>, Ended> {
         if self.before.is_none() {
             return Ok(self.point);
@@ -93,7 +94,7 @@ pub(super) async fn list(Listing { vm, from, to }: Listing, session: &mut Sessio
     Ok(console.data(text.as_bytes())?)
 }
 
-/// Why the points stay, if tables are printed and both sites can say that.
+/// Fetches the reasons why each point is retained. Returns nothing for JSON output or if the request fails.
 async fn holds(vm: &VmSelector, session: &mut Session<'_>) -> Vec<PointHolds> {
     if !session.prints_tables() {
         return Vec::new();
@@ -102,7 +103,7 @@ async fn holds(vm: &VmSelector, session: &mut Session<'_>) -> Vec<PointHolds> {
     fetched.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-/// A table of the points that stay for more than retention, or that the VM does not descend from.
+/// Formats a table of the points that are kept for a special reason, or that the VM no longer descends from.
 fn reasons(held: &[PointHolds], style: &Style) -> String {
     let is_usual = |hold: &HoldStatus| matches!(hold.reason, HoldReason::Newest | HoldReason::RecoveryPoint);
     let unusual: Vec<_> = held.iter().filter(|point| point.is_abandoned || !point.holds.iter().all(is_usual)).collect();
@@ -144,14 +145,14 @@ fn reason(hold: &HoldStatus) -> String {
     hold.until.map_or(words.to_owned(), |until| format!("{words}, until {until}"))
 }
 
-/// The trail without its ticks, if tables are printed and the VM has a trail or a label.
+/// Fetches the rewind journal's summary. Returns `None` for JSON output, or if the VM has no journal or labels.
 async fn overview(vm: &VmSelector, session: &mut Session<'_>) -> Option<TrailStatus> {
     let path = session.prints_tables().then(|| at(vm, &["trail"]))?;
     let trail: TrailStatus = tokio::time::timeout(TRAIL_DEADLINE, session.fetch(&path)).await.ok()?.ok()?;
     (trail.rewind_seconds.is_some() || !trail.labels.is_empty()).then_some(trail)
 }
 
-/// `vm show`, with the trail.
+/// Runs `vm show` and appends the summary of the rewind journal.
 pub(super) async fn show(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
     session.read::<VmDetail>(&at(vm, &[])).await?;
     let Some(trail) = overview(vm, session).await else { return Ok(()) };
@@ -159,7 +160,7 @@ pub(super) async fn show(vm: &VmSelector, session: &mut Session<'_>) -> Result<(
     Ok(console.data(format!("\n{}", facts(&trail, GAPS_NAMED, &console.style)).as_bytes())?)
 }
 
-/// Its span, its latest `gaps`, and the labels.
+/// Formats the rewind journal's time span, its labels, and at most `max_gaps` of its latest gaps.
 fn facts(trail: &TrailStatus, gaps: usize, style: &Style) -> String {
     let span = match (trail.first_at.zip(trail.last_at), trail.rewind_seconds) {
         (_, None) => "off; to enable it, run `landfall settings set rewind=24h` at the replica site".to_owned(),

@@ -1,4 +1,4 @@
-//! `landfall vm seed`.
+//! `landfall vm seed`: exports and imports a VM's disks, so that the initial replication can travel on a drive.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `landfall settings`.
+//! `landfall settings`: shows, changes and watches the site's settings.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ pub(crate) enum Verb {
     },
 }
 
-/// The settings whose times are meant in the site's time zone.
+/// The settings whose times of day are in the site's time zone.
 const IN_TIME_ZONE: [&str; 2] = ["auto_resync", "bandwidth_limit"];
 
 fn assignment(text: &str) -> Result<(String, Option<String>), Refusal> {
@@ -95,7 +95,7 @@ async fn watch(from: Option<u64>, session: &mut Session<'_>) -> Result<(), Ended
             Err(refusal) => break refusal,
         }
     };
-    // Only a lost connection gets this remedy; other refusals keep their own.
+    // Suggest resuming only after a lost connection. Other errors keep their own remedy.
     let remedy = reached.map_or("run `landfall settings watch` again".to_owned(), |reached| {
         format!("continue with `landfall settings watch --from {reached}`")
     });
@@ -112,15 +112,15 @@ impl ToText for Settings {
     }
 }
 
-/// The value of a setting, with the time zone if it has times of day.
+/// Formats the value of a setting, adding the time zone if the value contains times of day.
 fn value(Settings { settings, .. }: &Settings, key: &str) -> String {
-    // An agent of 0.1.0 knows only UTC.
+    // Version 0.1.0 agents have no `time_zone` setting and use UTC.
     let zone = settings.get("time_zone").map_or_else(|| "UTC".to_owned(), plain);
     let value = or_dash(settings.get(key).map(plain));
     if IN_TIME_ZONE.contains(&key) && value.contains(':') { format!("{value} ({zone})") } else { value }
 }
 
-/// A setting as it is written on the command line.
+/// Formats a JSON value as it is written on the command line.
 fn plain(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),

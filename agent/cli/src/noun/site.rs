@@ -1,4 +1,4 @@
-//! `landfall site`: the declaration of its verbs, and those that need no watching.
+//! `landfall site`: defines and dispatches the commands that act on all VMs, and implements `site protect`.
 
 use clap::{Args, Subcommand};
 use hyper::Method;

@@ -1,4 +1,4 @@
-//! `landfall site adopt`.
+//! `landfall site adopt`: makes this site the permanent home of failed-over VMs.
 
 use clap::Args;
 use hyper::Method;

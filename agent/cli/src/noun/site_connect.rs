@@ -1,4 +1,4 @@
-//! `landfall site connect`: a port of loopback that leads to a copy in a drill.
+//! `landfall site connect`: forwards a loopback port to a VM's test copy during a drill.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -24,9 +24,9 @@ use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::table::ToText;
 
-/// How long a connection waits for its turn before it asks again.
+/// The delay before retrying when the agent has too many open connections.
 const TURN_PAUSE: Duration = Duration::from_millis(200);
-/// The most connections at a time. Further ones wait in the kernel.
+/// The maximum number of concurrent connections. Further connections wait in the listen backlog.
 const ACCEPTED_MAX: usize = 16;
 
 #[derive(Debug, Args)]
@@ -56,7 +56,7 @@ impl ToText for Offered {
     }
 }
 
-/// The copy, as the agent reaches it.
+/// Forwards connections to a test copy through the agent's API.
 #[derive(Clone)]
 struct Copy {
     client: Client,
@@ -104,7 +104,7 @@ pub(super) async fn run(
     }
 }
 
-/// Never ends without a command.
+/// Runs the user's command with `LANDFALL_PORT` set and passes on its exit code. Never returns if `command` is empty.
 async fn run_command(command: &[OsString], port: u16) -> Result<(), Ended> {
     let Some((program, arguments)) = command.split_first() else { return std::future::pending().await };
     let mut child = tokio::process::Command::new(program);
@@ -118,7 +118,7 @@ async fn run_command(command: &[OsString], port: u16) -> Result<(), Ended> {
     Err(Ended::Exit(status.code().and_then(|code| code.try_into().ok()).unwrap_or(1)))
 }
 
-/// Whether `user` has typed the command, perhaps through `sudo`. Root could read the copy's disks anyway.
+/// Returns true if `user` ran this command, possibly through `sudo`, or is root, who can read the disks anyway.
 fn is_caller(user: u32) -> bool {
     let own = rustix::process::geteuid();
     [0, own.as_raw()].contains(&user) || (own.is_root() && std::env::var("SUDO_UID") == Ok(user.to_string()))
@@ -151,7 +151,7 @@ impl Copy {
         carried.map(drop).or_else(|why| why.map_or(Ok(()), Err))
     }
 
-    /// Fails without a refusal if the user's program has broken the connection.
+    /// Forwards data from the local client to the test copy. Returns `Err(None)` if the local connection breaks.
     async fn send(&self, connection: u64, mut reading: ReadHalf<'_>) -> Result<(), Option<Refusal>> {
         let mut buffer = vec![0; PIECE_MAX];
         let mut offset = 0;

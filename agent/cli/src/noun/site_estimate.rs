@@ -1,4 +1,4 @@
-//! `landfall site protect --dry-run`: the plan, and whether it will fit.
+//! `landfall site protect --dry-run`: prints the plan and estimates the disk space and bandwidth it needs.
 
 use hyper::Method;
 use landfall_api::shapes::estimate::{EstimateRequest, HostEstimate, SiteEstimate};
@@ -16,22 +16,22 @@ use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Facts, Table, ToText, or_dash};
 
-/// What the command prints. Its JSON is one object with the fields of the plan.
+/// The command's output. In JSON, the plan's fields are at the top level.
 #[derive(Serialize)]
 struct DryRun {
-    /// `None` before any site is paired.
+    /// The plan, or `None` if no site is paired yet.
     #[serde(flatten)]
     plan: Option<SiteProtected>,
-    /// `None` from an older agent.
+    /// The estimate, or `None` if the agent is too old or could not make one.
     estimate: Option<SiteEstimate>,
 }
 
-/// Reads a line's speed in Mbit/s, with or without that unit. Gives kbit/s.
+/// Parses a bandwidth in Mbit/s, with an optional unit, and returns it in kbit/s.
 pub(super) fn line_kbit(text: &str) -> Result<u32, Refusal> {
     let lower = text.trim().to_ascii_lowercase();
     let number = ["mbit/s", "mbit", "mbps", "m"].iter().find_map(|unit| lower.strip_suffix(unit)).unwrap_or(&lower);
     let is_number = number.trim().chars().all(|letter| letter.is_ascii_digit() || ".,".contains(letter));
-    // A comma before three digits may separate thousands.
+    // A comma followed by three digits could be either a decimal or a thousands separator.
     let is_ambiguous = number.trim().rsplit_once(',').is_some_and(|(_, digits)| digits.len() == 3);
     let read = Bandwidth::read(&number.trim().replace(',', ".")).ok().filter(|_| is_number && !is_ambiguous);
     read.and_then(|line| line.at(UnixMillis(0)).kbit()).ok_or_else(|| {
@@ -54,7 +54,7 @@ pub(super) async fn run(request: SiteProtect, line_kbit: Option<u32>, session: &
     asked.line_kbit = line_kbit;
     let estimate = match session.ask_to_end(Method::POST, "/v1/site/estimate", Some(&asked), None, "estimating").await {
         Ok(answer) => Some(answer.shape()?),
-        // An estimate refuses nothing, and an older agent has none.
+        // The estimate is only advisory, and older agents do not provide it, so print the plan alone.
         Err(_) if plan.is_some() && line_kbit.is_none() => None,
         Err(ended) => return Err(ended),
     };
@@ -77,7 +77,7 @@ impl ToText for DryRun {
 impl ToText for SiteEstimate {
     fn text(&self, style: &Style) -> String {
         let notes = Summary::of("").each("Note: ", &self.notes).text(style);
-        // Sums of zero would say that everything fits.
+        // Totals of zero would wrongly suggest that everything fits.
         if self.vms.is_empty() {
             return format!("\nThere is no estimate, because no VM could be included.\n{notes}");
         }
@@ -111,7 +111,7 @@ impl ToText for SiteEstimate {
     }
 }
 
-/// The last line: whether everything fits, or what is short.
+/// Returns the closing line, which says whether disk space and bandwidth are sufficient.
 fn verdict(estimate: &SiteEstimate) -> String {
     let shortage = |host: &HostEstimate| {
         let missing = host.needed_bytes.checked_sub(host.free_bytes?).filter(|missing| *missing > 0)?;

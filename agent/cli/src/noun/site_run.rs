@@ -1,4 +1,4 @@
-//! A site run at the command line: its confirmation, and watching it to its result.
+//! Confirms, starts, follows and cancels runs. A run is a site-wide operation, such as a failover, failback or drill.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,9 +22,9 @@ use crate::codes;
 use crate::session::{Ended, Session};
 use crate::table::{ToText, printable};
 
-/// How often a run is asked for.
+/// The interval at which a run's status is polled.
 const POLL: Duration = Duration::from_millis(250);
-/// For so long the agent may be away, as in a restart, before the watching ends.
+/// How long to keep polling while the agent is unavailable, for example during a restart.
 const AGENT_PATIENCE: Duration = Duration::from_secs(60);
 
 /// How an operator confirms a run that stops VMs, or can lose data.
@@ -42,7 +42,7 @@ pub(super) fn path(RunSelector(run): RunSelector, rest: &str) -> String {
     format!("/v1/site/runs/{}{rest}", run.map_or("last".to_owned(), |run| run.to_string()))
 }
 
-/// Shows a person the plan, and returns the name that they type.
+/// Shows the plan and returns the name that the user types to confirm it. Fails if the plan has blockers.
 fn typed_name(plan: &RunStatus, session: &mut Session<'_>) -> Result<Option<String>, Ended> {
     if !plan.blockers.is_empty() {
         return Err(Ended::Failed(plan.blockers.iter().map(site_text::refusal).collect()));
@@ -119,7 +119,7 @@ pub(super) async fn cancel(
     finish(&ended, faults, session)
 }
 
-/// Waits until every VM that is sent from this site has a recovery point.
+/// Waits until every VM that this site replicates has a recovery point.
 pub(super) async fn first_points(limit: WaitSeconds, session: &mut Session<'_>) -> Result<(), Ended> {
     let begun = Instant::now();
     loop {
@@ -143,7 +143,7 @@ pub(super) async fn first_points(limit: WaitSeconds, session: &mut Session<'_>) 
     }
 }
 
-/// Exits with 1 unless the run succeeds.
+/// Follows a run until it finishes and prints the result. The exit code is 1 unless the run succeeds.
 pub(super) async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result<(), Ended> {
     let ended = follow(begun, session).await?;
     let of_vms = ended.run.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::fault_of);
@@ -156,7 +156,7 @@ pub(super) async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result
             )]
         }
         (_, Some(fault)) => {
-            // Any other fault of a run is the cause of those of its VMs.
+            // Add the VMs' errors only after a hook script failure. Any other error of the run is what caused them.
             let beside = of_vms.filter(|_| fault.code == landfall_proto::model::StepOutcome::FAILED);
             [Refusal { class: Class::Failed, ..site_text::refusal(fault) }].into_iter().chain(beside).collect()
         }
@@ -176,7 +176,7 @@ fn finish(ended: &RunDetail, faults: Vec<Refusal>, session: &mut Session<'_>) ->
     if faults.is_empty() { Ok(()) } else { Err(Ended::Failed(faults)) }
 }
 
-/// Tells a person each change of a VM until the run has its result.
+/// Polls a run until it finishes, printing each change in a VM's progress.
 async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, Ended> {
     let (path, mut said, mut heard) = (path(RunSelector(run.id), ""), BTreeMap::new(), Instant::now());
     if run.state == RunState::Running {
@@ -203,7 +203,7 @@ async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, 
         tokio::time::sleep(POLL).await;
         match session.fetch(&path).await {
             Ok(now) => (detail, heard) = (now, Instant::now()),
-            // An agent that has just started does not know the run yet.
+            // The agent may be restarting, and does not know the run right after it starts.
             Err(_) if heard.elapsed() < AGENT_PATIENCE => {}
             Err(refusal) => {
                 return Err(refusal

@@ -1,4 +1,4 @@
-//! A site and its runs as text.
+//! Formats the site's status and its runs (failovers, failbacks and drills) as human-readable text.
 
 use landfall_api::shapes::failure::{ErrorBody, Failure};
 use landfall_api::shapes::readiness::{Readiness, SiteOverview};
@@ -15,7 +15,7 @@ pub(super) fn refusal(error: &ErrorBody) -> Refusal {
     Failure { error: error.clone() }.into()
 }
 
-/// The fault of a VM in a run, with its name.
+/// Returns the error of a VM in a run, prefixed with the VM's name.
 pub(super) fn fault_of(vm: &RunVmStatus) -> Option<Refusal> {
     let fault = refusal(vm.fault.as_ref()?);
     Some(Refusal {
@@ -43,7 +43,7 @@ fn why_unprotected(vm: &UnprotectedVm) -> String {
     }
 }
 
-/// What `site protect` has done, or would do if it `is_planned`.
+/// Summarizes what `site protect` has done or, if `is_planned`, would do.
 pub(super) fn protected(done: &SiteProtected, is_planned: bool) -> Summary {
     let size = bytes(done.enabled.iter().fold(0, |sum, vm| sum.saturating_add(vm.bytes)));
     let named = vm_names(done.enabled.iter().map(|vm| &vm.name));
@@ -69,7 +69,7 @@ fn memory(nodes: &[NodeMemory]) -> Option<String> {
     (!nodes.is_empty()).then(|| joined(&each.collect::<Vec<_>>()))
 }
 
-/// Whether a plan has something to do for `vm`. One that runs already is only protected.
+/// Returns true if the plan acts on `vm`. For a VM that is already running, the plan only sets up protection.
 fn is_planned_for(vm: &RunVmStatus) -> bool {
     matches!(vm.result, RunResult::Pending | RunResult::Unproven)
 }
@@ -113,7 +113,7 @@ impl ToText for RunStatus {
         let mut notes = Vec::new();
         for vm in &self.vms {
             let apart = (is_planned && !is_planned_for(vm)).then(|| vm.words.clone());
-            // A note names a branch that stays at the other site.
+            // Skip a branch that a note already mentions, as it does for branches kept at the other site.
             let unnamed = vm.branch.as_ref().filter(|id| !vm.notes.iter().any(|note| note.contains(*id)));
             let branch = unnamed.map(|id| format!("changes made by the VM's old copy are saved as branch {id}"));
             let held = vm.obstacle.as_ref().map(with_remedy);
@@ -154,7 +154,7 @@ fn of_peer(peer: &SitePeer) -> Facts {
     let counts: Vec<String> =
         counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();
     let run = |run: &RunStatus| format!("{} {}: {}", word(&run.goal), or_dash(run.id), word(&run.state));
-    // One in which nothing failed may still have proven nothing.
+    // Show the counts, because a drill can succeed without confirming that any VM booted.
     let drill = |drill: &RunStatus| {
         let [booted, unproven, failed] = [RunResult::Booted, RunResult::Unproven, RunResult::Failed]
             .map(|result| drill.vms.iter().filter(|vm| vm.result == result).count());
@@ -178,7 +178,7 @@ fn of_peer(peer: &SitePeer) -> Facts {
 impl ToText for SiteStatus {
     fn text(&self, style: &Style) -> String {
         let protection = self.protection.as_ref().map(|protection| format!("every VM, {}", rule(protection)));
-        // At a site that only keeps replicas, "no rule" would read as if those were not protected.
+        // At a site that only stores replicas, a bare "no rule" would suggest that they are unprotected.
         let has_own = !self.unprotected.is_empty() || self.peers.iter().any(|peer| peer.sent > 0);
         let without = match has_own {
             true => "no rule; run `landfall site protect` to replicate all VMs",

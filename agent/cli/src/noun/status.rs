@@ -1,4 +1,4 @@
-//! `landfall status` and `landfall web`: the site at a glance.
+//! `landfall status`, which prints an overview of the site, and `landfall web`, which serves the web interface.
 
 use landfall_api::shapes::cluster::ClusterStatus;
 use landfall_api::shapes::doctor::DoctorReport;
@@ -20,19 +20,19 @@ use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::table::{Facts, ToText, joined, or_dash, word};
 
-/// The answers that `status` and `check` are made of.
+/// The API responses from which `status` and `check` build their output.
 #[derive(Serialize)]
 pub(super) struct Overview {
     pub cluster: ClusterStatus,
     pub peers: Vec<PeerStatus>,
     pub vms: Vec<VmStatus>,
     pub doctor: DoctorReport,
-    /// An older agent has none.
+    /// `None` if the request failed, as it does with older agents.
     pub site: Option<SiteOverview>,
 }
 
 impl Overview {
-    /// Takes less than the ten seconds that monitoring programs allow.
+    /// Fetches all responses concurrently, to stay within the ten seconds that monitoring programs allow.
     pub(super) async fn fetch(session: &Session<'_>) -> Result<Self, Refusal> {
         let (site, cluster, peers, vms, doctor) = tokio::try_join!(
             async { Ok(session.fetch("/v1/site").await.ok()) },
@@ -44,18 +44,18 @@ impl Overview {
         Ok(Self { cluster, peers, vms, doctor, site })
     }
 
-    /// Whether each site could take over, with the first reason against it.
+    /// Returns one line per site that says whether it could take over, with the first reason if not.
     pub(super) fn verdicts(&self) -> Vec<String> {
         let all = self.site.iter().flat_map(|site| &site.readiness);
         all.map(with_first_reason).collect()
     }
 
-    /// What the loss of a host would cost, if VMs are failed over to this site.
+    /// Describes the data at risk if a host fails. Returns `None` unless VMs are failed over to this site.
     pub(super) fn host_loss(&self) -> Option<String> {
         self.site.as_ref()?.host_loss.as_ref().map(with_first_reason)
     }
 
-    /// What the loss of a site would cost now.
+    /// Describes the worst RPO among the VMs: how much data would be lost if their site failed now.
     pub(super) fn exposure(&self) -> String {
         let exposed = self.vms.iter().filter_map(|vm| Some((vm.exposure()?, vm)));
         match exposed.max_by_key(|(age, vm)| (*age, &vm.name)) {
@@ -119,18 +119,14 @@ impl ToText for Overview {
     }
 }
 
-/// Returns true if `remedy` already names every command that `advice` names.
-fn repeats(advice: &str, remedy: &str) -> bool {
-    advice.contains('`') && advice.split('`').skip(1).step_by(2).all(|command| remedy.contains(command))
-}
-
-/// Where a failed-over VM is moving. As a mere finding, that would stay behind its silent home.
+/// Describes a failed-over VM's move to another host. This needs its own row, because only the first finding is shown,
+/// and that is the unreachable primary site.
 fn restart_of(vm: &VmStatus) -> Option<String> {
     let restart = vm.health_details.iter().find(|detail| detail.code == codes::RESTARTING)?;
     Some(format!("{}: {}", vm.name, restart.remedy.as_ref()?))
 }
 
-/// How many VMs are in each phase. An agent of 0.1.0 reports no phases, so it gets only the total.
+/// Formats the number of VMs in each phase, or only the total for version 0.1.0 agents, which report no phases.
 pub(crate) fn counted(vms: &[VmStatus]) -> String {
     let Some(phases) = vms.iter().map(|vm| vm.phase).collect::<Option<Vec<_>>>() else { return vms.len().to_string() };
     let mut counts =

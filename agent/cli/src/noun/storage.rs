@@ -1,4 +1,4 @@
-//! `landfall storage`.
+//! `landfall storage`: lists and deletes the replica files stored on the site's hosts.
 
 use clap::Subcommand;
 use hyper::Method;
@@ -67,7 +67,7 @@ impl ToText for StorageList {
         if self.not_asked.is_empty() {
             return table.text(style);
         }
-        // An agent of 0.1.0 lists only its own files, and names the other nodes.
+        // A version 0.1.0 agent lists only its own files, and reports the other hosts as not asked.
         let others = if self.silent_nodes.is_empty() { joined(&self.not_asked) } else { joined(&self.silent_nodes) };
         format!(
             "{}\nThe files on these hosts are not listed; run `landfall storage list` there: {}\n",

@@ -1,4 +1,4 @@
-//! `landfall token`.
+//! `landfall token`: creates, lists and revokes the tokens with which hosts join a site.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
 }
 
 impl ToText for TokenCreated {
-    /// The token alone, so that `TOKEN=$(landfall token create)` works.
+    /// Returns only the token, so that `TOKEN=$(landfall token create)` works.
     fn text(&self, _: &Style) -> String {
         format!("{}\n", self.token)
     }

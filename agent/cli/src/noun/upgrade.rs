@@ -1,4 +1,4 @@
-//! `landfall cluster upgrade --check`: in which order to upgrade, and whether this node may restart now.
+//! `landfall cluster upgrade --check`: prints the upgrade order and whether this host can safely restart now.
 
 use landfall_api::shapes::cluster::{ClusterStatus, MemberStatus};
 use landfall_api::shapes::doctor::Level;
@@ -15,9 +15,9 @@ use crate::table::{Facts, Table, ToText, or_dash, word};
 struct Advice {
     /// The version of this program.
     program: &'static str,
-    /// Witnesses first, the owner last.
+    /// The hosts in upgrade order: witnesses first, the leader last.
     order: Vec<MemberStatus>,
-    /// The worst first.
+    /// The results of the checks, most severe first.
     remarks: Vec<Remark>,
 }
 
@@ -67,7 +67,7 @@ fn of_quorum(cluster: &ClusterStatus) -> Remark {
             (Level::Warning, format!("{} is unreachable; wait until that host is back before you upgrade", away.node))
         }
         (None, true) => (Level::Ok, format!("all hosts are reachable, and the site keeps quorum while {me} restarts")),
-        // Waiting would not help, so this is no warning.
+        // Not a warning, because waiting would not help.
         (None, false) => (
             Level::Ok,
             format!(

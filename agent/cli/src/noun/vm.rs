@@ -1,4 +1,4 @@
-//! `landfall vm`.
+//! `landfall vm`: shows, starts and stops VMs, and manages their replication.
 
 use clap::Subcommand;
 use hyper::Method;
@@ -201,12 +201,12 @@ pub(super) fn frequency(text: &str) -> Result<Frequency, Refusal> {
 }
 
 fn target(text: &str) -> Result<PeerName, Refusal> {
-    // An IP address has the form of a cluster's name, but gets the refusal that explains it.
+    // An IP address would parse as a site name. Use the parser whose error explains why addresses are rejected.
     if text.parse::<std::net::IpAddr>().is_ok() { replication_target(text).map(PeerName::Cap) } else { text.parse() }
 }
 
 pub(super) fn points(text: &str) -> Result<RecoveryPoints, Refusal> {
-    // A number too large for its type is as wrong as 25.
+    // Report overflow with the same advice as any other out-of-range value.
     RecoveryPoints::try_from(
         text.parse::<u64>().map_err(|_| Refusal::invalid("recovery_points", text, "use a number from 0 to 24"))?,
     )
@@ -280,7 +280,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     }
 }
 
-/// `points` are those that were typed.
+/// Runs `vm enable`. `points` is the value of `--recovery-points`, if it was given.
 async fn enable(
     vm: &VmSelector,
     request: &VmEnable,
@@ -290,7 +290,7 @@ async fn enable(
     session.watch(at(vm, &[]), |answer| vm_brief::activity(&answer.shape().ok()?));
     let (path, doing) = (at(vm, &["replication"]), "waiting for the first recovery point");
     let mut answer = session.ask(Method::PUT, &path, Some(request), request.wait_seconds, doing).await?;
-    // The request cannot tell a typed 0 from none, with which the replica keeps its points.
+    // The request treats 0 as unspecified, which keeps the replica's setting. Apply an explicit 0 separately.
     if points.is_some_and(|points| points.get() == 0) && answer.shape::<VmDetail>()?.recovery_points > Some(0) {
         let fewer = VmSet { recovery_points: points, ..VmSet::default() };
         answer = session.ask(Method::PATCH, &path, Some(&fewer), None, "changing replication").await?;
@@ -347,7 +347,7 @@ fn enabled(typed: &VmSelector, request: &VmEnable, vm: &VmDetail) -> Summary {
 }
 
 async fn disable(vm: &VmSelector, wait: Option<WaitSeconds>, session: &mut Session<'_>) -> Result<(), Ended> {
-    // The answer does not say which side has ended, and afterwards this site no longer knows the VM.
+    // Fetch the VM's role first: the response does not include it, and this site may forget the VM afterwards.
     let before = if session.prints_tables() { session.fetch::<VmDetail>(&at(vm, &[])).await.ok() } else { None };
     let replica = before
         .map(|before| before.status)
@@ -401,7 +401,7 @@ async fn move_replica(vm: &VmSelector, request: VmMove, session: &mut Session<'_
     })
 }
 
-/// Requests a change that takes no arguments; `done` says what has happened.
+/// Sends a request without a body, and prints `done` on success.
 async fn change(session: &mut Session<'_>, method: Method, path: &str, done: &str) -> Result<(), Ended> {
     let answer = session.ask(method, path, None::<&()>, None, "waiting for the agent").await?;
     session.report(&answer, |vm: VmDetail| Summary::of(format!("{}: {done}.", vm.status.name)))

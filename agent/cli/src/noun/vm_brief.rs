@@ -1,4 +1,4 @@
-//! A VM in the short form for a terminal: the words of an operator, and only the rows that say something.
+//! Formats a VM in the short form for terminals, with plain wording and without empty rows.
 
 use landfall_api::shapes::loss;
 use landfall_api::shapes::next::{Need, NextStep, Phase};
@@ -10,7 +10,7 @@ use crate::amount::{bytes, progress, rate, seconds, whole_units};
 use crate::codes;
 use crate::table::{Facts, joined, word};
 
-/// A phase in a word or two, as it follows a count.
+/// Returns a short label for a phase, worded to follow a count, as in "3 sent".
 pub(super) fn phase_words(phase: Phase) -> &'static str {
     match phase {
         Phase::Sending => "sent",
@@ -27,7 +27,7 @@ pub(super) fn phase_words(phase: Phase) -> &'static str {
     }
 }
 
-/// How a VM's replication stands, in a word or two.
+/// Returns a short label for a VM's replication state.
 pub(super) fn state(vm: &VmStatus) -> String {
     match (vm.phase, vm.state) {
         (Some(Phase::Sending | Phase::Receiving | Phase::Other) | None, state) => match state {
@@ -42,17 +42,17 @@ pub(super) fn state(vm: &VmStatus) -> String {
     }
 }
 
-/// The VM's health; `faulty` if it is not replicated and could not be, because its description or a disk is broken.
+/// Returns the VM's health, or `faulty` for an unreplicated VM whose definition or disk would prevent replication.
 pub(super) fn health(vm: &VmStatus) -> String {
     if vm.health == Health::NotApplicable && has_health(vm) { "faulty".to_owned() } else { word(&vm.health) }
 }
 
-/// Whether [`health`] says anything.
+/// Returns true if [`health`] has a meaningful value for the VM.
 pub(super) fn has_health(vm: &VmStatus) -> bool {
     vm.health != Health::NotApplicable || vm.health_details.iter().any(|reason| reason.severity == Health::Warning)
 }
 
-/// The progress of the copy that is being sent.
+/// Formats the progress of the VM's current transfer, if any.
 pub(super) fn copy(vm: &VmStatus) -> Option<String> {
     let is_first = vm.last_point_at.is_none() && vm.state != ReplicationState::Resynchronizing;
     let what = match (is_first, vm.state) {
@@ -63,22 +63,22 @@ pub(super) fn copy(vm: &VmStatus) -> Option<String> {
     vm.copy.map(|copy| progress(what, copy))
 }
 
-/// The progress of the table of zeroes for which the VM waits.
+/// Returns the progress message if the VM is waiting for a host to precompute the hashes of empty disk space.
 pub(super) fn zeroes(vm: &VmStatus) -> Option<String> {
     vm.health_details.iter().find(|reason| reason.code == codes::ZEROES_PENDING).map(|reason| reason.message.clone())
 }
 
-/// The progress line of a VM that is being copied.
+/// Returns the progress line for a VM's transfer, or for whatever the VM is waiting for.
 pub(super) fn activity(vm: &VmStatus) -> Option<String> {
     zeroes(vm).or_else(|| copy(vm)).or_else(|| waiting(vm.next.as_ref()))
 }
 
-/// What Landfall is waiting for, if that is the next step.
+/// Returns the description of the next step if that step is to wait.
 pub(super) fn waiting(next: Option<&NextStep>) -> Option<String> {
     next.filter(|next| next.need == Need::Waiting).map(|next| next.sentence.clone())
 }
 
-/// The row of the next step.
+/// Adds a row for the next step, if any.
 pub(super) fn with_next(facts: Facts, next: Option<&NextStep>) -> Facts {
     let Some(next) = next else { return facts };
     let label = match next.need {
@@ -89,7 +89,7 @@ pub(super) fn with_next(facts: Facts, next: Option<&NextStep>) -> Facts {
     facts.fact(label, &next.sentence)
 }
 
-/// The options of a VM's replication, as the end of a sentence.
+/// Formats a VM's replication options as a phrase, such as "every 5m, keeping 5 points".
 pub(super) fn options(vm: &VmDetail) -> String {
     let every = vm.frequency_seconds.map(|frequency| format!("every {}", whole_units(u32::from(frequency).into())));
     let kept = vm.recovery_points.filter(|older| *older > 0).map(|older| format!("keeping {} points", older + 1));
@@ -98,7 +98,7 @@ pub(super) fn options(vm: &VmDetail) -> String {
     joined(&[every, kept, limit, without].into_iter().flatten().collect::<Vec<_>>())
 }
 
-/// `vm show`.
+/// Returns the rows of `vm show`.
 pub(super) fn facts(vm: &VmDetail) -> Facts {
     let status = &vm.status;
     let facts = Facts::default()
@@ -135,7 +135,7 @@ pub(super) fn facts(vm: &VmDetail) -> Facts {
         .each("note", &vm.notes)
 }
 
-/// Whether the VM runs. A replica is never running, so that says nothing.
+/// Describes whether and where the VM runs. Returns `None` for a replica, which is always off.
 fn power(vm: &VmDetail) -> Option<String> {
     let status = &vm.status;
     let node = match status.phase {
@@ -147,7 +147,7 @@ fn power(vm: &VmDetail) -> Option<String> {
     Some(node.as_ref().map_or_else(|| state.to_owned(), |node| format!("{state} on {node}")))
 }
 
-/// Each reason of the VM's health with its remedy, and the next step. No sentence is shown twice.
+/// Adds each health problem with its remedy, and the next step, without repeating any sentence.
 fn problems(mut facts: Facts, vm: &VmDetail) -> Facts {
     let next = vm.status.next.as_ref().filter(|next| next.need != Need::Optional);
     for reason in &vm.status.health_details {
@@ -159,7 +159,7 @@ fn problems(mut facts: Facts, vm: &VmDetail) -> Facts {
     with_next(facts.each("fault", other_fault(vm)), next)
 }
 
-/// The VM's last failure, unless the reasons of its health show the same sentence.
+/// Returns the VM's last error, unless its health reasons already include that message.
 pub(super) fn other_fault(vm: &VmDetail) -> Option<&String> {
     vm.fault.as_ref().map(|fault| &fault.message).filter(|fault| !vm.status.health_reasons.contains(fault))
 }
@@ -184,11 +184,11 @@ fn replica_nodes(vm: &VmDetail) -> Option<String> {
     Some(complete + &moving.chain(vm.copying_to.iter().map(|node| format!("; copying to {node}"))).collect::<String>())
 }
 
-/// The average rate of the VM's changes in this monitoring window. Both ends of the span are by the sender's clock.
+/// Formats the VM's average change rate in the current monitoring window. Both timestamps use the sender's clock.
 fn bandwidth(vm: &VmDetail) -> Option<String> {
     let counted = vm.statistics.filter(|counted| counted.cycles > 0)?;
     let elapsed = vm.status.last_point_at?.0.0.saturating_sub(counted.since.0.0);
-    // The first change set of a window has changes from before the window, too.
+    // Count at least one interval per cycle, because the first change set includes writes from before the window.
     let interval = vm.testing_interval_ms.or(vm.frequency_seconds.map(|every| u64::from(u32::from(every)) * 1000))?;
     let average = rate(counted.sent_bytes, elapsed.max(counted.cycles.saturating_mul(interval)))?;
     Some(format!("{average} on average, before compression"))

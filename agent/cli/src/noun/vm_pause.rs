@@ -1,4 +1,4 @@
-//! `landfall vm pause`.
+//! `landfall vm pause`: pauses a VM's replication, optionally for a limited time.
 
 use clap::Args;
 use hyper::Method;

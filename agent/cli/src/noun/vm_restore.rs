@@ -1,4 +1,5 @@
-//! `vm restore`: its plan, the confirmation, and watching its run. `vm unbar` gives up one that cannot end.
+//! `landfall vm restore`, which restores a VM's disks to an earlier point, and `vm unbar`, which abandons a restore
+//! that cannot finish.
 
 use std::path::PathBuf;
 
@@ -57,7 +58,7 @@ pub(crate) struct Restoring {
 }
 
 impl Restoring {
-    /// Uses the oldest route that has the options, so that it works with an older agent.
+    /// Sends the restore request to the oldest route that supports its options, so that older agents accept it.
     async fn ask(&self, request: &VmRestore, session: &mut Session<'_>) -> Result<Answer, Ended> {
         let doing = if request.dry_run { "checking" } else { "starting" };
         if !self.no_undo && !self.discard_damaged && self.image_dir.is_none() {
@@ -82,10 +83,10 @@ pub(super) async fn restore(asked: Restoring, session: &mut Session<'_>) -> Resu
             let console = session.console();
             console.message(&plan.text(&console.style));
             let typed = console.prompt(&format!("To continue, type the VM's name ({}):", printable(&row.name)));
-            // The point that the person has seen.
+            // Pin the request to the point that the user confirmed.
             request = VmRestore {
                 point: row.point,
-                // Both sites number their points, and the time says that this one is of this site.
+                // Each site numbers its points separately. Keeping `before` marks this point as one of this site's.
                 before: before.filter(|_| plan.from == plan.to),
                 name: Some(typed).filter(|typed| !typed.is_empty()),
                 ..VmRestore::default()

@@ -1,4 +1,4 @@
-//! VMs as text, in full. `vm_brief` has the short form for a terminal.
+//! Formats VM lists and details as text. The short form for terminals is in `vm_brief`.
 
 use super::vm_brief::{self, health, other_fault};
 use crate::amount::{bytes, seconds};
@@ -24,7 +24,7 @@ impl ToText for VmDisabled {
             true => "That site ends replication automatically when it reconnects. To do so now, run at that site",
             false => "To end replication there too, run at that site",
         };
-        // Printed as data, so that a script's log also shows that replication has not ended on the other side.
+        // Use standard output, so that a script's log also shows that the other site still has the replica.
         ended
             + &format!(
                 "The replica site still has the replica: {}. {then}: landfall vm disable {uuid}\n",
@@ -65,11 +65,11 @@ impl ToText for Vec<VmStatus> {
                 or_dash(vm.proven_at.map(|at| format!("{:.10}", at.to_string()))),
             ]);
         }
-        // Scripts know the other columns, and a site without drills needs no such one.
+        // Omit the PROVEN column unless a drill has run, so that existing scripts see the columns they expect.
         if self.iter().all(|vm| vm.proven_at.is_none()) {
             table.drop_last_column();
         }
-        // A script that reads the rows gets nothing else.
+        // Add remarks only on a terminal, so that scripts get nothing but rows.
         let remarks = self.iter().filter(|_| style.zone.is_some()).filter_map(|vm| {
             let worst = vm.health_details.first().filter(|reason| reason.severity > Health::Normal);
             let reason = worst.map(|reason| reason.message.clone());
@@ -135,7 +135,7 @@ fn statistics(counted: &ReplicationStatistics) -> [String; 4] {
     ]
 }
 
-/// The reasons of a VM's health, each with its remedy, or else with the command to try first.
+/// Adds each health reason with its remedy or, failing that, the first command to try.
 fn reasons(mut facts: Facts, vm: &VmStatus) -> Facts {
     for reason in &vm.health_details {
         facts = match &reason.remedy {

@@ -1,4 +1,4 @@
-//! The demo's Linux guests, made of this machine's kernel and busybox.
+//! Builds the demo's Linux guests from the local kernel and busybox.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -10,24 +10,24 @@ use super::hosts::run;
 use crate::demo::until::{io, step_failed};
 use crate::demo::vms::{WORKLOAD, Workload};
 
-/// Names a folder of unpacked packages that is used in place of `/`.
+/// The environment variable that names a directory of unpacked packages to use instead of `/`.
 const SYSTEM: &str = "LANDFALL_GUEST_SYSTEM";
-/// Its disk, full of random bytes: what is sent twice shows.
+/// The size of the main guest's disk. The disk holds random bytes, so redundant transfers are measurable.
 pub const DISK_BYTES: u64 = 64 << 20;
-/// Its adapter, and its addresses at the two sites.
+/// The main guest's MAC address, followed by its IP address at each site.
 pub const MAC: &str = "52:54:00:aa:bb:01";
 pub const HOME: &str = "10.77.0.50";
 pub const AWAY: &str = "10.77.0.60";
-/// A second VM, which the first one needs, and its address at both sites.
+/// The name and IP address of a second VM, on which the main guest depends.
 pub const DNS: &str = "dns";
 const DNS_ADDRESS: &str = "10.77.0.53";
 
-/// The folder of its files.
+/// The directory that holds the guests' files.
 #[derive(Debug)]
 pub struct Guest(PathBuf);
 
 impl Guest {
-    /// Makes its kernel, file system, disk and XML in `folder`.
+    /// Creates the guests' kernel, initrd, disks and domain XML in `folder`.
     pub async fn create(folder: PathBuf) -> Result<(Self, Workload), Refusal> {
         let (guest, id) = (Self(folder), uuid::Uuid::new_v4());
         let mut disk = vec![0; DISK_BYTES as usize];
@@ -69,7 +69,7 @@ impl Guest {
         ))
     }
 
-    /// The path of one of its files.
+    /// Returns the path of a file in the guests' directory.
     pub fn file(&self, name: &str) -> String {
         self.0.join(name).to_string_lossy().into_owned()
     }
@@ -90,7 +90,7 @@ impl Guest {
     }
 }
 
-/// The guest's count in a raw image of its disk, and the one that it found when it last started.
+/// Reads the guest's counter from a raw disk image. Returns the current value and the value at the last boot.
 pub fn counts(image: &Path) -> Result<(u64, u64), Refusal> {
     let mut record = String::new();
     File::open(image).and_then(|file| file.take(32).read_to_string(&mut record)).map_err(|error| io(image, &error))?;

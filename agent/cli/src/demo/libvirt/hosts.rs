@@ -1,4 +1,4 @@
-//! Hypervisor hosts on this machine: each has its own libvirtd in its own namespaces. The installed one is not touched.
+//! Simulates hypervisor hosts, each with its own libvirtd and namespaces. The system's libvirtd is not touched.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,10 +12,10 @@ use landfall_proto::{Class, Refusal};
 use crate::demo::processes;
 use crate::demo::until::{io, step_failed, until};
 
-/// How long a daemon may take until it answers: the first one asks QEMU what it can do.
+/// The timeout for libvirtd to start. The first start is slow because it probes QEMU's capabilities.
 const START_MAX: Duration = Duration::from_secs(90);
 
-/// The programs that hosts are made of, and Debian's packages of them.
+/// The required programs, and the Debian packages that provide them.
 const PROGRAMS: [(&str, &str); 6] = [
     ("libvirtd", "libvirt-daemon libvirt-daemon-driver-qemu"),
     ("virsh", "libvirt-clients"),
@@ -25,7 +25,7 @@ const PROGRAMS: [(&str, &str); 6] = [
     ("nsenter", "util-linux"),
 ];
 
-/// Checks that this machine can run hosts; the refusal names what it lacks.
+/// Fails if a required program is missing or namespaces cannot be created.
 pub fn check_machine() -> Result<(), Refusal> {
     let lacks = |message: String| Refusal::new(Class::Failed, "demo_needs", message);
     let is_root = rustix::process::geteuid().is_root();
@@ -45,7 +45,7 @@ pub fn check_machine() -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Runs a program with its arguments, and returns what it printed.
+/// Runs a command and returns its standard output.
 pub async fn run(words: &[&str]) -> Result<String, Refusal> {
     let mut command = tokio::process::Command::new(words[0]);
     let done = command.args(&words[1..]).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true).output().await;
@@ -58,7 +58,7 @@ pub async fn run(words: &[&str]) -> Result<String, Refusal> {
     }
 }
 
-/// The hosts. Their processes end when this is dropped or the demo dies.
+/// The simulated hosts. Their processes are killed when this value is dropped or the demo dies.
 #[derive(Debug)]
 pub struct Hosts {
     folder: PathBuf,
@@ -67,7 +67,7 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Makes a host for each name, with the addresses 10.77.0.1 and up.
+    /// Creates one host per name, with addresses starting at 10.77.0.1.
     pub async fn create(folder: PathBuf, names: &[&str]) -> Result<Self, Refusal> {
         fs::create_dir(&folder).map_err(|error| io(&folder, &error))?;
         let mut site = Command::new("unshare");
@@ -93,7 +93,7 @@ impl Hosts {
         .await
     }
 
-    /// The words in front of a command that is to run on `host`.
+    /// Returns the `nsenter` prefix that runs a command on `host`.
     pub fn entrance(&self, host: &str) -> Vec<String> {
         let holder = self.holders.get(host).map(ToString::to_string).unwrap_or_default();
         ["nsenter", "--target", &holder, "--mount", "--root", "--uts", "--net"].map(str::to_owned).into()
@@ -110,7 +110,7 @@ impl Hosts {
         self.run(host, &[&["virsh", "-q", "-c", "qemu:///system"], words].concat()).await
     }
 
-    /// How other hosts reach the libvirtd of `host`.
+    /// Returns the URI at which other hosts reach the libvirtd of `host`.
     pub fn uri(&self, host: &str) -> String {
         format!("qemu+unix:///system?socket={}/{host}/run/libvirt/libvirt-sock", self.folder.display())
     }
@@ -122,7 +122,7 @@ impl Hosts {
         until("libvirtd to answer", START_MAX, async || Ok(self.virsh(host, &["version"]).await?)).await.map(drop)
     }
 
-    /// Kills the libvirtd of `host`, and the QEMU of those `vms` that run there.
+    /// Kills libvirtd and the QEMU processes of `vms` on `host`.
     pub fn cut_power(&self, host: &str, vms: &[&str]) -> Result<(), Refusal> {
         let run = self.folder.join(host).join("run");
         let guests = vms.iter().map(|vm| run.join(format!("libvirt/qemu/{vm}.pid"))).filter(|file| file.exists());
@@ -134,7 +134,7 @@ impl Hosts {
     }
 }
 
-/// Not in the terminal's group: a Ctrl-C there ends the demo, which then ends the hosts.
+/// Spawns `command` in its own process group, so that Ctrl-C reaches only the demo, which then stops the hosts.
 fn spawn(command: &mut Command, folder: &Path) -> Result<Child, Refusal> {
     let log = File::options().create(true).append(true).open(folder.join("log"));
     log.and_then(|log| command.stdout(Stdio::null()).stderr(log).process_group(0).spawn())
@@ -143,7 +143,7 @@ fn spawn(command: &mut Command, folder: &Path) -> Result<Child, Refusal> {
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        // This closes its input, which makes it clean up.
+        // `wait` closes the supervisor's standard input, which tells the supervisor to clean up.
         _ = self.warden.wait();
     }
 }

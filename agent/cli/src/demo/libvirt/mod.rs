@@ -1,6 +1,6 @@
-//! `landfall demo --libvirt`: real guests are replicated, lost with their site, failed over and brought home.
+//! `landfall demo --libvirt`: replicates real guests, kills their site, fails them over and fails them back.
 //!
-//! `tests/libvirt` makes its hosts and its guest with the scripts of this folder, too.
+//! `tests/libvirt` also uses the scripts in this directory to build its hosts and guest.
 
 mod guest;
 mod hosts;
@@ -23,7 +23,7 @@ use guest::{AWAY, DISK_BYTES, DNS, Guest, HOME, MAC};
 use hosts::Hosts;
 
 const HOSTS: [&str; 3] = ["p1", "p2", "r1"];
-/// How long anything may take with an emulated guest on a busy machine.
+/// The timeout for any step that involves an emulated guest, which is slow on a busy machine.
 pub const LONG: Duration = Duration::from_secs(120);
 
 /// The hosts and the guest of this demo.
@@ -31,15 +31,15 @@ pub const LONG: Duration = Duration::from_secs(120);
 pub struct Lab {
     hosts: Hosts,
     guest: Guest,
-    /// The guest's count in the point that was read last.
+    /// The guest's counter in the most recently exported recovery point.
     count: Cell<u64>,
 }
 
-/// Makes the guest, the hosts and the hosts' files.
+/// Creates the guests, the hosts and their configuration files.
 pub async fn prepare(scale: Scale) -> Result<(Scenario, Lab), Refusal> {
     hosts::check_machine()?;
     let (output, mut nodes) = (Output::open(), Nodes::none()?);
-    // libvirt waits until a killed QEMU is reaped. Init reaps it; this process would not.
+    // libvirt waits for a killed QEMU to be reaped. Leave orphans to init, since this process would not reap them.
     _ = rustix::process::set_child_subreaper(None);
     let (guest, workload) = Guest::create(nodes.folder().join("guest")).await?;
     let hosts = Hosts::create(nodes.folder().join("hosts"), &HOSTS).await?;
@@ -51,7 +51,7 @@ pub async fn prepare(scale: Scale) -> Result<(Scenario, Lab), Refusal> {
 }
 
 impl Lab {
-    /// Runs the steps after which the guests are protected.
+    /// Pairs the sites, starts the guests and enables replication.
     pub async fn set_up(&self, scenario: &Scenario) -> Result<(), Refusal> {
         let output = &scenario.output;
         output.explain(&format!(
@@ -102,7 +102,8 @@ impl Lab {
         self.follow(scenario, "p1", "r1").await?;
         scenario.output.explain(&format!("r1$ virsh start {WORKLOAD}"));
         let started = self.hosts.virsh("r1", &["start", WORKLOAD]).await;
-        // The hook refuses it once the host has barred the replica. Until then its missing disk does.
+        // The libvirt hook refuses the start once the host has blocked the replica. Before that, the start fails
+        // because the disk is missing.
         let names_failover = |said: &str| said.contains("`landfall failover status`") || said.contains("failover-only");
         let is_kept_off = started.as_ref().is_err_and(|refusal| names_failover(&refusal.message));
         check(is_kept_off, || format!("libvirt should have refused to start the replica, but returned {started:?}"))?;
@@ -113,7 +114,7 @@ impl Lab {
     async fn migrate(&self, scenario: &Scenario) -> Result<(), Refusal> {
         scenario.output.explain(&format!("p1$ virsh migrate --live --persistent --undefinesource {WORKLOAD} P2"));
         let to = self.hosts.uri("p2");
-        // libvirt cannot know that these hosts share their storage.
+        // `--unsafe`, because libvirt cannot tell that these hosts share storage.
         self.hosts
             .virsh("p1", &["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", WORKLOAD, &to])
             .await?;
@@ -121,7 +122,7 @@ impl Lab {
     }
 
     async fn fail_over(&self, scenario: &Scenario) -> Result<(), Refusal> {
-        // Home needs the guest's address too, or the guest would ask for one when it returns.
+        // Set the address at the primary site too, or the guest would use DHCP after failback.
         for (host, address) in [("r1", AWAY), ("p1", HOME)] {
             let address = format!("{address}/24");
             scenario.run::<Value>(host, &["network", "set", WORKLOAD, "--adapter", MAC, "--ipv4", &address]).await?;
@@ -175,7 +176,8 @@ impl Lab {
         Ok(())
     }
 
-    /// Waits for new points from the host `from`, and reads the newest at `to`. Returns where the guest began to count.
+    /// Waits for new recovery points from host `from` and verifies the newest at host `to`. Returns the value of the
+    /// guest's counter at its last boot.
     async fn follow(&self, scenario: &Scenario, from: &str, to: &str) -> Result<u64, Refusal> {
         let mut shown = until(&format!("{from} to send the VM"), LONG, async || match scenario.show(from).await? {
             shown if shown.status.primary_host.as_deref() == Some(from) => Ok(shown),

@@ -1,4 +1,4 @@
-//! The authorization table: a refusal without an entry, then one entry, which every node has.
+//! Demo step: replication is refused until the primary site is authorized, and the entry reaches every host.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::demo::until::{check, until};
 use landfall_api::shapes::authorization::Authorization;
 use landfall_api::shapes::settings::Settings;
 
-/// How long a committed change may take to reach another host, also on a busy machine.
+/// The timeout for a committed change to reach another host.
 const APPLIED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Shows that a primary is refused, and then authorizes it.
@@ -43,7 +43,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The authorization table as `node` has it.
+/// Returns the authorization table as reported by `node`.
 pub async fn table(scenario: &Scenario, node: &str) -> Result<Vec<Authorization>, Refusal> {
     scenario.nodes.at(node)?.get("/v1/authorizations").await
 }

@@ -1,4 +1,4 @@
-//! Creating, joining and pairing clusters.
+//! Demo step: creates both clusters, joins their hosts and pairs them.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use landfall_api::shapes::node::{MemberRole, NodeState, VmServiceState};
 use landfall_api::shapes::peer::{PeerInvited, PeerStatus};
 use landfall_api::shapes::token::TokenCreated;
 
-/// How long a site may take until every host is up with its VM service.
+/// The timeout for all hosts of a site to come up with their VM services.
 const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Starts every host except p4, then creates and pairs both sites.
@@ -51,7 +51,7 @@ pub async fn pair(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Founds a site at `first`, and joins the `others`, each a witness or not.
+/// Creates a site on host `first` and joins `others`, given as (name, is witness).
 pub async fn found(
     scenario: &Scenario,
     name: &str,
@@ -66,7 +66,7 @@ pub async fn found(
     Ok(())
 }
 
-/// Joins `node` by a token from `first`.
+/// Joins `node` to the cluster with a token created on `first`.
 pub async fn join(scenario: &Scenario, first: &str, node: &str, witness: bool) -> Result<(), Refusal> {
     let create: &[&str] = if witness { &["token", "create", "--witness"] } else { &["token", "create"] };
     let created: TokenCreated = scenario.run(first, create).await?;

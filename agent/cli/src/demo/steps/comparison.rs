@@ -1,4 +1,4 @@
-//! Both sides, compared byte for byte.
+//! Demo step: verifies that the VM's disks and its replica are identical.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,10 +20,10 @@ use landfall_vm::service::{VmReport, VmService};
 
 /// The host on which the VM runs in this step.
 const HOST: &str = "p4";
-/// How long until every listed point has the content of the stopped VM.
+/// The timeout for all recovery points to match the stopped VM.
 const STANDS_WITHIN: Duration = Duration::from_secs(40);
 
-/// Stops the VM's process, so that its disks do not change, and compares.
+/// Suspends the VM's process so that its disks do not change, and compares them with the replica.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let asked = "r1";
     let read = every_point(scenario, asked).await?;
@@ -43,19 +43,19 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The VM's stopped processes; they continue when this is dropped.
+/// The VM's suspended processes. Dropping this value resumes them.
 struct Guest(Vec<i32>);
 
 impl Drop for Guest {
     fn drop(&mut self) {
         for pid in &self.0 {
-            // If one has ended, the next step fails.
+            // If a process has exited, the next step detects it.
             let _ = signal(*pid, Signal::CONT);
         }
     }
 }
 
-/// The folder of the VM, which its process works in.
+/// Returns the VM's directory, which is also the working directory of its process.
 async fn vm_folder(scenario: &Scenario) -> Result<PathBuf, Refusal> {
     let report = report(scenario).await?;
     let image = report.images.first().and_then(|image| image.path.parent().map(Path::to_owned));
@@ -68,12 +68,12 @@ async fn report(scenario: &Scenario) -> Result<VmReport, Refusal> {
     report.ok_or_else(|| step_failed(format!("{HOST} does not list {WORKLOAD}")))
 }
 
-/// Keeps the VM stopped until every listed point has the same content. Then all of them were made while it was stopped,
-/// and no file of the replica changes any more.
+/// Keeps the VM suspended until all recovery points have the same content, and returns the newest. From then on, the
+/// replica's files no longer change.
 async fn still(scenario: &Scenario, node: &str, guest: &Guest) -> Result<PointStatus, Refusal> {
     until("recovery points of the stopped VM", STANDS_WITHIN, async || {
         let moving: Vec<i32> = guest.0.iter().copied().filter(|pid| !is_stopped(*pid)).collect();
-        // An earlier freeze may have continued the VM when it ended.
+        // The thaw after an earlier freeze may have resumed the VM.
         moving.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
         let listed = scenario.listed(node).await?;
         let newest = listed.last().cloned().ok_or("none is listed")?;
@@ -117,14 +117,14 @@ async fn compare(scenario: &Scenario, node: &str, newest: &PointStatus) -> Resul
     Ok(())
 }
 
-/// The content root over disks: where each is, its size and its BLAKE3.
+/// Computes the content root hash from each disk's target, size and BLAKE3 digest.
 fn root_of(disks: impl Iterator<Item = Result<(DiskTarget, u64, [u8; 32]), Refusal>>) -> Result<RootHex, Refusal> {
     let roots = disks.map(|disk| disk.map(|(target, bytes, digest)| (target, bytes, Root(digest))));
     let roots = roots.collect::<Result<Vec<_>, Refusal>>()?;
     Ok(content_root(roots.iter().map(|(target, bytes, root)| (target, *bytes, root))).into())
 }
 
-/// The file of the newest point of a disk: the one with the highest number.
+/// Returns the qcow2 file of a disk's newest recovery point, which has the highest number.
 fn head(replica: &Path, target: &DiskTarget) -> Result<PathBuf, Refusal> {
     let entries = std::fs::read_dir(replica).map_err(|error| io(replica, &error))?;
     let prefix = format!("{target}-");

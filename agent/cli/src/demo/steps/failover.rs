@@ -1,4 +1,4 @@
-//! Failover: a test, a lost node, the resulting branch, and the return, for which only differences are sent.
+//! Demo steps for one VM: a test failover, an unplanned failover with split brain, and an incremental failback.
 
 use std::time::Duration;
 
@@ -13,21 +13,21 @@ use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::failover::FailoverStatus;
 use landfall_api::shapes::vm::{VmDetail, VmRole};
 
-/// The host on which the VM runs in these steps, and another one for commands while that is down.
+/// The host that runs the VM in these steps, and the host of the same site that takes the commands.
 const HOST: &str = "p4";
 const ASKED: &str = "p1";
-/// How long a site may take to detect the other one's branch.
+/// The timeout for a site to detect that the VM also runs at the other site.
 const DETECTED_WITHIN: Duration = Duration::from_secs(30);
-/// How long the first point after a reversal may take.
+/// The timeout for a new recovery point, or for the VM to start after failback.
 const POINTS_WITHIN: Duration = Duration::from_secs(60);
 /// The network settings of the VM at the other site.
 const ADDRESS: &str = "10.9.0.5/24";
 const GATEWAY: &str = "10.9.0.1";
 const DNS: &str = "10.9.0.53";
-/// How long a command waits.
+/// The `--timeout` passed to failover commands.
 const WAIT: &str = "80s";
 
-/// A test failover, during which replication continues.
+/// Runs a test failover and checks that replication continues.
 pub async fn test(scenario: &Scenario) -> Result<(), Refusal> {
     let begun: FailoverStatus = scenario.run("r1", &["failover", "test", WORKLOAD, "--timeout", WAIT]).await?;
     check(begun.step == Step::Running.word() && begun.test, || format!("the test is {}", begun.step))?;
@@ -42,7 +42,7 @@ pub async fn test(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The primary's host is lost and the VM starts at the other site. Then the host returns, and its VM runs, too.
+/// Kills the VM's host and fails the VM over. Then restarts the host and resolves the resulting split brain.
 pub async fn lost(scenario: &Scenario) -> Result<(), Refusal> {
     let words =
         ["network", "set", WORKLOAD, "--adapter", "eth0", "--ipv4", ADDRESS, "--gateway", GATEWAY, "--dns", DNS];
@@ -81,7 +81,7 @@ pub async fn lost(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The return: replication is reversed, a planned failover brings the VM back, and replication is reversed again.
+/// Fails the VM back: reverses replication, runs a planned failover, and reverses replication again.
 pub async fn home(scenario: &Scenario) -> Result<(), Refusal> {
     let _: Value = scenario.run(ASKED, &["settings", "set", "replication_enabled=true"]).await?;
     let _: Value = scenario.run(ASKED, &["authorization", "add", R_CAP, "--storage", "default"]).await?;
@@ -114,7 +114,7 @@ async fn at_step(scenario: &Scenario, node: &str, step: Step, limit: Duration) -
     .await
 }
 
-/// Waits for the first point of a sender in `node`'s site, and returns how many bytes it has sent.
+/// Waits for the first recovery point after a reversal at `node`'s site, and returns the bytes sent on the wire.
 async fn sent(scenario: &Scenario, node: &str) -> Result<u64, Refusal> {
     let vm: VmDetail = until("the first point after the reversal", POINTS_WITHIN, async || {
         let vm = scenario.show(node).await?;

@@ -1,4 +1,4 @@
-//! The holder fails, and no other node has a copy: a new holder is chosen and filled from the primary.
+//! Demo step: the replica host fails without a second copy, so a new host is chosen and resynced from the primary.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,15 +18,15 @@ use landfall_api::shapes::point::PointStatus;
 use landfall_api::shapes::settings::Settings;
 use landfall_api::shapes::vm::{VmLocation, VmStatus};
 
-/// How long until a new holder is committed: failure detection, the wait for the host's return, and an election if it
-/// also owned the CAP.
+/// The timeout for a new replica host to be committed. Covers failure detection, the grace period for the failed host,
+/// and an election if that host was the leader.
 const HOME_WITHIN: Duration = Duration::from_secs(30);
-/// How long the new holder may take to be filled.
+/// The timeout for a replica host to receive new recovery points.
 const FILLED_WITHIN: Duration = Duration::from_secs(60);
-/// How long the returned host may take to learn that the replica has moved.
+/// The timeout for the restarted host to learn that the replica has moved.
 const KNOWS_WITHIN: Duration = Duration::from_secs(20);
 
-/// What a site has committed.
+/// The committed state that must survive the loss of a host.
 #[derive(Debug, PartialEq, Eq)]
 struct Committed {
     settings: Settings,
@@ -34,7 +34,7 @@ struct Committed {
     replicas: BTreeMap<String, String>,
 }
 
-/// Kills the holder and follows the replica to its new holder; then the failed host returns.
+/// Kills the replica host, waits for its replacement, and restarts the failed host.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let dead = scenario.locate("r1").await?.node.to_string();
     let home = if dead == "r1" { "r2" } else { "r1" };
@@ -46,7 +46,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let before = committed(scenario, home).await?;
     let points = turned_over(scenario, home).await?;
     let newest = points.iter().map(|point| point.point).max().unwrap_or_default();
-    // A point is listed a moment before it is acknowledged.
+    // A point is listed shortly before the primary receives its acknowledgement.
     until("p4 to have the acknowledgement", FILLED_WITHIN, async || {
         let vm = scenario.show("p4").await?;
         if vm.durable_point.as_ref().is_some_and(|mark| mark.point >= newest) { Ok(()) } else { Err(doing(&vm).into()) }
@@ -75,7 +75,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     returned(scenario, &dead, home).await
 }
 
-/// Waits until the current sender has sent every listed point: it reports those to the new holder.
+/// Waits until all existing points have been replaced by newer ones. The sender can only tell a new replica host about
+/// points that it sent itself.
 async fn turned_over(scenario: &Scenario, node: &str) -> Result<Vec<PointStatus>, Refusal> {
     let newest = |points: &[PointStatus]| points.last().map_or(0, |point| point.point);
     let begun = newest(&scenario.listed(node).await?);
@@ -89,7 +90,7 @@ async fn turned_over(scenario: &Scenario, node: &str) -> Result<Vec<PointStatus>
     .await
 }
 
-/// Waits for the new holder and its first point; returns the points that are listed then.
+/// Waits until the new replica host has received a point, and returns the list of points.
 async fn filled(
     scenario: &Scenario,
     dead: &str,
@@ -104,7 +105,7 @@ async fn filled(
     .await?;
     let committed = died.elapsed().as_millis();
     let points = until(&format!("a point received by {home}"), FILLED_WITHIN, async || {
-        // Points of its older copy are listed immediately; a newer point is one that it received as the holder.
+        // The points of the host's old copy appear immediately, so look for a newer point.
         let points = scenario.points(home).await?;
         let received = |point: &PointStatus| point.point > newest && point.state == PointState::Listed;
         if points.iter().any(received) { Ok(points) } else { Err(doing(&scenario.show("p4").await?).into()) }

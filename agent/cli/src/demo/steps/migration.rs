@@ -1,4 +1,4 @@
-//! The VM migrates to other nodes of its cluster: to an old member, and to one that has just joined.
+//! Demo steps: the VM migrates within its site, first to an existing host and then to a newly joined one.
 
 use std::time::{Duration, Instant};
 
@@ -12,18 +12,18 @@ use crate::demo::until::{check, io, until};
 use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::authorization::Authorization;
 
-/// How long a migration and the first point after it may take.
+/// The timeout for a migration and the first recovery point after it.
 const MIGRATED_WITHIN: Duration = Duration::from_secs(40);
-/// How much may be sent after a migration, besides what the VM writes: this part of the disks (2 %).
+/// After a migration, at most 1/50 (2 %) of the disks may be sent in addition to the VM's writes.
 const PART: u64 = 50;
 
-/// p1 to p2.
+/// Migrates the VM from p1 to p2.
 pub async fn within(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("The VM's directory moves from p1 to p2. p1 stops the VM's process, and p2 starts it.");
     migrate(scenario, "p1", "p2").await
 }
 
-/// p2 to p4, which joins first.
+/// Joins p4 to the cluster and migrates the VM from p2 to p4.
 pub async fn to_new_node(scenario: &Scenario) -> Result<(), Refusal> {
     let before = shown(&table(scenario, "r1").await?);
     scenario.output.result(&format!("authorization table of Cluster-R before: {before}"));

@@ -1,4 +1,4 @@
-//! The steps, in order. Each verifies what it prints, and leaves the clusters ready for the next one.
+//! The demo's steps, in order. Each step verifies what it prints and leaves the clusters ready for the next.
 
 mod authorization;
 pub mod clusters;
@@ -46,7 +46,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     outcome.and(fresh.nodes.remove())
 }
 
-/// What happens below those commands, on sites that have nothing yet.
+/// Runs the second half of the demo on two new sites, showing placement, replication and failover of a single VM.
 async fn of_broker(scenario: &Scenario) -> Result<(), Refusal> {
     let output = &scenario.output;
     vms::others(&scenario.nodes.at("p3")?.vms())?;

@@ -1,4 +1,4 @@
-//! The owner of the CAP fails: another node takes it over and places new replicas.
+//! Demo step: the leader fails, and another host takes over the client access point (CAP) and places new replicas.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,12 @@ use landfall_api::shapes::broker::BrokerStatus;
 use landfall_api::shapes::settings::Settings;
 use landfall_api::shapes::vm::VmDetail;
 
-/// How long an election and the claim of the CAP may take.
+/// The timeout for a new leader to be elected and to take over the CAP.
 const OWNED_WITHIN: Duration = Duration::from_secs(30);
-/// How long the VM may take to get its next point once the host is back.
+/// The timeout for the VM's next recovery point after the failed host restarts.
 const RESUMED_WITHIN: Duration = Duration::from_secs(40);
 
-/// Kills the owner, and places a second VM.
+/// Kills the leader and enables replication of a second VM.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let _: Settings = scenario.run("r1", &["settings", "set", "rehome_without_copy_after=", "--wait"]).await?;
     let status: BrokerStatus = scenario.run("r1", &["broker", "status"]).await?;

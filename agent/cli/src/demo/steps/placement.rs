@@ -1,4 +1,4 @@
-//! Enabling replication, and what the chosen node then has of the VM.
+//! Demo step: enables replication and checks that the chosen host has registered the replica.
 
 use landfall_proto::Refusal;
 
@@ -39,13 +39,13 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     }
 }
 
-/// The host that receives a VM's replica.
+/// Returns the short name of the VM's replica host.
 pub fn holder(vm: &VmDetail) -> Result<String, Refusal> {
     let host = vm.status.replica_host.as_deref().map(|host| short(host).to_owned());
     host.ok_or_else(|| step_failed(format!("{} has no replica host", vm.status.name)))
 }
 
-/// Why hosts were not chosen, in one line.
+/// Formats the reasons why hosts were not chosen as one line.
 pub fn reasons(passed_over: &[PassedOver]) -> String {
     let each = passed_over.iter().map(|node| format!("not {}: it {}", node.node, node.reason));
     each.collect::<Vec<_>>().join("; ")

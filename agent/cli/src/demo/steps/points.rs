@@ -1,4 +1,4 @@
-//! The initial copy, change sets, and the content of each recovery point.
+//! Demo step: waits for the initial replication and verifies the content of each recovery point.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,15 +15,15 @@ use crate::demo::vms::{GUEST_DISKS, WORKLOAD};
 use landfall_api::shapes::point::{PointExported, PointStatus};
 use landfall_vm::guest;
 
-/// How long the first copy may take, and then a few change sets.
+/// The timeouts for the initial replication and for the recovery points after it.
 const COPIED_WITHIN: Duration = Duration::from_secs(120);
 const POINTS_WITHIN: Duration = Duration::from_secs(30);
-/// The newest point and the four older ones that were asked for.
+/// The number of points to expect: the newest, plus the four of `--recovery-points`.
 const POINTS: usize = 5;
-/// How many lists are tried: a point may be removed between being listed and being read.
+/// The maximum number of attempts. Retention may delete a point between listing and export.
 const LISTS: usize = 5;
 
-/// Waits for points and reads every one of them.
+/// Waits for several recovery points and verifies each.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("The VM writes numbered records with checksums, alternately to vdb and vdc.");
     let first = until("the first recovery point", COPIED_WITHIN, async || {
@@ -54,8 +54,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Exports all listed points at the same time, and a newer one for each that was removed meanwhile, and verifies the
-/// guest's records in each. Returns each point and its newest record.
+/// Exports all points concurrently and verifies the guest's records in each, using a newer point for any that is
+/// deleted meanwhile. Returns pairs of point number and last record.
 pub async fn every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u64, u64)>, Refusal> {
     scenario.output.command(node, "point list VirtualMachine_Workload");
     let mut read: BTreeMap<u64, u64> = BTreeMap::new();
@@ -67,9 +67,9 @@ pub async fn every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u64, u6
             scenario.output.command(node, &format!("point export {WORKLOAD} --point N DIR   (for each point)"));
         }
         let folder = scenario.nodes.folder().join(format!("export-{attempt}"));
-        // A point of an earlier list is not read again, so that this ends on a busy machine, too.
+        // Skip points that an earlier attempt verified, so that the loop makes progress on a busy machine.
         let unread = listed.iter().filter(|point| !read.contains_key(&point.point));
-        // Waits for all of them, even if one fails: an export that still writes would keep the folder.
+        // Wait for all exports even if one fails, because a running export prevents removing the directory.
         let answers = join_all(unread.map(async |point| one_point(scenario, node, point, &folder).await)).await;
         if folder.exists() {
             fs::remove_dir_all(&folder).map_err(|error| io(&folder, &error))?;
@@ -77,7 +77,7 @@ pub async fn every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u64, u6
         for answer in answers {
             match answer {
                 Ok((point, records)) => drop(read.insert(point, records)),
-                // An older point was removed before it was read: the next list is tried.
+                // The point was deleted before its export. The next attempt picks up a newer point.
                 Err(refusal) if refusal.class == Class::NotFound => {}
                 Err(refusal) => return Err(refusal),
             }

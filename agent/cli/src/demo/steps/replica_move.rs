@@ -1,4 +1,4 @@
-//! Moving the replica between the nodes of its cluster, with and without the notification of the primary.
+//! Demo step: moves the replica between hosts, with and without notifying the primary.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,12 @@ use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::event::Event;
 use landfall_api::shapes::vm::{VmDetail, VmLocation};
 
-/// How long a move and the first point after it may take.
+/// The timeout for a move and the first recovery point after it.
 const MOVED_WITHIN: Duration = Duration::from_secs(30);
-/// How much the primary may send during a move, besides what the VM writes: this part of the disks.
+/// During a move, the primary may send at most 1/20 of the disks in addition to the VM's writes.
 const PART: u64 = 20;
 
-/// Moves the replica there and back: one host notifies the primary, the other does not.
+/// Moves the replica to the other host and back. Only one of the two hosts notifies the primary.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     for _ in 0..2 {
         let before = scenario.show("p1").await?;
@@ -74,8 +74,8 @@ async fn one_way(scenario: &Scenario, before: &VmDetail, from: &str, to: &str) -
     Ok(())
 }
 
-/// Milliseconds between the last point that another host acknowledged and the first one that `to` did, as the
-/// primary's host sees them.
+/// Returns the milliseconds between the old host's last acknowledged point and the first from `to`, as observed on the
+/// primary host `node`.
 async fn first_from(scenario: &Scenario, node: &str, to: &str) -> Result<u128, Refusal> {
     let (mut newest, mut last) = (None, Instant::now());
     until(&format!("a point acknowledged by {to}"), MOVED_WITHIN, async || {
@@ -92,9 +92,9 @@ async fn first_from(scenario: &Scenario, node: &str, to: &str) -> Result<u128, R
     .await
 }
 
-/// How many bytes `node` reports as copied, in its last event of that `kind`.
+/// Returns the formatted byte count of the latest event of the given `kind` on `node`.
 pub(super) async fn copied(scenario: &Scenario, node: &str, kind: &str) -> Result<String, Refusal> {
-    // The event comes shortly after the commit.
+    // Poll, because the event is emitted shortly after the commit.
     until("the event of the copy", MOVED_WITHIN, async || {
         let events = scenario.nodes.at(node)?.events().await?;
         let event = events.iter().rfind(|event| event.kind == kind);
@@ -108,7 +108,7 @@ async fn last_event(scenario: &Scenario, node: &str) -> Result<u64, Refusal> {
     Ok(scenario.nodes.at(node)?.events().await?.last().map_or(0, |event| event.id))
 }
 
-/// Verifies with the events of the primary's host that it was notified, or asked the CAP, as expected.
+/// Checks in the primary's events that it learned of the move as expected: by notification, or by asking the CAP.
 async fn how_it_learned(scenario: &Scenario, from: &str, to: &str, last_seen: u64) -> Result<String, Refusal> {
     let events: Vec<Event> = scenario.nodes.at("p1")?.events().await?;
     let since = || events.iter().filter(|event| event.id > last_seen && event.vm == Some(scenario.workload.id));

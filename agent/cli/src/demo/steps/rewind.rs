@@ -1,4 +1,4 @@
-//! A table is dropped, and one command gets it back.
+//! Demo step: a guest drops a table, and `vm restore` recovers it from the rewind journal.
 
 use std::fs;
 use std::path::Path;
@@ -17,10 +17,10 @@ use crate::demo::vms;
 
 const SHOP: &str = "shop";
 const ORDERS: usize = 1024;
-/// How long the guest, or a change set, may take.
+/// The timeout for the guest to act, or for a change set to arrive.
 const LONG: Duration = Duration::from_secs(60);
 
-/// A guest with one table on its disk. It fills or drops that when it finds a file of that name.
+/// A guest script with one table on its disk. A file named `fill` or `drop` triggers that action.
 const GUEST: &str = "while sleep 0.1; do
   if [ -e fill ]; then seq -f 'order %09g' 1024 1<>vda.raw; rm fill; fi
   if [ -e drop ]; then seq -f 'empty %09g' 1024 1<>vda.raw; rm drop; fi
@@ -52,13 +52,13 @@ fn orders(folder: &Path) -> Result<usize, Refusal> {
     Ok(fs::read_to_string(folder.join("vda.raw")).map_err(|error| io(folder, &error))?.matches("order ").count())
 }
 
-/// Has the guest do `what`, which leaves so many orders. Returns a tick that has that.
+/// Triggers `action` in the guest and waits for `expected` orders. Returns a rewind point that includes the change.
 async fn change(scenario: &Scenario, folder: &Path, what: &str, left: usize) -> Result<TrailRow, Refusal> {
     fs::write(folder.join(what), "").map_err(|error| io(folder, &error))?;
     until("the guest", LONG, async || if orders(folder)? == left { Ok(()) } else { Err(what.into()) }).await?;
     scenario.output.result(&format!("the table has {left} orders"));
     let mut first = None;
-    // The next change set may have been on its way.
+    // Wait for two, because the next change set may have been captured before the write.
     until("two more rewind points", LONG, async || {
         let mut trail: TrailStatus = scenario.quietly("r1", &["point", "list", SHOP, "--from", "10m"]).await?;
         Ok(trail.rows.pop().filter(|row| row.point >= *first.get_or_insert(row.point) + 2).ok_or("fewer")?)

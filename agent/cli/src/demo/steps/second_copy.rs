@@ -1,5 +1,4 @@
-//! A second copy: the node that holds the replica fails, and the other one continues with everything that was
-//! acknowledged.
+//! Demo step: the replica host fails, and the second copy takes over without losing acknowledged data.
 
 use std::time::{Duration, Instant};
 
@@ -15,14 +14,13 @@ use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::settings::Settings;
 use landfall_api::shapes::vm::VmDetail;
 
-/// How long a copy may take, including the time for which a host is not used after a failure.
+/// The timeout for creating a second copy, including the backoff before a failed host is used again.
 const COPIED_WITHIN: Duration = Duration::from_secs(60);
-/// How long until the other host takes over: failure detection, and an election if the failed host owned the CAP.
+/// The timeout for the second copy to take over. Covers failure detection and a possible leader election.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(30);
-/// Points that are waited for afterwards.
+/// The number of recovery points to wait for after the takeover.
 const POINTS: u64 = 3;
-/// How much may be sent besides acknowledged change sets, as a part of the disks: what was in transit when the host
-/// failed.
+/// At most 1/100 of the disks may be sent beyond acknowledged change sets, to allow for data in transit.
 const PART: u64 = 100;
 
 /// Adds a second copy, kills the host that holds the replica, and waits until the second copy is complete again.
@@ -65,7 +63,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     returned(scenario, &dead, left).await
 }
 
-/// Waits until both hosts have everything.
+/// Waits until both copies of the replica are in sync.
 async fn both(scenario: &Scenario, node: &str) -> Result<(), Refusal> {
     until("two copies", COPIED_WITHIN, async || {
         let vm = scenario.show(node).await?;
@@ -81,13 +79,13 @@ async fn goes_on(scenario: &Scenario, node: &str, newest: u64) -> Result<VmDetai
         check(points.iter().all(|point| point.state == PointState::Listed), || format!("a point is lost: {points:?}"))?;
         let now = points.last().map_or(0, |point| point.point);
         let vm = scenario.show("p4").await?;
-        // One more: p4 counts a change set only after its point is listed.
+        // Wait for one extra point, because p4 counts a change set only after its point is listed.
         if now > newest + POINTS { Ok(vm) } else { Err(doing(&vm).into()) }
     })
     .await
 }
 
-/// Compares what was sent with the acknowledged change sets.
+/// Checks that the primary has sent little more than the acknowledged change sets.
 fn nothing_again(scenario: &Scenario, before: &VmDetail, after: &VmDetail) -> Result<(), Refusal> {
     let counted = |vm: &VmDetail| vm.statistics.map_or(0, |counted| counted.sent_bytes);
     let sent = after.status.sent_bytes.saturating_sub(before.status.sent_bytes);
@@ -105,7 +103,7 @@ fn nothing_again(scenario: &Scenario, before: &VmDetail, after: &VmDetail) -> Re
     })
 }
 
-/// Starts the failed host again: it gets what it lacks.
+/// Restarts the failed host and waits until its copy has caught up.
 async fn returned(scenario: &Scenario, dead: &str, left: &str) -> Result<(), Refusal> {
     scenario.output.explain(&format!("{dead} starts again, with its old copy."));
     let node = scenario.nodes.at(dead)?;

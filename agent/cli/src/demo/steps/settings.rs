@@ -1,4 +1,4 @@
-//! A setting that is changed while one node's VM service is stopped.
+//! Demo step: changes a setting while one host's VM service is suspended.
 
 use std::time::{Duration, Instant};
 
@@ -12,16 +12,16 @@ use landfall_api::shapes::settings::Settings;
 use landfall_vm::directory::applied_settings;
 use landfall_vm::service::SettingsView;
 
-/// The host whose VM service is stopped, and the other one.
+/// The host whose VM service is suspended, and the host whose VM service keeps running.
 const AWAY: &str = "r2";
 const THERE: &str = "r1";
 /// The setting that is changed, and its new value.
 const KEY: &str = "monitoring_interval";
 const VALUE: &str = "6h";
-/// How soon a VM service that runs must have it, also on a busy machine.
+/// The timeout for a running VM service to apply the setting.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(30);
 
-/// Changes a setting; shows what each VM service wrote into its own file.
+/// Changes a setting and shows what each VM service has written to its settings file.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let before = settled(scenario).await?;
     scenario.output.explain(&format!("SIGSTOP stops {AWAY}'s VM service."));
@@ -41,7 +41,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Waits until both hosts, one of which has just come back, have the same revision, and their VM services too.
+/// Waits until both agents and their VM services have the same settings revision. One host has just restarted.
 async fn settled(scenario: &Scenario) -> Result<Revision, Refusal> {
     until("both hosts to have the same settings", WRITTEN_WITHIN, async || {
         let mut seen = Vec::new();
@@ -56,7 +56,7 @@ async fn settled(scenario: &Scenario) -> Result<Revision, Refusal> {
     .await
 }
 
-/// Changes the setting, and returns what the running VM service has written.
+/// Changes the setting and returns the settings that the running VM service has applied.
 async fn while_away(scenario: &Scenario, before: Revision) -> Result<SettingsView, Refusal> {
     let began = Instant::now();
     let change = format!("{KEY}={VALUE}");
@@ -85,7 +85,7 @@ async fn while_away(scenario: &Scenario, before: Revision) -> Result<SettingsVie
     Ok(view)
 }
 
-/// Waits until the VM service of `node` has written settings that `wanted` accepts to its file.
+/// Waits until the settings file of the VM service on `node` satisfies `wanted`.
 async fn written(
     scenario: &Scenario,
     node: &str,

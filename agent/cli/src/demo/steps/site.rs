@@ -1,4 +1,4 @@
-//! The site as a whole: protected, lost, brought up and brought home, with one command each.
+//! Demo steps for a whole site: protect it, fail it over and fail it back, with one command each.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::demo::vms;
 const NODES: [&str; 3] = ["p1", "p2", "p3"];
 /// The VMs that the first step adds, with their boot orders.
 const FIRST: [(&str, &str); 2] = [("dns", "1"), ("db", "2")];
-/// How long first copies, or a site's return, may take.
+/// The timeout for slow operations, such as the initial replication or the restart of a site.
 const LONG: Duration = Duration::from_secs(120);
 
-/// Every VM gets a replica.
+/// Adds two VMs and enables replication for the whole site.
 pub async fn protected(scenario: &Scenario) -> Result<(), Refusal> {
     let p2 = scenario.nodes.at("p2")?;
     FIRST.iter().try_for_each(|(name, _)| vms::service(&p2.vms(), name, 64))?;
@@ -28,14 +28,14 @@ pub async fn protected(scenario: &Scenario) -> Result<(), Refusal> {
     protect(scenario, 1 + FIRST.len(), &FIRST).await
 }
 
-/// All hosts of the VMs' site lose power, and the VMs start at the other one.
+/// Cuts the power of all primary hosts and fails the VMs over to the other site.
 pub async fn lost(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("All hosts of Cluster-P lose power, and their VMs with them.");
     NODES.iter().try_for_each(|name| scenario.nodes.at(name)?.cut_power())?;
     bring_up(scenario).await
 }
 
-/// The host of a failed-over VM loses power too, and its VMs start on the other host.
+/// Cuts the power of a host that runs failed-over VMs, and restarts those VMs on the other host.
 pub async fn host_lost(scenario: &Scenario) -> Result<(), Refusal> {
     let host = until("every failed-over VM to have a second copy", LONG, async || {
         let site: SiteOverview = scenario.quietly("r1", &["site", "status"]).await?;
@@ -63,7 +63,7 @@ pub async fn host_lost(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.nodes.at(dead)?.answers().await
 }
 
-/// The site returns, and takes its VMs back.
+/// Restarts the primary site and fails the VMs back.
 pub async fn home(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("Cluster-P has power again, and starts its old copies.");
     for name in NODES {
@@ -76,7 +76,7 @@ pub async fn home(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Protects Cluster-P once it lists `count` VMs without a replica, and waits for their first copies.
+/// Waits until Cluster-P lists `count` unprotected VMs, protects them, and waits for their initial replication.
 pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)]) -> Result<(), Refusal> {
     until("the new VMs to be listed", LONG, async || {
         let site: SiteStatus = scenario.quietly("p1", &["site", "status"]).await?;
@@ -92,7 +92,7 @@ pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)])
     }
     until("initial replication", LONG, async || {
         let plan: RunStatus = scenario.quietly("r1", &["site", "drill", "--dry-run"]).await?;
-        // The plan names no point of a VM that has been off for a day, which lasts five minutes in the demo.
+        // The plan has no point for a VM that has been off for a day, which is about five minutes in the demo.
         let waiting = plan.vms.iter().find(|vm| vm.point.is_none() && vm.result != RunResult::Off);
         waiting.map_or(Ok(()), |vm| Err(vm.name.clone().into()))
     })
@@ -103,12 +103,12 @@ pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)])
     Ok(())
 }
 
-/// Starts the VMs of the dead Cluster-P at the other site.
+/// Fails over the VMs of Cluster-P, which is down, to the other site.
 pub async fn bring_up(scenario: &Scenario) -> Result<(), Refusal> {
     told(scenario, &scenario.run("r1", &["site", "failover", "Cluster-P", "--yes"]).await?)
 }
 
-/// Brings them back as soon as Cluster-P is ready for them.
+/// Fails the VMs back as soon as Cluster-P is ready.
 pub async fn bring_home(scenario: &Scenario) -> Result<(), Refusal> {
     until("nothing to be in the way", LONG, async || {
         let plan: RunStatus = scenario.quietly("p1", &["site", "failback", "--dry-run"]).await?;
@@ -118,7 +118,7 @@ pub async fn bring_home(scenario: &Scenario) -> Result<(), Refusal> {
     told(scenario, &scenario.run("p1", &["site", "failback", "--yes"]).await?)
 }
 
-/// Checks that a run has started its VMs in boot order, and prints it.
+/// Checks that a run succeeded and started its VMs in boot order, and prints each VM's result.
 pub fn told(scenario: &Scenario, run: &RunStatus) -> Result<(), Refusal> {
     let started = || run.vms.iter().filter_map(|vm| Some((vm.order, vm.started_at?)));
     let is_ordered = started().all(|(order, at)| started().all(|(other, then)| order >= other || at <= then));

@@ -1,4 +1,4 @@
-//! A VM service that does not answer: detected, avoided, and used again.
+//! Demo step: a hung VM service is detected, and its host gets no new replicas until the service resumes.
 
 use std::time::{Duration, Instant};
 
@@ -14,14 +14,14 @@ use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::node::{NodeStatus, VmServiceState};
 use landfall_api::shapes::vm::VmDetail;
 
-/// The host whose VM service is stopped.
+/// The host whose VM service is suspended.
 const AWAY: &str = "r2";
-/// How long other hosts may take to know it on a busy machine. A status is valid for four seconds, and gossip takes two.
+/// The timeout for other hosts to notice a state change. A status is valid for four seconds, and gossip takes two.
 const KNOWN_WITHIN: Duration = Duration::from_secs(30);
-/// Commands that run at the same time.
+/// The number of commands that run concurrently.
 const AT_ONCE: usize = 4;
 
-/// Stops r2's VM service, places small VMs in the meantime, and continues it.
+/// Suspends r2's VM service, enables replication of the small VMs, and resumes the service.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain(&format!("SIGSTOP stops {AWAY}'s VM service, as if it hung."));
     let began = Instant::now();
