@@ -1,8 +1,9 @@
-//! Frames without packet sockets, for an agent that has only CAP_NET_ADMIN. It uses its own tap device: the kernel
-//! sends the device's frames out at the interface, and copies to it those that may claim an address.
+//! Sends and receives Ethernet frames through a tap device, for an agent that has CAP_NET_ADMIN but cannot open packet
+//! sockets. Traffic control filters redirect the device's frames to the real interface, and mirror incoming ARP packets
+//! and neighbour advertisements to the device.
 //!
-//! The device ends with the process. A killed agent leaves dangling filters at the interface; this node's next agent
-//! that has the address replaces them.
+//! The device disappears when the process exits. A killed agent leaves stale filters on the interface, which are
+//! replaced the next time this host acquires the address.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,33 +15,33 @@ use super::kernel::Rtnetlink;
 use super::traffic::Frames;
 use super::wire::{FRAME_MAX, Line};
 
-/// The device's name; the kernel puts a number in.
+/// Name template of the tap device. The kernel replaces `%d` with a number.
 const DEVICE: &str = "landfall%d";
 
-/// What matches every frame.
+/// A `u32` filter key that matches every frame.
 const ANY: (i32, u32, u32) = (0, 0, 0);
 
-/// All that is written to the device: `ETH_P_ALL`.
+/// Matches every frame written to the tap device (`ETH_P_ALL`).
 const WRITTEN: Frames = Frames { turn: 1, protocol: 3, words: &[ANY] };
 
-/// All of ARP, and the neighbour advertisements of IPv6: its next header is ICMPv6 (58), whose type is 136. The turns
-/// are the port's number and the next, which nobody else is likely to have taken.
+/// Matches all ARP packets and IPv6 neighbour advertisements (next header 58, ICMPv6 type 136). The priorities are
+/// Landfall's port numbers, which other software is unlikely to use.
 const HEARD: [Frames; 2] = [
     Frames { turn: 7443, protocol: ETHER_ARP, words: &[ANY] },
     Frames { turn: 7444, protocol: ETHER_IPV6, words: &[(4, 0xff00, 58 << 8), (40, 0xff00_0000, 136 << 24)] },
 ];
 
-/// A way around packet sockets.
+/// A tap device and its traffic filters, used in place of packet sockets.
 pub struct Detour {
     device: SyncDevice,
     kernel: Rtnetlink,
     interface: u32,
-    /// Whether the interface's ingress hook exists only for agents.
+    /// Whether an agent added the interface's ingress qdisc, which must then be removed on drop.
     looks: bool,
 }
 
 impl Detour {
-    /// Makes one for the interface of that number.
+    /// Creates a tap device and connects it to the interface with the given index.
     pub fn open(interface: u32) -> io::Result<Self> {
         let device = DeviceBuilder::new().name(DEVICE).layer(Layer::L2).enable(true).build_sync();
         let device = device.map_err(|error| because("cannot create a tap device with /dev/net/tun", &error))?;
@@ -85,7 +86,7 @@ impl Line for Detour {
 
 impl Drop for Detour {
     fn drop(&mut self) {
-        // The interface may be gone, and all of it with it.
+        // The interface may have been deleted, along with its filters.
         if let Err(error) = self.leave() {
             tracing::debug!(%error, "failed to remove an unused traffic filter from the interface of the CAP's address");
         }

@@ -1,5 +1,5 @@
-//! The frames that say and ask who has an address: ARP (RFC 826, RFC 5227) and neighbour discovery (RFC 4861), on
-//! Ethernet. Bytes only; no socket.
+//! Builds and parses the Ethernet frames that announce or probe an IP address: ARP (RFC 826, RFC 5227) and neighbour
+//! discovery (RFC 4861). Performs no I/O.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -21,29 +21,30 @@ impl fmt::Debug for Mac {
     }
 }
 
-/// Everybody on the segment.
+/// The Ethernet broadcast address.
 const BROADCAST: Mac = Mac([0xff; 6]);
 /// EtherType of ARP.
 pub const ETHER_ARP: u16 = 0x0806;
 /// EtherType of IPv6.
 pub const ETHER_IPV6: u16 = 0x86dd;
-/// Ethernet's header.
+/// Length of an Ethernet header, in bytes.
 const ETHER_HEADER: usize = 14;
-/// An ARP packet for IPv4 on Ethernet.
+/// Length of an ARP packet for IPv4 over Ethernet, in bytes.
 const ARP_LENGTH: usize = 28;
-/// IPv6's header.
+/// Length of an IPv6 header, in bytes.
 const IPV6_HEADER: usize = 40;
-/// ICMPv6, as IPv6's next header.
+/// The IPv6 Next Header value for ICMPv6.
 const NEXT_ICMPV6: u8 = 58;
 const NEIGHBOUR_SOLICITATION: u8 = 135;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
-/// A node may only take a message of neighbour discovery that no router has passed on.
+/// The hop limit required of neighbour discovery messages. A lower value means that a router forwarded the packet.
 const HOP_LIMIT: u8 = 255;
-/// "Take this instead of what you know."
+/// The Override flag of a neighbour advertisement, which makes receivers replace their cache entry.
 const OVERRIDE: u32 = 0x2000_0000;
 
-/// "I, `mac`, have `ip`": a gratuitous ARP request, which every host takes (replies were ignored by 40 of 60 hosts that
-/// had just learned the address), or an unsolicited neighbour advertisement to all nodes.
+/// Builds a frame announcing that `mac` has `ip`: a gratuitous ARP request, or an unsolicited neighbour advertisement
+/// to all nodes. Every host accepts an ARP request, whereas 40 of 60 hosts that had just learned the address ignored a
+/// reply.
 pub fn announcement(mac: Mac, ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => arp_request(mac, ip, ip),
@@ -60,7 +61,7 @@ pub fn announcement(mac: Mac, ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// "Who has `ip`?", without a sender address, so that no host learns anything from the question.
+/// Builds a frame that asks who has `ip`. The sender IP is unspecified, so that no host updates its cache.
 pub fn probe(mac: Mac, ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => arp_request(mac, Ipv4Addr::UNSPECIFIED, ip),
@@ -72,12 +73,12 @@ pub fn probe(mac: Mac, ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// The host that claims `ip` in this frame, if any.
+/// Returns the MAC address that claims `ip` in this frame, if any.
 pub fn claimant(frame: &[u8], ip: IpAddr) -> Option<Mac> {
     let kind = u16::from_be_bytes(frame.get(12..14)?.try_into().ok()?);
     let body = &frame[ETHER_HEADER..];
     match ip {
-        // Whatever ARP packet has the address as its sender's claims it.
+        // Any ARP packet whose sender address is `ip` counts as a claim.
         IpAddr::V4(ip) => {
             let right = kind == ETHER_ARP && body.len() >= ARP_LENGTH && body[..6] == [0, 1, 8, 0, 6, 4];
             let claims = right && body[14..18] == ip.octets();
@@ -108,7 +109,7 @@ fn ether(to: Mac, from: Mac, kind: u16) -> Vec<u8> {
 
 fn arp_request(from: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     let mut frame = ether(BROADCAST, from, ETHER_ARP);
-    // Ethernet, IPv4, their lengths, a request.
+    // Hardware type Ethernet, protocol IPv4, address lengths 6 and 4, opcode "request".
     frame.extend_from_slice(&[0, 1, 8, 0, 6, 4, 0, 1]);
     frame.extend_from_slice(&from.0);
     frame.extend_from_slice(&sender.octets());
@@ -117,13 +118,13 @@ fn arp_request(from: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     frame
 }
 
-/// The group in which the holder of `ip` listens for questions (RFC 4291, 2.7.1).
+/// Returns the solicited-node multicast address of `ip` (RFC 4291, 2.7.1).
 fn solicited_node(ip: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = ip.octets();
     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]))
 }
 
-/// A message of ICMPv6 to a group, its checksum filled in.
+/// Builds a frame that carries an ICMPv6 message to a multicast group, and fills in the checksum.
 fn icmpv6(mac: Mac, from: Ipv6Addr, group: Ipv6Addr, mut body: Vec<u8>) -> Vec<u8> {
     let length = u16::try_from(body.len()).unwrap_or(u16::MAX);
     let mut sum: u32 = 0;

@@ -1,4 +1,4 @@
-//! This node's part in holding the CAP's address: the thread that does it, and its handle.
+//! Starts the keeper thread, which manages the CAP's floating IP address on this host, and provides its handle.
 
 use std::io;
 use std::sync::Arc;
@@ -20,14 +20,14 @@ use crate::gossip::facts::CapAddressFacts;
 use landfall_api::events::Events;
 use landfall_vm::config::NodeConfig;
 
-/// How long the kernel may take to release an address before that is reported: it takes microseconds, unless another
-/// process holds its lock of the network's configuration.
+/// Timeout for removing the address. Removal takes microseconds, unless another process holds the kernel's network
+/// configuration lock.
 const DROP_DEADLINE: Duration = Duration::from_millis(400);
 
-/// How often a left-over address that cannot be deleted is checked: it expires.
+/// Pause between attempts to delete a leftover address, which eventually expires by itself.
 const LEFT_OVER_PAUSE: Duration = Duration::from_millis(50);
 
-/// This node's part in holding the address.
+/// Handle to the thread that adds, renews and removes the CAP's address on this host.
 #[derive(Debug)]
 pub struct CapAddressKeeper {
     cap: CapAddress,
@@ -38,22 +38,22 @@ pub struct CapAddressKeeper {
     pub(crate) lease: Duration,
 }
 
-/// What the keeper needs.
+/// The inputs needed to start the keeper thread.
 pub struct KeeperSetup<'a> {
-    /// The machine.
+    /// Access to the host's network configuration.
     pub hosts: &'a dyn Hosts,
-    /// Time.
+    /// The clock that lease times refer to.
     pub clock: Arc<dyn Clock>,
-    /// The lease L.
+    /// Duration of the leader's lease.
     pub lease: Duration,
-    /// The node's file.
+    /// The host's configuration file.
     pub config: &'a NodeConfig,
-    /// Where people are notified.
+    /// The event log for operators.
     pub events: Events,
 }
 
 impl CapAddressKeeper {
-    /// This node's part, if the CAP has an address and the node can own the CAP.
+    /// Starts the keeper thread. Returns `None` if the CAP has no address or this host is a witness.
     pub async fn of(setup: KeeperSetup<'_>, cap: Option<CapAddress>) -> Result<Option<Arc<Self>>, Refusal> {
         match cap.filter(|_| !setup.config.witness) {
             Some(cap) => Ok(Some(Arc::new(Self::start(setup, cap).await?))),
@@ -61,12 +61,12 @@ impl CapAddressKeeper {
         }
     }
 
-    /// Removes what an earlier run of this agent may have left in the kernel, and starts the keeper.
+    /// Removes any address left behind by an earlier agent process, and starts the keeper thread.
     async fn start(setup: KeeperSetup<'_>, cap: CapAddress) -> Result<Self, Refusal> {
         let KeeperSetup { hosts, clock, lease, config, events } = setup;
         let interface = config.cap_interface.clone().unwrap_or_else(|| cap.interface().clone());
         let mut host = hosts.host(&interface, &cap).map_err(|error| untold(&error))?;
-        // Before this node can vote: its old address must be gone before it helps to elect another owner.
+        // A leftover address must be gone before this host can vote for another leader.
         let patience = clock.now().after(cap_address::LIFETIME + cap_address::LATE);
         while let Err(error) = host.clear() {
             if clock.now() >= patience {
@@ -92,7 +92,7 @@ impl CapAddressKeeper {
             having: None,
             waiting: None,
         };
-        // Known before the node stands for anything.
+        // Find out whether this host can hold the address before it stands for election.
         keeper.check();
         let orders = Arc::new(Orders::default());
         let given = Arc::clone(&orders);
@@ -102,33 +102,33 @@ impl CapAddressKeeper {
         Ok(Self { cap, interface, orders, standing: seen, dropped, lease })
     }
 
-    /// What is held.
+    /// Returns the CAP's address configuration.
     pub fn cap(&self) -> &CapAddress {
         &self.cap
     }
 
-    /// The interface on this node.
+    /// Returns the name of the local interface for the address.
     pub fn interface(&self) -> &InterfaceName {
         &self.interface
     }
 
-    /// The address's state, as it changes.
+    /// Subscribes to changes of the address's state.
     pub fn watch(&self) -> watch::Receiver<AddressState> {
         self.standing.clone()
     }
 
-    /// The address's current state.
+    /// Returns the address's current state.
     pub fn standing(&self) -> AddressState {
         self.standing.borrow().clone()
     }
 
-    /// What gossip reports of it.
+    /// Returns the address's state in the form published by gossip.
     pub fn facts(&self) -> CapAddressFacts {
         let AddressState { held, fault, rival, unannounced } = self.standing();
         CapAddressFacts { held, fault, foreign: rival, unannounced }
     }
 
-    /// Takes the address from the kernel, and returns when it is gone.
+    /// Removes the address from the interface, and waits until it is gone.
     pub async fn give_up(&self) -> Result<(), Refusal> {
         let which = self.orders.drop_address();
         let mut dropped = self.dropped.clone();
@@ -146,7 +146,7 @@ impl CapAddressKeeper {
     }
 }
 
-/// Refuses an interface on which this node could not hold `cap`. One that is down for now will do.
+/// Fails if this host could not hold `cap` on `interface`. An interface that is merely down is accepted.
 pub fn check(hosts: &dyn Hosts, interface: &InterfaceName, cap: &CapAddress) -> Result<(), Refusal> {
     let means = hosts.host(interface, cap).and_then(|mut host| host.means()).map_err(|error| untold(&error))?;
     let field = if means.fixed.is_some() { "cap_address" } else { "cap_interface" };

@@ -1,4 +1,4 @@
-//! What holding an address needs of the machine, as a seam: the machine itself, or a model of it.
+//! The network operations needed to hold the CAP's address, behind a trait so that tests can simulate them.
 
 use std::io;
 
@@ -10,35 +10,35 @@ use super::kernel::{InterfaceAddress, Rtnetlink};
 use super::wire::Wire;
 use crate::decide::cluster::cap_address::{HostState, Link};
 
-/// The part of a machine that can have the CAP's address.
+/// The network stack of a host that can hold the CAP's address.
 pub trait Host: Send {
-    /// Whether the machine and this process are able to hold it.
+    /// Returns the interface's state, whether this process may add addresses, and any conflicting permanent address.
     fn means(&mut self) -> io::Result<HostState>;
-    /// The interface alone.
+    /// Returns the interface's state, or `None` if the interface does not exist.
     fn link(&mut self) -> io::Result<Option<Link>>;
-    /// Sends `address` to the kernel, with its short lifetime.
+    /// Adds or renews `address` with a short lifetime.
     fn put(&mut self, link: &Link, address: &HostAddress) -> io::Result<()>;
-    /// Removes the addresses from any interface that has them with a lifetime; returns how many there were.
+    /// Removes the CAP's addresses from all interfaces, unless they are permanent. Returns the number removed.
     fn clear(&mut self) -> io::Result<usize>;
-    /// Opens the interface for the calls below, unless it is open. From now on another holder is noticed.
+    /// Opens the interface for announcements and probes, if not yet open, and starts detecting address conflicts.
     fn attend(&mut self) -> io::Result<()>;
-    /// Announces that the addresses are here.
+    /// Announces on the network that this host has the addresses.
     fn announce(&mut self) -> io::Result<()>;
-    /// Asks who else has them.
+    /// Sends a probe to find other hosts that have the addresses.
     fn probe(&mut self) -> io::Result<()>;
-    /// The other hosts that have claimed them since the last call.
+    /// Returns the MAC addresses of other hosts that have claimed the addresses since the last call.
     fn claimants(&mut self) -> Vec<String>;
     /// Closes the interface.
     fn leave(&mut self);
 }
 
-/// Makes the [`Host`] of an agent, once it belongs to a cluster whose CAP has an address.
+/// Creates the [`Host`] of an agent once the agent belongs to a site whose CAP has an address.
 pub trait Hosts: Send + Sync {
-    /// The interface called `interface`, which need not exist yet.
+    /// Returns a handle that manages `cap` on `interface`. The interface need not exist yet.
     fn host(&self, interface: &InterfaceName, cap: &CapAddress) -> io::Result<Box<dyn Host>>;
 }
 
-/// The machine itself.
+/// Provides the machine's real network stack.
 #[derive(Debug)]
 pub struct MachineHosts;
 
@@ -53,9 +53,9 @@ struct Machine {
     kernel: Rtnetlink,
     interface: InterfaceName,
     cap: CapAddress,
-    /// The interface, while it is attended to and is Ethernet.
+    /// Sends and receives frames. `None` if the interface is not open or is not Ethernet.
     wire: Option<Wire>,
-    /// Of each address whether the interface has another one in its subnet, and so a route there.
+    /// For each CAP address, whether the interface has another address in the same subnet, and therefore a route.
     routed: Vec<bool>,
 }
 
@@ -104,7 +104,7 @@ impl Host for Machine {
         };
         self.routed = self.cap.addresses().iter().map(beside).collect();
         match &self.wire {
-            // Claims so far came from the previous holder.
+            // Discard queued claims, which came from the previous leader.
             Some(wire) if Some(wire.interface()) == index => drop(wire.claimants()),
             _ => {
                 self.leave();

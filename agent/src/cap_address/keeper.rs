@@ -1,4 +1,5 @@
-//! The thread that holds the address. Only it calls the kernel, so that a slow kernel blocks nothing else.
+//! The keeper thread, which adds, renews, announces and removes the CAP's address. The kernel calls run on this
+//! dedicated thread, so that a slow kernel blocks nothing else.
 
 use std::io;
 use std::sync::Arc;
@@ -15,13 +16,13 @@ use super::stands::{AddressState, Hold};
 use crate::decide::cluster::cap_address::{self, Announcements, Link, PROBE_INTERVAL, Renewal, Rival};
 use landfall_api::events::{Events, Happening};
 
-/// How often a holder checks its interface and incoming frames: half the interval between lease renewals.
+/// How often the interface and incoming frames are checked while the address is held: twice per lease renewal.
 const CHECK_HOLDING: Duration = Duration::from_millis(250);
 
 /// How often a node that does not hold the address checks whether it could.
 const CHECK_IDLE: Duration = Duration::from_secs(1);
 
-/// What the thread is to do next. The newest order replaces one that was not taken yet.
+/// Requests for the keeper thread. A new request replaces a renewal that is still pending.
 #[derive(Debug, Default)]
 pub struct Orders {
     next: Mutex<Next>,
@@ -31,21 +32,21 @@ pub struct Orders {
 #[derive(Debug, Default)]
 struct Next {
     renewal: Option<Hold>,
-    /// Orders to drop the address so far.
+    /// The number of requests to drop the address so far.
     drops: u64,
     stop: bool,
 }
 
-/// How far the orders to drop the address were carried out.
+/// The result of the most recently completed request to drop the address.
 #[derive(Clone, Debug, Default)]
 pub struct Dropped {
-    /// The last one.
+    /// The request's sequence number.
     pub which: u64,
-    /// Why the kernel may still have it.
+    /// The error, if the address may still be assigned.
     pub fault: Option<String>,
 }
 
-/// What was taken off the orders.
+/// The requests that the keeper thread took from the mailbox in one wake-up.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Taken {
     renewal: Option<Hold>,
@@ -54,13 +55,13 @@ pub struct Taken {
 }
 
 impl Orders {
-    /// Hold the address, justified by `hold`.
+    /// Asks the thread to add or renew the address under the lease in `hold`.
     pub fn renew(&self, hold: Hold) {
         self.next.lock().renewal = Some(hold);
         self.given.notify_one();
     }
 
-    /// Drop the address: which drop this is.
+    /// Asks the thread to drop the address. Returns the request's sequence number.
     pub fn drop_address(&self) -> u64 {
         let mut next = self.next.lock();
         next.renewal = None;
@@ -69,14 +70,14 @@ impl Orders {
         next.drops
     }
 
-    /// Drop the address and end.
+    /// Asks the thread to drop the address and exit.
     pub fn stop(&self) {
         let mut next = self.next.lock();
         (next.renewal, next.stop) = (None, true);
         self.given.notify_one();
     }
 
-    /// What there is to do, waited for at most so long.
+    /// Takes the pending requests, waiting up to `max_wait` if there are none.
     fn take(&self, seen: u64, patience: Duration) -> Taken {
         let mut next = self.next.lock();
         let idle = |next: &mut Next| next.renewal.is_none() && next.drops == seen && !next.stop;
@@ -85,35 +86,35 @@ impl Orders {
     }
 }
 
-/// What the thread works with.
+/// The state of the keeper thread.
 pub struct Keeper {
-    /// The machine.
+    /// The host's network stack.
     pub host: Box<dyn Host>,
-    /// Time.
+    /// The clock that lease times refer to.
     pub clock: Arc<dyn Clock>,
-    /// The lease L.
+    /// Duration of the leader's lease.
     pub lease: Duration,
-    /// The interface.
+    /// The interface that the address is added to.
     pub interface: InterfaceName,
-    /// What is held.
+    /// The CAP's address configuration.
     pub cap: CapAddress,
-    /// Why this node would not answer at the address, if its file says so.
+    /// Set if the configured `listen` address would not accept connections to the CAP's address.
     pub unanswered: Option<String>,
-    /// Where people are notified.
+    /// The event log for operators.
     pub events: Events,
-    /// This node.
+    /// This host's name.
     pub node: NodeName,
-    /// Where the rest of the agent reads the address's state.
+    /// Publishes the address's state to the rest of the agent.
     pub standing: watch::Sender<AddressState>,
-    /// The drops that were carried out.
+    /// Publishes the result of each request to drop the address.
     pub dropped: watch::Sender<Dropped>,
-    /// The address, while this node has it.
+    /// Set while this host holds the address.
     pub having: Option<Having>,
-    /// A renewal that waits until the predecessor's address is gone.
+    /// A renewal that is deferred until the previous leader's address has expired.
     pub waiting: Option<Hold>,
 }
 
-/// An address that is held.
+/// Announcement and conflict detection state of an address that this host holds.
 pub struct Having {
     announcements: Announcements,
     probed: Option<Time>,
@@ -121,7 +122,7 @@ pub struct Having {
 }
 
 impl Keeper {
-    /// Carries out orders until it is stopped; then the address is gone.
+    /// Handles requests until told to stop, then removes the address.
     pub fn run(mut self, orders: &Orders) {
         let (mut seen, mut looked) = (0, None::<Time>);
         loop {
@@ -153,14 +154,14 @@ impl Keeper {
         if self.having.is_some() { CHECK_HOLDING } else { CHECK_IDLE }
     }
 
-    /// The time until the next timed action that no order or check triggers.
+    /// Returns the time until the deferred renewal or the next announcement is due.
     fn due_in(&self, now: Time) -> Option<Duration> {
         let waiting = self.waiting.map(|hold| hold.from);
         let announcement = self.having.as_ref().and_then(|having| having.announcements.next());
         waiting.into_iter().chain(announcement).map(|at| at.since(now)).min()
     }
 
-    /// Sends the address to the kernel, if the clock allows it.
+    /// Adds or renews the address, if the current time is within the window that `hold` allows.
     pub fn renew(&mut self, hold: Hold) {
         let link = match self.usable_link() {
             Ok(link) => link,
@@ -169,8 +170,7 @@ impl Keeper {
         let attended = if self.having.is_none() { self.host.attend() } else { Ok(()) };
         let mut sent = Ok(());
         for address in self.cap.addresses() {
-            // From here to the kernel's answer nothing may come between: the clock is read right before and right
-            // after.
+            // Read the clock immediately before and after the kernel call. Do not add other work in between.
             match cap_address::renewal(hold.t0, hold.from, self.lease, self.clock.now()) {
                 Renewal::Wait(_) => {
                     self.waiting = Some(hold);
@@ -202,7 +202,7 @@ impl Keeper {
         }
     }
 
-    /// The interface, if the address can be on it.
+    /// Returns the interface, or the reason why it cannot carry the address.
     fn usable_link(&mut self) -> Result<Link, String> {
         if let Some(fault) = &self.unanswered {
             return Err(fault.clone());
@@ -225,7 +225,7 @@ impl Keeper {
         self.stand(|standing| (standing.held, standing.fault) = (true, None));
     }
 
-    /// Gives the address up because it cannot be held here.
+    /// Removes the address because this host cannot hold it, and reports `fault`.
     fn lose(&mut self, fault: String) {
         self.waiting = None;
         let had = self.having.is_some();
@@ -240,7 +240,7 @@ impl Keeper {
         self.stand(|standing| *standing = AddressState { fault: Some(fault), ..AddressState::default() });
     }
 
-    /// Gives the address up because this node is the owner no more. An error says why the kernel may still have it.
+    /// Removes the address because this host is no longer the leader. On error, the address may still be assigned.
     pub fn release(&mut self) -> Result<(), String> {
         if self.having.is_some() {
             let message = format!("{} has removed the CAP's address {}", self.node, self.text());
@@ -251,17 +251,17 @@ impl Keeper {
         cleared
     }
 
-    /// Takes the address from the kernel, whatever this thread thinks it has.
+    /// Removes the address from the kernel, whether or not this thread believes that it is assigned.
     fn clear(&mut self) -> Result<(), String> {
         self.having = None;
-        // It expires in any case, since it is no longer renewed.
+        // Even if this fails, the address expires, because it is no longer renewed.
         self.host.clear().map(drop).map_err(|error| {
             tracing::error!(%error, "the CAP's address cannot be removed from the kernel");
             error.to_string()
         })
     }
 
-    /// Checks whether the address can be held here.
+    /// Checks whether this host can hold the address, and reports any change.
     pub fn check(&mut self) {
         if self.having.is_some() {
             if let Err(fault) = self.usable_link() {
@@ -291,11 +291,11 @@ impl Keeper {
         self.stand(|standing| standing.fault = fault);
     }
 
-    /// Announces what is held, and looks for others that have it.
+    /// Sends the announcements and probes that are due, and reports address conflicts.
     pub fn tend(&mut self) {
         let now = self.clock.now();
         let Some(having) = &mut self.having else {
-            // Only now: it may take the kernel longer than to drop the address, for which others wait.
+            // Close the interface here rather than in `release`: closing can be slow, and callers wait for the release.
             if self.waiting.is_none() {
                 self.host.leave();
             }
@@ -317,7 +317,7 @@ impl Keeper {
         }
         let gone = having.rival.gone(now);
         let rival = having.rival.who().map(str::to_owned);
-        // Hosts that had learned the rival's link-layer address learn this one again.
+        // Announce after a conflict ends too, to correct hosts that cached the other machine's MAC address.
         let announced = if announce || gone.is_some() { self.host.announce() } else { Ok(()) };
         if let Err(error) = announced.and(probed) {
             self.unannounced(&error);
@@ -337,7 +337,7 @@ impl Keeper {
         self.stand(|standing| standing.rival = rival);
     }
 
-    /// Some clients will find the address late. Reported once while it is held.
+    /// Warns that announcing failed, so some clients will find the address late. A repeated error is reported once.
     fn unannounced(&self, error: &io::Error) {
         let why = error.to_string();
         if self.standing.borrow().unannounced.as_ref() == Some(&why) {
@@ -368,7 +368,7 @@ impl Keeper {
     }
 }
 
-/// What the kernel's refusal means for the address.
+/// Formats a kernel error as the reason why the address cannot be held.
 fn refused(interface: &InterfaceName, error: &io::Error) -> String {
     format!("the kernel refuses to add the address to {interface}: {error}")
 }

@@ -1,5 +1,5 @@
-//! Reads and changes this machine's addresses by rtnetlink. Each call is one synchronous request, so that nothing comes
-//! between the caller's reading of the clock and the kernel.
+//! Reads and changes this machine's IP addresses through rtnetlink. Requests are synchronous, so that nothing runs
+//! between the caller reading the clock and the kernel applying the change.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,29 +24,29 @@ use nix::sys::socket::{MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, 
 
 use crate::decide::cluster::cap_address::{LIFETIME, Link};
 
-/// Bytes of one answer that are read: the kernel's own limit for a part of a dump is half of it.
+/// Size of the receive buffer: twice the kernel's limit for one datagram of a dump.
 const ANSWER_MAX: usize = 64 * 1024;
 
-/// Parts of one answer: a machine with a thousand addresses needs a few dozen.
+/// Maximum number of datagrams in one reply. A machine with a thousand addresses needs a few dozen.
 const PARTS_MAX: usize = 4096;
 
-/// The metric of the route to the CAP's subnet: any other route there comes first.
+/// The metric of the route to the CAP's subnet, high enough for other routes to take precedence.
 const ROUTE_METRIC: u32 = 7443;
 
-/// An address of this machine.
+/// An IP address assigned to one of this machine's interfaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InterfaceAddress {
-    /// The interface's number.
+    /// The interface index.
     pub index: u32,
     /// The address.
     pub ip: IpAddr,
-    /// Bits of its mask.
+    /// The prefix length.
     pub length: u8,
-    /// Whether it is permanent; the agent's addresses have a lifetime.
+    /// Whether the address never expires. Addresses added by the agent always have a lifetime.
     pub permanent: bool,
 }
 
-/// A socket to the kernel's routing tables, of the network namespace in which it was opened.
+/// An rtnetlink socket, bound to the network namespace in which it was opened.
 #[derive(Debug)]
 pub struct Rtnetlink {
     socket: OwnedFd,
@@ -54,7 +54,7 @@ pub struct Rtnetlink {
 }
 
 impl Rtnetlink {
-    /// Opens one.
+    /// Opens a socket in the current network namespace.
     pub fn open() -> io::Result<Self> {
         let protocol = SockProtocol::NetlinkRoute;
         let socket = socket(nix::sys::socket::AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
@@ -62,7 +62,7 @@ impl Rtnetlink {
         Ok(Self { socket, sequence: 0 })
     }
 
-    /// The interface of that name, if there is one.
+    /// Looks up an interface by name.
     pub fn link(&mut self, interface: &InterfaceName) -> io::Result<Option<Link>> {
         let mut found = None;
         let asked = self.ask(libc::RTM_GETLINK, NLM_F_REQUEST, &ByName(interface), |kind, payload| {
@@ -81,7 +81,7 @@ impl Rtnetlink {
         }))
     }
 
-    /// Every address of the machine.
+    /// Lists the addresses of all interfaces.
     pub fn addresses(&mut self) -> io::Result<Vec<InterfaceAddress>> {
         let mut found = Vec::new();
         let all = AddressMessage::default();
@@ -95,11 +95,11 @@ impl Rtnetlink {
         Ok(found)
     }
 
-    /// Adds `address` for [`LIFETIME`], or renews it. Also adds a route for its subnet, unless `routed` says that there
-    /// is one (in IPv6 that route would get the address's lifetime).
+    /// Adds or renews `address` for [`LIFETIME`]. Also adds a route to its subnet, unless `has_route` is set (in IPv6,
+    /// the existing route would inherit the address's lifetime).
     ///
-    /// In IPv4 it has no subnet of its own. Otherwise, if added before the node's own address, it would be the subnet's
-    /// primary, and removing it would remove the node's too (`promote_secondaries` in ip-sysctl.rst).
+    /// An IPv4 address is added as a /32. Otherwise, if added before the host's own address, it would become the
+    /// subnet's primary address, and removing it would remove the host's too (`promote_secondaries` in ip-sysctl.rst).
     pub fn put(&mut self, index: u32, address: &HostAddress, routed: bool) -> io::Result<()> {
         let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
         let mut message = message(index, address);
@@ -108,9 +108,9 @@ impl Rtnetlink {
         (life.ifa_valid, life.ifa_preferred) = (seconds, seconds);
         let mut wanted = AddressFlags::empty();
         if address.ip().is_ipv6() {
-            // Deprecated: the node's own connections, which would end when it moves, never begin at it.
+            // Deprecate the address, so that outgoing connections never use it: they would break when it moves.
             life.ifa_preferred = 0;
-            // Looking for duplicates would take a second, in which it is not answered, and give it up for good.
+            // Duplicate address detection would leave the address unusable for a second, or forever after a conflict.
             wanted |= AddressFlags::Nodad;
             message.header.flags = AddressHeaderFlags::Nodad;
             if routed {
@@ -124,8 +124,8 @@ impl Rtnetlink {
         if routed || address.length() == Family::Ipv4.bits() { Ok(()) } else { self.route(index, address, ip) }
     }
 
-    /// Adds the route to the subnet of `address`, whose IPv4 form is `ip`. The kernel removes it with the address, since
-    /// the route names that as its source (fib_sync_down_addr in net/ipv4/fib_semantics.c).
+    /// Adds a route to the subnet of `address`, with `ip` as the preferred source. The kernel therefore removes the
+    /// route together with the address (fib_sync_down_addr in net/ipv4/fib_semantics.c).
     fn route(&mut self, index: u32, address: &HostAddress, ip: Ipv4Addr) -> io::Result<()> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::Inet;
@@ -147,7 +147,7 @@ impl Rtnetlink {
         }
     }
 
-    /// Takes `address` away; whether it was there.
+    /// Removes `address` from the interface. Returns false if it was not assigned.
     pub fn delete(&mut self, index: u32, address: &HostAddress) -> io::Result<bool> {
         let message = message(index, address);
         match self.ask(libc::RTM_DELADDR, NLM_F_REQUEST | NLM_F_ACK, &message, |_, _| {}) {
@@ -157,7 +157,7 @@ impl Rtnetlink {
         }
     }
 
-    /// Sends one request and gives each part of its answer to `take`.
+    /// Sends a request and calls `on_message` for each message of the reply.
     pub(super) fn ask(
         &mut self,
         kind: u16,
@@ -185,14 +185,14 @@ impl Rtnetlink {
         Err(io::Error::other("the kernel's answer is too long"))
     }
 
-    /// Takes one datagram of an answer apart; whether it was the last.
+    /// Parses one datagram of a reply. Returns true if the reply is complete.
     fn part(&self, mut rest: &[u8], flags: u16, take: &mut impl FnMut(u16, &[u8])) -> io::Result<bool> {
         let malformed = |error: &dyn std::fmt::Display| io::Error::new(io::ErrorKind::InvalidData, error.to_string());
         while !rest.is_empty() {
             let message = NetlinkBuffer::new_checked(rest).map_err(|error| malformed(&error))?;
             let length = usize::try_from(message.length()).unwrap_or(usize::MAX).next_multiple_of(4).min(rest.len());
             rest = &rest[length..];
-            // An answer to a request that was given up.
+            // Skip replies to an earlier, abandoned request.
             if message.sequence_number() != self.sequence {
                 continue;
             }
@@ -213,7 +213,7 @@ impl Rtnetlink {
     }
 }
 
-/// A request for the interface of a name: the fixed header, and the name.
+/// The body of an `RTM_GETLINK` request by name: the fixed header, then `IFLA_IFNAME`.
 struct ByName<'a>(&'a InterfaceName);
 
 impl ByName<'_> {
@@ -245,7 +245,8 @@ fn message(index: u32, address: &HostAddress) -> AddressMessage {
     message
 }
 
-/// What a message of a dump says. On a point-to-point interface `Address` is the other end, `Local` this one.
+/// Parses one message of an address dump. Prefers `Local`, because `Address` is the remote end of a point-to-point
+/// link.
 fn interface_address(message: &AddressMessage) -> Option<InterfaceAddress> {
     let mut permanent = message.header.flags.contains(AddressHeaderFlags::Permanent);
     let (mut local, mut far) = (None, None);

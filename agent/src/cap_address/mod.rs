@@ -1,12 +1,12 @@
-//! The CAP's address on this node: held while this agent acts as the owner, removed by the kernel when the agent is
-//! gone.
+//! Manages the floating IP address of the site's client access point (CAP). The leader holds the address with a short
+//! lifetime and keeps renewing it, so the kernel removes it if the agent dies.
 //!
-//! [`crate::decide::cluster::cap_address`] decides what may be done when. This module has the thread that does it (`keeper`),
-//! its interface to the machine ([`host`]: addresses by [`kernel`], announcements by `wire` and `frame`), and the
-//! handle for the rest of the agent.
+//! [`crate::decide::cluster::cap_address`] has the timing rules. The thread in `keeper` applies them, and the rest of
+//! the agent controls that thread through `handle`. [`host`] abstracts the network stack: [`kernel`] assigns addresses,
+//! and `announcer` sends ARP and neighbour discovery frames.
 //!
-//! Another machine that has the address raises an alarm and makes this node announce it again; the owner never
-//! resigns for it. The member list carries the address, so that peers, pairing codes and answers name it.
+//! An address conflict raises an alert and triggers a new announcement, but never makes the leader resign. The address
+//! is part of the member list, which is how it reaches peers, pairing codes and replies.
 
 mod detour;
 pub mod frame;

@@ -1,4 +1,4 @@
-//! Frames by packet sockets, which need CAP_NET_RAW.
+//! Sends and receives Ethernet frames through packet sockets, which require CAP_NET_RAW.
 
 use std::io;
 use std::net::IpAddr;
@@ -10,12 +10,12 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use super::frame::{ETHER_ARP, ETHER_IPV6};
 use super::wire::{FRAME_MAX, Line};
 
-/// One socket for each family. A single one that took all frames would cost the kernel a look at every packet of a
-/// hypervisor's uplink, and a copy of each that leaves.
+/// One packet socket per address family. A single socket for all protocols would make the kernel inspect every packet
+/// on the hypervisor's uplink, and copy every outgoing packet.
 pub struct Sockets(Vec<(IpAddr, Socket)>);
 
 impl Sockets {
-    /// Opens the interface `link` for frames that are about `ips`.
+    /// Opens a socket on the interface `link` for each address in `ips`.
     pub fn open(ips: &[IpAddr], link: &LinkAddr) -> io::Result<Self> {
         ips.iter().map(|ip| Ok((*ip, open(ip, link)?))).collect::<io::Result<_>>().map(Self)
     }
@@ -46,11 +46,11 @@ fn open(ip: &IpAddr, link: &LinkAddr) -> io::Result<Socket> {
 const LOAD: u16 = 0x30;
 /// Classic BPF: jump if equal.
 const JUMP: u16 = 0x15;
-/// Classic BPF: take so many bytes of the packet.
+/// Classic BPF: accept the given number of bytes of the packet.
 const RETURN: u16 = 0x06;
 
-/// Lets neighbour advertisements through, and no other IPv6: byte 20 is the next header, byte 54 the type of ICMPv6.
-/// Jumps count from the next instruction.
+/// A BPF program that accepts only neighbour advertisements. Byte 20 is the IPv6 next header and byte 54 the ICMPv6
+/// type. Jump offsets are relative to the next instruction.
 const ADVERTISEMENTS: [SockFilter; 6] = [
     SockFilter::new(LOAD, 0, 0, 20),
     SockFilter::new(JUMP, 0, 2, 58),

@@ -1,25 +1,25 @@
-//! The address's state on this node, and what justifies holding it.
+//! The state of the CAP's address on this host, and the lease that permits holding the address.
 
 use landfall_proto::seam::Time;
 
-/// What justifies holding the address.
+/// The lease times that determine when this host may hold the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hold {
-    /// When the quorum was asked that confirmed the lease.
+    /// When the leader sent the lease request that a quorum confirmed.
     pub t0: Time,
-    /// From when the predecessor's address is surely gone.
+    /// When the previous leader's address is certain to be gone.
     pub from: Time,
 }
 
 /// The address's state on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressState {
-    /// Whether this node has it.
+    /// Whether this host holds the address.
     pub held: bool,
-    /// Why it cannot have it.
+    /// Why this host cannot hold the address.
     pub fault: Option<String>,
-    /// The link-layer address of somebody else who has it as well.
+    /// The MAC address of another machine that also claims the address.
     pub rival: Option<String>,
-    /// Why it is not announced as it should be.
+    /// Why announcing the address failed.
     pub unannounced: Option<String>,
 }

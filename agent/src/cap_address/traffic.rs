@@ -1,5 +1,5 @@
-//! Frames that the kernel passes on from one interface to another: traffic control's ingress, its filter `u32` and its
-//! action `mirred` (tc(8)), asked for by rtnetlink.
+//! Redirects and mirrors frames between interfaces. Uses rtnetlink to configure the `ingress` qdisc, the `u32` filter
+//! and the `mirred` action; see tc(8).
 
 use std::io;
 
@@ -19,14 +19,14 @@ const ADD: u16 = CHANGE | NLM_F_CREATE | NLM_F_EXCL;
 /// The parent of the filters for incoming frames, under either hook (`ingress` or `clsact`).
 const INCOMING: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
 
-/// Frames of an interface.
+/// A `u32` filter that selects incoming frames.
 #[derive(Clone, Copy, Debug)]
 pub struct Frames {
-    /// Their priority among the interface's filters, unique to each.
+    /// The filter's priority, which must be unique on the interface.
     pub turn: u16,
-    /// Their EtherType.
+    /// The EtherType to match.
     pub protocol: u16,
-    /// Four bytes each, counted from the end of Ethernet's header: where, which bits, what they are.
+    /// The 32-bit words to match, as (offset from the end of the Ethernet header, mask, value).
     pub words: &'static [(i32, u32, u32)],
 }
 
@@ -42,7 +42,7 @@ impl Rtnetlink {
         }
     }
 
-    /// Ends [`Rtnetlink::begin_to_look`], unless somebody else has come to use it.
+    /// Removes the ingress qdisc from the interface `index`, unless it still has filters.
     pub fn remove_ingress(&mut self, index: u32) -> io::Result<()> {
         let mut message = at(index);
         message.header.parent = INCOMING;
@@ -52,18 +52,18 @@ impl Rtnetlink {
         if filters == 0 { self.ask(libc::RTM_DELQDISC, CHANGE, &message, |_, _| {}) } else { Ok(()) }
     }
 
-    /// Sends `frames` that come in at the interface `from` out at the interface `to`, and nowhere else.
+    /// Redirects matching frames that arrive on the interface `from` to the egress of the interface `to`.
     pub fn redirect(&mut self, frames: &Frames, from: u32, to: u32) -> io::Result<()> {
         self.pass(frames, from, to, (TcMirrorActionType::EgressRedir, TcActionType::Stolen))
     }
 
-    /// Sends a copy of `frames` that come in at the interface `from` out at the interface `to`. Later filters see them
-    /// unchanged.
+    /// Mirrors matching frames that arrive on the interface `from` to the egress of the interface `to`. Later filters
+    /// see the frames unchanged.
     pub fn copy(&mut self, frames: &Frames, from: u32, to: u32) -> io::Result<()> {
         self.pass(frames, from, to, (TcMirrorActionType::EgressMirror, TcActionType::Unspec))
     }
 
-    /// Ends [`Rtnetlink::copy`], also one of an earlier process; whether there was one.
+    /// Removes a filter added by [`Rtnetlink::copy`], even by an earlier process. Returns false if there was none.
     pub fn copy_no_more(&mut self, frames: &Frames, from: u32) -> io::Result<bool> {
         match self.ask(libc::RTM_DELTFILTER, CHANGE, &filter(frames, from), |_, _| {}) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EINVAL | libc::ENODEV)) => Ok(false),
@@ -103,7 +103,7 @@ fn at(index: u32) -> TcMessage {
     TcMessage::with_index(index.cast_signed())
 }
 
-/// The filter of `frames` at the interface `index`.
+/// Builds the message that identifies the filter `frames` on the interface `index`.
 fn filter(frames: &Frames, index: u32) -> TcMessage {
     let mut message = at(index);
     message.header.parent = INCOMING;

@@ -1,4 +1,4 @@
-//! Frames on the interface itself: announcing the address, asking who else has it, hearing who says so.
+//! Announces the CAP's address on an Ethernet interface, and detects other hosts that claim it.
 
 use std::io;
 use std::net::IpAddr;
@@ -13,22 +13,22 @@ use super::detour::Detour;
 use super::frame::{self, Mac};
 use super::sockets::Sockets;
 
-/// Frames that one check reads for each address. If each address has a socket, a flood of ARP thus hides no claim in
-/// IPv6. The rest waits for the next check, and the kernel drops what its buffer cannot hold.
+/// Maximum number of frames read per address in one check, so that with packet sockets an ARP flood cannot hide an IPv6
+/// conflict. Further frames wait for the next check, or are dropped when the kernel's buffer is full.
 const FRAMES_MAX: usize = 64;
 
-/// Bytes of a frame that are read: what says who has an address comes within the first hundred.
+/// Number of bytes read of each frame. An address claim is within the first hundred.
 pub(super) const FRAME_MAX: usize = 256;
 
-/// What carries whole Ethernet frames, of ARP and of neighbour discovery at least.
+/// Sends and receives raw Ethernet frames. Must support at least ARP and neighbour discovery.
 pub(super) trait Line: Send {
-    /// Sends a frame that is about `ip`.
+    /// Sends an announcement or probe for `ip`.
     fn send(&self, ip: IpAddr, frame: &[u8]) -> io::Result<()>;
-    /// Fills `bytes` with the beginning of the next frame that may be about `ip`, if one has come; how much of it.
+    /// Copies the start of the next queued frame that may concern `ip` into `bytes`, and returns the length read.
     fn receive(&self, ip: IpAddr, bytes: &mut [u8; FRAME_MAX]) -> Option<usize>;
 }
 
-/// One interface, open for sending and receiving.
+/// Sends announcements and probes on one interface, and receives other hosts' claims.
 pub struct Wire {
     interface: u32,
     mac: Mac,
@@ -37,7 +37,7 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Opens the interface called `interface` for the addresses of `cap`; `None` if it is not Ethernet.
+    /// Opens `interface` for the addresses of `cap`. Returns `None` if the interface is missing or not Ethernet.
     pub fn open(interface: &InterfaceName, cap: &CapAddress) -> io::Result<Option<Self>> {
         let Some(link) = link_address(interface)? else { return Ok(None) };
         let Some(mac) = link.addr().filter(|_| link.hatype() == libc::ARPHRD_ETHER).map(Mac) else { return Ok(None) };
@@ -51,12 +51,12 @@ impl Wire {
             Err(error) => return Err(error),
         };
         let wire = Self { interface, mac, ips, line };
-        // Between its creation and its binding, a socket receives from other interfaces.
+        // Discard frames that a socket received from other interfaces before it was bound.
         wire.claimants();
         Ok(Some(wire))
     }
 
-    /// The interface's number.
+    /// Returns the interface index.
     pub fn interface(&self) -> u32 {
         self.interface
     }
@@ -66,7 +66,7 @@ impl Wire {
         self.say(frame::announcement)
     }
 
-    /// Asks who has the addresses: nobody answers but another holder.
+    /// Probes for the addresses. Only a host with a conflicting address replies.
     pub fn probe(&self) -> io::Result<()> {
         self.say(frame::probe)
     }
@@ -75,7 +75,7 @@ impl Wire {
         self.ips.iter().try_for_each(|ip| self.line.send(*ip, &what(self.mac, *ip)))
     }
 
-    /// The other hosts that have claimed one of the addresses since the last call.
+    /// Returns the other hosts that have claimed one of the addresses since the last call.
     pub fn claimants(&self) -> Vec<Mac> {
         let mut bytes = [0; FRAME_MAX];
         let mut found = Vec::new();
@@ -83,7 +83,7 @@ impl Wire {
             for _ in 0..FRAMES_MAX {
                 let Some(length) = self.line.receive(*ip, &mut bytes) else { break };
                 let frame = &bytes[..length.min(FRAME_MAX)];
-                // A line may carry the frames of both families in one queue.
+                // A transport may deliver both address families through one queue.
                 found.extend(self.ips.iter().filter_map(|ip| frame::claimant(frame, *ip)));
             }
         }
@@ -94,7 +94,8 @@ impl Wire {
     }
 }
 
-/// Without CAP_NET_RAW a packet socket fails with EPERM; under systemd's `RestrictAddressFamilies=` with EAFNOSUPPORT.
+/// Returns true if packet sockets are forbidden: EPERM without CAP_NET_RAW, or EAFNOSUPPORT under systemd's
+/// `RestrictAddressFamilies=`.
 fn is_denied(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::PermissionDenied || error.raw_os_error() == Some(libc::EAFNOSUPPORT)
 }
@@ -107,7 +108,7 @@ fn neither(denied: &io::Error, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), why)
 }
 
-/// The interface as a packet socket names it.
+/// Returns the link-layer socket address of `interface`, for binding a packet socket.
 fn link_address(interface: &InterfaceName) -> io::Result<Option<LinkAddr>> {
     let of = |found: nix::ifaddrs::InterfaceAddress| {
         (found.interface_name == interface.as_str()).then_some(found.address).flatten()?.as_link_addr().copied()

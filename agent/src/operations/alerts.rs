@@ -1,7 +1,8 @@
-//! Watches the other sites, and answers `landfall notify`. Nothing here moves a VM: it only alerts people.
+//! Monitors the paired sites and produces alerts for `landfall notify`. Never starts a failover.
 //!
-//! A peer is silent if it neither answers nor is heard by any member. `landfall notify`, a process outside the agent's sandbox,
-//! polls for a notice. What was delivered is committed afterwards, so a crash repeats a notice and never loses one.
+//! A peer is unreachable ("silent") if it does not answer and no host of this site has heard from it. `landfall notify`
+//! runs outside the agent's sandbox and polls for notices. Delivery is committed afterwards, so a crash can repeat a
+//! notice but never loses one.
 
 use std::collections::BTreeMap;
 
@@ -24,10 +25,10 @@ use crate::node::peers::first_answer;
 use crate::node::{heard, question};
 use crate::vms::context::AgentContext;
 
-/// Keeps track of which peers are silent, as long as the agent runs.
+/// Tracks which peers are unreachable. Never returns.
 pub async fn watch_peers(agent: Agent) {
     let mut failing = BTreeMap::new();
-    // A fixed rate, not a pause after each round: a dead peer must not delay the questions to the others.
+    // Tick at a fixed rate, so that the timeout of a dead peer does not delay probing the others.
     let mut rounds = interval_at(Instant::now() + ASK_EVERY, ASK_EVERY);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -62,7 +63,7 @@ pub async fn watch_peers(agent: Agent) {
                             ),
                         ));
                     }
-                    // The only member that received its last message may be gone by now.
+                    // Never move the time back: the only host that received the peer's last message may be down now.
                     let since = before.get(&cap).map_or(since, |known| since.max(*known));
                     watched.silent.insert(cap, since);
                 }
@@ -71,7 +72,7 @@ pub async fn watch_peers(agent: Agent) {
     }
 }
 
-/// What `doctor` says of silent peers and of this node's installation.
+/// Returns the `doctor` findings about unreachable peers and this host's installation.
 pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
     let mut found: Vec<Finding> =
@@ -96,7 +97,7 @@ pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
     found
 }
 
-/// The notice that this node is to deliver now, if any.
+/// Records the previous delivery, and returns the notice that this host should deliver now, if any.
 pub(super) async fn poll(context: &AgentContext, asked: NoticePoll) -> Result<NoticeDue, Refusal> {
     let AgentContext { node, watch, .. } = context;
     let (settings, cluster) = (node.state().resolved_settings(), clusters::status(node)?);

@@ -1,4 +1,4 @@
-//! `authorization`: which primaries may replicate here, into which storage location.
+//! Implements the `authorization` commands, which control the sites that may replicate here and their storage.
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::Caller;
@@ -18,7 +18,7 @@ use crate::decide::replica_host::share::size;
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
 
-/// The authorization table, by primary.
+/// Returns the authorization entries, ordered by primary site.
 pub fn list(node: &Node) -> Vec<AuthorizationStatus> {
     let state = node.state();
     state.authorization.values().map(|entry| status(&state, entry.clone().into())).collect()
@@ -29,7 +29,7 @@ fn status(state: &State, entry: Authorization) -> AuthorizationStatus {
     AuthorizationStatus { entry, trusted, quota_bytes: quota.0, networks: networks.0 }
 }
 
-/// Adds an entry, or replaces the one with the same primary. Refused if no node has the storage location.
+/// Adds an entry, or replaces the entry for the same primary site. Fails if no host has the storage location.
 pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Refusal> {
     check_storage(node, &entry.storage)?;
     let (outcome, _) = node.proposer.commit(Command::Authorize(entry.clone().into())).await?;
@@ -37,7 +37,7 @@ pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Ref
     Ok(entry)
 }
 
-/// Enables replication, and gives `cap` an entry unless one covers it. Each step can be repeated, as can a pairing.
+/// Enables incoming replication and authorizes the site `cap`, unless an entry covers it. Idempotent, like pairing.
 pub async fn allow_peer(node: &Node, cap: &Fqdn, caller: Caller) -> Result<(), Refusal> {
     let state = node.state();
     if !state.peers.contains(cap) {
@@ -50,7 +50,7 @@ pub async fn allow_peer(node: &Node, cap: &Fqdn, caller: Caller) -> Result<(), R
     super::policy::settings_set(node, SettingsSet { settings, ..SettingsSet::default() }, caller).await.map(drop)
 }
 
-/// Changes the trust or the limits of a primary, and adds its entry if there is none.
+/// Changes the trust or limits of a primary site, creating its entry if necessary.
 pub async fn change(
     node: &Node,
     primary: PrimaryPattern,
@@ -63,7 +63,7 @@ pub async fn change(
     };
     crate::node::levels::known_everywhere(node, what, feature::ALLOWANCES)?;
     let state = node.state();
-    // Trust can always be withdrawn, whatever has become of the entry's storage location.
+    // Check only a new storage location, so that trust can be withdrawn even if the old location is gone.
     if to.storage.is_some() || !state.authorization.contains(&primary) {
         check_storage(node, to.storage.as_ref().unwrap_or(&state.present_entry(&primary)?.storage))?;
     }
@@ -74,7 +74,7 @@ pub async fn change(
     Ok(status)
 }
 
-/// Refuses a storage location that no node has.
+/// Fails if no host has the storage location.
 pub fn check_storage(node: &Node, storage: &StorageName) -> Result<(), Refusal> {
     let absent = storage_name::absent(storage, &hosts(node, &node.state()));
     absent.map_or(Ok(()), |there| Err(storage_name::refusal(storage, &there)))
@@ -88,7 +88,7 @@ fn record(node: &Node, status: &AuthorizationStatus, outcome: &Outcome) {
     let trust = if *trusted { ", and its VM definitions are trusted" } else { "" };
     let message = format!("{} may replicate into '{}'{quota}{networks}{trust}", entry.primary, entry.storage);
     let event = match outcome {
-        // It replaced one of another trust group.
+        // The new entry replaced an entry of another trust group.
         Outcome::Stopped(vms) if !vms.is_empty() => {
             let message = format!("{message}; replication stopped for {} VMs of another trust group", vms.len());
             Happening::warning("authorization_added", message)
@@ -98,7 +98,7 @@ fn record(node: &Node, status: &AuthorizationStatus, outcome: &Outcome) {
     node.events.record(event.with("primary", &entry.primary));
 }
 
-/// Which VMs' replication would stop without an entry, by the very rule that removes it.
+/// Returns the VMs that would stop replicating without the entry, by removing it from a copy of the state.
 pub fn preview(node: &Node, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
     let before = node.state();
     let term = before.claim.map(|claim| claim.term).ok_or_else(no_quorum)?;
@@ -109,14 +109,14 @@ pub fn preview(node: &Node, primary: PrimaryPattern) -> Result<AuthorizationRemo
     Ok(AuthorizationRemoved { primary, stopped: stopped_between(&before, &after) })
 }
 
-/// The replicas that were not stopped before and are so after.
+/// Returns the VMs whose replication is active in `before` and stopped in `after`.
 fn stopped_between(before: &State, after: &State) -> Vec<NamedVm> {
     let runs = |vm| before.replicas.get(vm).is_some_and(|replica| replica.stopped.is_none());
     let stopped = after.replicas.iter().filter(|(vm, replica)| replica.stopped.is_some() && runs(*vm));
     stopped.map(|(vm, replica)| NamedVm { uuid: *vm, name: replica.vm.name.to_string() }).collect()
 }
 
-/// Removes an entry, and says which VMs' replication that stopped.
+/// Removes an entry, and returns the VMs that stopped replicating as a result.
 pub async fn remove(node: &Node, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
     let before = node.state();
     let (outcome, _) = node.proposer.commit(Command::Deauthorize(primary.clone())).await?;
@@ -135,7 +135,7 @@ pub async fn remove(node: &Node, primary: PrimaryPattern) -> Result<Authorizatio
     Ok(AuthorizationRemoved { primary, stopped })
 }
 
-/// The nodes that may store replicas, with their reported storage locations. This node's come from its file.
+/// Returns the non-witness hosts and their storage locations, from gossip or this host's configuration file.
 fn hosts(node: &Node, state: &State) -> Vec<Host> {
     let view = node.view.borrow();
     let storage = |member| {
@@ -151,12 +151,12 @@ fn hosts(node: &Node, state: &State) -> Vec<Host> {
     hosts.map(|member| Host { node: member.node.clone(), storage: storage(member.id) }).collect()
 }
 
-/// What names a storage location that no node has: entries of the table, and the setting for any server.
+/// Returns the authorization entries and the default storage setting whose storage location no host has.
 pub fn unknown_storage(node: &Node, state: &State) -> Vec<Named> {
     let hosts = hosts(node, state);
     let settings = state.resolved_settings();
     let entries = state.authorization.values().map(|entry| (entry.primary.to_string(), entry.storage.clone()));
-    // The setting is unused while the table decides.
+    // The default location only applies if `allowed_from_any_server` is set.
     let setting = settings.default_storage_location.clone().filter(|_| settings.allowed_from_any_server);
     let setting = setting.map(|name| ("default_storage_location".to_owned(), name));
     let named = entries.chain(setting);

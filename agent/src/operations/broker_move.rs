@@ -1,4 +1,4 @@
-//! `broker move`: who owns the CAP, as an operator wants it.
+//! Implements `broker move`, which transfers site leadership, and with it the CAP, to another host.
 
 use std::time::Duration;
 
@@ -13,18 +13,18 @@ use crate::codes;
 use crate::node::no_quorum::no_quorum;
 use crate::node::{Node, confirm, question};
 
-/// How long the owner may take to hand the CAP over: its first lease, the start of the change, another election if the
-/// named node fails, and the final query.
+/// Timeout for a leadership transfer. Covers the leader's first lease, starting the transfer, another election if the
+/// target fails, and the final query.
 const MOVE_DEADLINE: Duration = Duration::from_secs(25);
 
-/// Gives the CAP to another node.
+/// Transfers leadership to the requested host.
 pub async fn broker_move(node: &Node, request: BrokerMove) -> Result<BrokerMoved, Refusal> {
     confirm::catch_up(node).await?;
     let state = node.state();
     let to = find(&state, &request.to).map_err(|refusal| refusal.field("to"))?;
     let cap = state.cap().ok_or_else(no_quorum)?.clone();
     let (owner, term, gap_ms) = match change_owner(node, Some(to.id)).await {
-        // A request is sent again if its connection closes, as after a CA rotation. It then meets its own first attempt.
+        // A request is resent if its connection closes, as after a CA rotation, and may find its first attempt running.
         Err(busy) if busy.code == codes::BUSY => wait_for_owner(node, to.id).await.ok_or(busy)?,
         changed => changed?,
     };
@@ -32,7 +32,7 @@ pub async fn broker_move(node: &Node, request: BrokerMove) -> Result<BrokerMoved
     Ok(BrokerMoved { cap, owner, term, gap_ms })
 }
 
-/// Has the owner hand the CAP over. Returns the new owner, its term, and the gap in milliseconds.
+/// Asks the leader to hand over. Returns the new leader, its term, and the time without a leader in milliseconds.
 pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId, Term, u64), Refusal> {
     let gap_ms = |gap: Duration| u64::try_from(gap.as_millis()).unwrap_or(u64::MAX);
     confirm::catch_up(node).await?;
@@ -44,7 +44,7 @@ pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId
     question::change_owner(to).ask(&node.calls, &target, MOVE_DEADLINE).await?
 }
 
-/// Waits for a change of owner that is under way. Returns `None` unless `member` becomes the owner.
+/// Waits for a leadership transfer in progress. Returns `None` unless `member` becomes the leader.
 async fn wait_for_owner(node: &Node, member: MemberId) -> Option<(MemberId, Term, u64)> {
     let started = Instant::now();
     let mut states = node.consensus.watch_state();

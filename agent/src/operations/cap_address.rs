@@ -1,5 +1,5 @@
-//! The CAP's own address, for `cluster status`, `broker status` and `doctor`: what this node knows itself, and what the
-//! others say of themselves.
+//! Reports on the CAP's floating IP address for `cluster status`, `broker status` and `doctor`, from local state and
+//! gossip.
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Target;
@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::node::reach::{self, Way};
 use landfall_api::shapes::cap_address::CapAddressStatus;
 
-/// A member's report on the address; this node's own is known immediately.
+/// Returns the address's state on `member`: read directly for this host, or from gossip for another live host.
 pub fn facts(node: &Node, member: MemberId) -> Option<CapAddressFacts> {
     match &node.cap_address {
         Some(keeper) if member == node.me => Some(keeper.facts()),
@@ -26,7 +26,7 @@ pub fn facts(node: &Node, member: MemberId) -> Option<CapAddressFacts> {
     }
 }
 
-/// Where the address is; `None` if the CAP has none. `owner` is the CAP's owner as this node sees it.
+/// Returns the status of the CAP's address, if one is configured. `owner` is the leader as this host sees it.
 pub fn status(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<CapAddressStatus> {
     let cap = state.found.as_ref()?.cap_address.as_ref()?;
     let member = owner.and_then(|owner| state.member_named(owner)).map(|member| member.id);
@@ -42,7 +42,7 @@ pub fn status(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<Ca
     })
 }
 
-/// The same for `doctor`.
+/// Collects the information about the CAP's address that `doctor` evaluates.
 pub fn fact(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<CapAddressFact> {
     let status = status(node, state, owner)?;
     let member = owner.and_then(|owner| state.member_named(owner)).map(|member| member.id);
@@ -62,7 +62,7 @@ pub fn fact(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<CapA
     })
 }
 
-/// Dials each of the addresses from this node, and accepts any node that answers.
+/// Connects to each CAP address, accepting any host of the site. Returns each address with its error, if any.
 pub async fn dial(node: &Node, state: &State, end: Instant) -> Vec<(String, Option<String>)> {
     let Some(found) = &state.found else { return Vec::new() };
     let mut dialled = Vec::new();
@@ -78,7 +78,7 @@ pub async fn dial(node: &Node, state: &State, end: Instant) -> Vec<(String, Opti
     dialled
 }
 
-/// The members that could not have it, and why.
+/// Returns the hosts that cannot hold the CAP's address, each with the reason.
 pub fn unfit(node: &Node, state: &State) -> Vec<(NodeName, String)> {
     let has_one = state.found.as_ref().is_some_and(|found| found.cap_address.is_some());
     let hosts = state.members.values().filter(|member| has_one && !member.witness);

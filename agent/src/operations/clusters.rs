@@ -1,4 +1,4 @@
-//! `cluster`, `node`, `broker` and `token`: the members and who speaks for them.
+//! Implements the `cluster`, `node`, `broker` and `token` commands that show and manage the site's members.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ use crate::node::no_quorum::no_quorum;
 use crate::node::{Node, member_view};
 use crate::vms::context::AgentContext;
 
-/// The cluster as this agent sees it.
+/// Returns the site's status as this agent sees it.
 pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
     let state = node.state();
     let found = state.found.as_ref().ok_or_else(no_quorum)?;
@@ -82,10 +82,10 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
     })
 }
 
-/// How long after its start an agent may still lack contact with a majority.
+/// How long after startup the agent waits before it warns about a missing majority.
 const HEARD_WITHIN: Duration = Duration::from_secs(10);
 
-/// Remedies for the members that do not answer, if they cost the majority.
+/// Returns warnings with remedies if unreachable members leave the site without a majority.
 fn unanswered(node: &Node, state: &State) -> Vec<String> {
     if has_majority(node) || node.since.elapsed() < HEARD_WITHIN {
         return Vec::new();
@@ -105,11 +105,11 @@ fn unanswered(node: &Node, state: &State) -> Vec<String> {
     std::iter::once(message).chain(readdressing::not_here(node)).collect()
 }
 
-/// The owner as this node sees it. `None` if that would be this node and its lease is over, or if too few voters answer
-/// for any owner to act.
+/// Returns the leader as this host sees it. Returns `None` if no majority is reachable, or if this host was the leader
+/// and its lease has expired.
 fn owner(node: &Node, state: &State) -> Option<NodeName> {
     let claim = state.claim.as_ref()?;
-    // A node that takes no part in consensus learns of no new leader.
+    // A host that is excluded from consensus would not learn of a new leader.
     let leads = node.gate.is_open() && node.consensus.status().leader == Some(claim.member);
     let acts = claim.member != node.me || node.owner.acting().is_some();
     (leads && acts && has_majority(node))
@@ -117,7 +117,7 @@ fn owner(node: &Node, state: &State) -> Option<NodeName> {
         .flatten()
 }
 
-/// Who answers primaries.
+/// Returns the status of the broker, which is the leader in its role of answering other sites.
 pub fn broker(node: &Node) -> Result<BrokerStatus, Refusal> {
     let state = node.state();
     let cap = state.cap().ok_or_else(no_quorum)?.clone();
@@ -133,12 +133,12 @@ pub fn broker(node: &Node) -> Result<BrokerStatus, Refusal> {
     })
 }
 
-/// The address that stands for all of them.
+/// Returns the CAP's first address, for the status field that holds only one.
 fn first(cap: &CapAddress) -> Option<IpAddr> {
     cap.addresses().first().map(HostAddress::ip)
 }
 
-/// Whether this node follows or is a leader, and hears from a majority of the voters.
+/// Returns true if this host takes part in consensus, knows a leader and hears from a majority of the voters.
 pub(super) fn quorate(node: &Node) -> bool {
     node.gate.is_open() && node.consensus.status().leader.is_some() && has_majority(node)
 }
@@ -147,7 +147,7 @@ fn has_majority(node: &Node) -> bool {
     live_voters(node) * 2 > node.consensus.status().voters.len()
 }
 
-/// Whether more than half of the voters that are left answer once `leaving` is gone.
+/// Returns true if a majority of the remaining voters would be active after `leaving` is removed.
 pub(super) fn quorate_without(node: &Node, leaving: MemberId) -> bool {
     let voters = node.consensus.status().voters;
     let live = |voter: &&MemberId| takes_part(node, **voter);
@@ -155,12 +155,12 @@ pub(super) fn quorate_without(node: &Node, leaving: MemberId) -> bool {
     rest().filter(live).count() * 2 > rest().count()
 }
 
-/// Voters that answer and take part.
+/// Counts the voters that are reachable and take part in consensus.
 fn live_voters(node: &Node) -> usize {
     node.consensus.status().voters.iter().filter(|voter| takes_part(node, **voter)).count()
 }
 
-/// Whether `voter` answers, and its log has lost nothing.
+/// Returns true if `voter` is reachable and its consensus log has not been rolled back.
 fn takes_part(node: &Node, voter: MemberId) -> bool {
     if voter == node.me {
         return node.gate.is_open();
@@ -187,7 +187,7 @@ pub(super) fn standing(node: &Node, member: MemberId) -> NodeState {
     }
 }
 
-/// Whether the owner considers `member` lost. Other nodes learn that from the owner's gossip.
+/// Returns true if the leader has declared `member` down. Other hosts learn this from the leader's gossip.
 fn lost(node: &Node, member: MemberId) -> bool {
     let Some(owner) = node.state().claim.as_ref().map(|claim| claim.member).filter(|owner| *owner != node.me) else {
         return node.down.borrow().contains_key(&member);
@@ -197,7 +197,7 @@ fn lost(node: &Node, member: MemberId) -> bool {
     owner.is_some_and(|facts| facts.lost.contains(&member))
 }
 
-/// Every member with what gossip says of it.
+/// Returns the status of every member, based on gossip.
 pub fn list(node: &Node) -> Vec<NodeStatus> {
     node.state().members.values().map(|member| node_status(node, member)).collect()
 }
@@ -255,7 +255,7 @@ pub(super) fn find(state: &State, name: &NodeName) -> Result<Member, Refusal> {
     })
 }
 
-/// One member.
+/// Returns the details of the member called `name`.
 pub fn show(node: &Node, name: &NodeName) -> Result<NodeDetail, Refusal> {
     let state = node.state();
     let member = find(&state, name)?;
@@ -281,7 +281,8 @@ pub fn show(node: &Node, name: &NodeName) -> Result<NodeDetail, Refusal> {
     })
 }
 
-/// The commit refuses a host with a failed-over VM too, but cannot know whether that host answers.
+/// Fails if `member` runs a failed-over VM. The commit checks this too, but cannot tailor the remedy to whether the
+/// host is reachable.
 fn refuse_failed_over(node: &Node, member: &Member) -> Result<(), Refusal> {
     let state = node.state();
     let mut there = state.failovers().filter(|vm| vm.promotion.is_some_and(|one| one.holder == member.id));
@@ -298,7 +299,7 @@ fn refuse_failed_over(node: &Node, member: &Member) -> Result<(), Refusal> {
         .remedy(format!("{first}; then repeat this command")))
 }
 
-/// Removes a member for good.
+/// Permanently removes a member from the site.
 pub async fn remove(node: &Node, name: &NodeName) -> Result<NodeRemoved, Refusal> {
     let member = find(&node.state(), name)?;
     refuse_failed_over(node, &member)?;
@@ -309,7 +310,7 @@ pub async fn remove(node: &Node, name: &NodeName) -> Result<NodeRemoved, Refusal
     Ok(NodeRemoved { node: member.node, id: member.id })
 }
 
-/// Makes a join token.
+/// Creates a join token.
 pub async fn token_create(context: &AgentContext, request: TokenCreate) -> Result<TokenCreated, Refusal> {
     let life = Duration::from_secs(ttl(request.ttl_seconds)?);
     let kind = TicketKind::Join { witness: request.witness, replaces: request.replaces };
@@ -321,7 +322,7 @@ pub async fn token_create(context: &AgentContext, request: TokenCreate) -> Resul
     })
 }
 
-/// The tokens and codes that have not expired.
+/// Returns the join tokens and pairing codes that have not expired.
 pub fn token_list(node: &Node) -> Vec<TokenStatus> {
     let now = node.outside.clock.wall();
     let state = node.state();
@@ -344,7 +345,7 @@ pub fn token_list(node: &Node) -> Vec<TokenStatus> {
     .collect()
 }
 
-/// Revokes a token or code.
+/// Revokes a join token or pairing code.
 pub async fn token_revoke(node: &Node, id: TokenId) -> Result<TokenRevoked, Refusal> {
     if !node.state().tickets.contains(&id.0) {
         return Err(Refusal::new(
@@ -359,12 +360,12 @@ pub async fn token_revoke(node: &Node, id: TokenId) -> Result<TokenRevoked, Refu
     Ok(TokenRevoked { id })
 }
 
-/// How long `cluster init` and `cluster join` wait until the node sees itself as a member under an owner.
+/// How long `cluster init` and `cluster join` wait for this host to be a member of a site with a leader.
 const SETTLE: Duration = Duration::from_secs(15);
-/// How often it polls meanwhile.
+/// Polling interval while waiting for a leader and a quorum.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The status once an owner is known and gossip sees a majority, or the current status after a timeout.
+/// Waits until the site has a leader and a quorum, or until a timeout, and returns the site's status.
 pub(super) async fn formed_status(node: &Node) -> Result<ClusterStatus, Refusal> {
     let deadline = Instant::now() + SETTLE;
     let mut states = node.consensus.watch_state();
@@ -381,8 +382,7 @@ pub(super) async fn formed_status(node: &Node) -> Result<ClusterStatus, Refusal>
     }
 }
 
-/// The name that a cluster founded here is replicated to: the CAP that was asked for, or this node's own name,
-/// which is what a standalone server is known by.
+/// Returns the DNS name of a new site: `cap` if given, or else the host's own name, as for a standalone server.
 pub(super) fn connection_point(config: &NodeConfig, cap: Option<Fqdn>) -> Result<Fqdn, Refusal> {
     cap.or_else(|| config.fqdn.clone()).ok_or_else(|| {
         let node = &config.node;

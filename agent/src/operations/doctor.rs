@@ -1,4 +1,4 @@
-//! `doctor`: gathers what `decide::operations::doctor` judges, from this node and within a bounded time.
+//! Implements `doctor`: collects, within a time limit, the facts that `decide::operations::doctor` evaluates.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,19 +36,19 @@ use crate::vms::context::AgentContext;
 use crate::vms::status;
 use crate::vms::status::notes;
 
-/// The default time limit: two failing handshakes in a row, and a margin.
+/// The default time limit, enough for two failed handshakes in a row plus a margin.
 pub const DEFAULT_SECONDS: u64 = 10;
 
 /// How long new settings normally take to reach every VM service, and to show in gossip.
 const SETTINGS_GRACE_MS: u64 = 10_000;
 
-/// Checks everything, for at most `wait`.
+/// Runs all checks. Checks that take longer than `wait` are abandoned.
 pub async fn examine(context: &AgentContext, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
     let end = Instant::now() + wait.map_or(Duration::from_secs(DEFAULT_SECONDS), WaitSeconds::duration);
     let node = &context.node;
     let state = node.state();
     let mut facts = committed(node, &state)?;
-    // Before the VMs are listed, so that a site that returns meanwhile still explains what is found.
+    // Read peer reachability before listing VMs, so that an outage that ends meanwhile still explains their health.
     let watched = super::alerts::findings(context);
     let dialled = cap_address::dial(node, &state, end);
     let (estimated, of_steps, short, unfit, site, noted, others, listed, dialled, left) = tokio::join!(
@@ -114,7 +114,8 @@ pub async fn examine(context: &AgentContext, wait: Option<WaitSeconds>) -> Resul
     })
 }
 
-/// Adds the findings about the site as a whole, and returns the advice. Under the rule a missing way home is a finding.
+/// Adds site-wide findings to `facts` and returns advice. Being unable to fail back is a finding if `site protect` is
+/// enabled, and advice otherwise.
 fn of_site(node: &Node, state: &State, status: Option<&SiteStatus>, facts: &mut Facts) -> Vec<Finding> {
     let mut advice = ways_home(state);
     if state.site.protection.is_some() {
@@ -129,7 +130,7 @@ fn of_site(node: &Node, state: &State, status: Option<&SiteStatus>, facts: &mut 
     advice
 }
 
-/// A finding for each site to which VMs replicate, and from which they could not come home.
+/// Returns a finding for each replica site that is not authorized to fail VMs back to this site.
 fn ways_home(state: &State) -> Vec<Finding> {
     let sites: BTreeSet<&Fqdn> = state.primaries.values().map(|primary| &primary.to).collect();
     let missing = sites.into_iter().filter(|cap| state.peers.contains(cap)).filter_map(|cap| {
@@ -145,8 +146,8 @@ fn ways_home(state: &State) -> Vec<Finding> {
     missing.collect()
 }
 
-/// Replaces the lines to a site behind NAT with one finding, if no replication needs that direction. `lines` are those
-/// between this node and one of `peer`.
+/// Replaces failed connections towards a site behind NAT with one finding, if no replication needs that direction.
+/// `links` are the probe results between this host and one host of `peer`.
 fn one_way(context: &AgentContext, state: &State, peer: &Fqdn, lines: &mut Vec<LineFact>) -> Option<Finding> {
     let (own, me) = (state.cap()?, context.node.name.as_str());
     let sends = state.primaries.values().any(|primary| primary.to == *peer);
@@ -163,7 +164,7 @@ fn one_way(context: &AgentContext, state: &State, peer: &Fqdn, lines: &mut Vec<L
     }
 }
 
-/// What is committed, and what gossip says.
+/// Collects the facts that are available locally, from the committed state and gossip.
 fn committed(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let status = clusters::status(node)?;
     let live = member_view::live(node);
@@ -228,7 +229,7 @@ fn committed(node: &Node, state: &State) -> Result<Facts, Refusal> {
     })
 }
 
-/// When this node's certificate expires.
+/// Returns the expiry time of this host's certificate.
 pub(super) fn certificate_expiry(node: &Node) -> Option<UnixMillis> {
     let identity = node.calls.endpoint(Alpn::Control).identity();
     identity.certificate().and_then(|certificate| node.trust.view().expires_at(certificate))

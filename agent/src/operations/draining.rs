@@ -1,4 +1,4 @@
-//! `node drain` and `node restore`.
+//! Implements `node drain`, which moves replicas and leadership off a host, and `node restore`, which ends a drain.
 
 use std::time::Duration;
 
@@ -18,17 +18,16 @@ use crate::decide::cluster::drain::{self, Tie};
 use crate::node::{Node, member_view};
 use crate::vms::status::census;
 
-/// How often a waiting caller polls.
+/// Polling interval while waiting for a drain.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long all remaining replicas must have a reason to stay before that is the answer: a candidate that reports a
-/// moment late is no such reason.
+/// How long all remaining replicas must be unmovable before the wait ends. Allows for a target host that reports late.
 const STAYS_FOR: Duration = Duration::from_secs(5);
 
-/// What a failure names; the answer without a wait lists all of it.
+/// Maximum number of names listed in an error message. `node drain` without `--wait` lists all replicas.
 const NAMED_MAX: usize = 8;
 
-/// Drains a node. If the caller waits, waits until nothing moves any more.
+/// Drains a host. With `wait`, returns once no more replicas can be moved.
 pub async fn drain(node: &Node, name: &NodeName, wait: Option<WaitSeconds>) -> Result<NodeDrained, Refusal> {
     let member = set(node, name, true).await?;
     let Some(wait) = wait else { return Ok(complete(node, &member).await) };
@@ -43,7 +42,7 @@ pub async fn drain(node: &Node, name: &NodeName, wait: Option<WaitSeconds>) -> R
         if !staying || (now.remaining.is_empty() && now.owner) {
             only_stays = None;
         } else if only_stays.get_or_insert_with(Instant::now).elapsed() >= STAYS_FOR {
-            // Only additional copies remain, which no other node can take. The node is not needed for them.
+            // The host is not needed if each replica that cannot be moved also has a copy elsewhere.
             let spare = !now.owner && now.remaining.iter().all(|replica| replica.kept_by.is_some());
             return match spare && decides_without(node, member.id) {
                 true => Ok(complete(node, &member).await),
@@ -59,7 +58,7 @@ pub async fn drain(node: &Node, name: &NodeName, wait: Option<WaitSeconds>) -> R
     }
 }
 
-/// Ends a drain. What was moved away stays where it is.
+/// Ends a drain. Replicas that were moved away are not moved back.
 pub async fn restore(node: &Node, name: &NodeName) -> Result<NodeDrained, Refusal> {
     let member = set(node, name, false).await?;
     Ok(complete(node, &member).await)
@@ -102,7 +101,7 @@ fn answer(node: &Node, member: &Member) -> NodeDrained {
     }
 }
 
-/// The answer, with what runs at the node and whether the node is needed.
+/// Returns the drain status, including the host's running VMs and whether the host can be shut down.
 async fn complete(node: &Node, member: &Member) -> NodeDrained {
     let running = census::of_node(node, member).await.map(|vms| {
         let running = vms.into_iter().filter(|vm| vm.running && !vm.replica);
@@ -122,14 +121,15 @@ fn decides_without(node: &Node, member: MemberId) -> bool {
     drain::decides_without(member, &voters)
 }
 
-/// The first of `names`, and how many more there are.
+/// Joins the first few `names` with commas, followed by the number omitted.
 pub(super) fn named(names: &[String]) -> String {
     let more = names.len().saturating_sub(NAMED_MAX);
     let shown = names.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
     if more > 0 { format!("{shown} and {more} more") } else { shown }
 }
 
-/// `spare`: every VM has a copy elsewhere, and what is missing is a majority without the node.
+/// Builds the error for an incomplete drain. If `redundant`, every VM has a copy elsewhere, and the host is needed only
+/// for the quorum.
 fn not_empty(left: &NodeDrained, spare: bool) -> Refusal {
     if spare {
         let message = format!(

@@ -1,4 +1,4 @@
-//! `doctor` on a host that belongs to no site yet: checks its VM service, its storage and its VMs.
+//! Implements `doctor` for a host that belongs to no site yet: checks its VM service, storage and VMs.
 
 use std::time::Duration;
 

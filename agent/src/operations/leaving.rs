@@ -1,8 +1,8 @@
-//! `cluster leave`, at the node that leaves.
+//! Implements `cluster leave` on the departing host.
 //!
-//! Refused if the cluster would lose its quorum, a replica that no other node can take, or the sender of a VM.
-//! Otherwise the node is drained, the owner commits its removal, and its member files are set aside. The enrolment goes
-//! first: without it the node is no member, whatever else a crash has left.
+//! Without `--force`, fails if the site would lose its quorum, a replica that cannot be moved, or the sender of a VM.
+//! Otherwise the host is drained, the leader commits its removal, and its membership files are moved aside. The
+//! enrolment file is moved first, so that after a crash the host is not a member, whichever other files remain.
 
 use std::time::Duration;
 
@@ -23,19 +23,19 @@ use crate::decide::cluster::drain::Tie;
 use crate::node::{Node, question};
 use crate::{Agent, codes};
 
-/// How long the removal may take: an election fits.
+/// Timeout for committing the removal, long enough for an election.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(15);
 
-/// How long one owner may take to answer.
+/// Timeout for one removal request to the leader.
 const ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The pause between two tries.
+/// Pause between removal attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// How long replicas may take to be moved away by default.
+/// Default timeout for moving the host's replicas away.
 const DRAIN_SECONDS: u64 = 3600;
 
-/// Takes this node out of its cluster and sets its state aside.
+/// Removes this host from its site and moves its membership files aside.
 pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, Refusal> {
     let membership = agent.member()?;
     let node = &membership.control.node;
@@ -50,7 +50,7 @@ pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, 
             removed(node).await?;
         }
         (true, _) => {
-            // Best effort: an operator who forces this knows that the rest may have to do without this node.
+            // With `--force`, failing to hand over or to commit the removal is only a warning.
             if node.owner.acting().is_some()
                 && let Err(refusal) = broker_move::change_owner(node, None).await
             {
@@ -69,12 +69,12 @@ pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, 
     Ok(ClusterLeft { node: name, cluster, set_aside, warnings })
 }
 
-/// Refuses, even with force, if there would be no cluster without this node.
+/// Fails, even with `--force`, if no other member could lead the site.
 fn may_go_at_all(node: &Node) -> Result<(), Refusal> {
     let state = node.state();
     let others: Vec<bool> =
         state.members.values().filter(|member| member.id != node.me).map(|member| member.witness).collect();
-    // One that was rolled back may know of no others, and takes no part.
+    // A host whose log was rolled back may not know the other members, and is excluded from consensus anyway.
     if node.config.witness || others.contains(&false) || node.gate.loss().is_some() {
         return Ok(());
     }
@@ -87,7 +87,7 @@ fn may_go_at_all(node: &Node) -> Result<(), Refusal> {
         ))
 }
 
-/// What the cluster would lose.
+/// Returns the reasons why this host cannot leave without `--force`.
 fn blockers(node: &Node) -> Vec<Refusal> {
     let state = node.state();
     let refused =
@@ -134,7 +134,7 @@ fn sent_here(state: &State, node: &Node) -> Vec<String> {
     sent.map(|primary| primary.vm.name.to_string()).collect()
 }
 
-/// Moves everything away, the CAP too. On failure the node's earlier drain state is restored.
+/// Moves all replicas and the leader role off this host. On failure, restores the previous drain state.
 async fn empty(node: &Node, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
     if node.config.witness {
         return Ok(());
@@ -153,7 +153,7 @@ async fn empty(node: &Node, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Has the owner remove this node. The answer may be a closed connection: removal disconnects immediately.
+/// Asks the leader to remove this host, with retries. Removal disconnects at once, so the close code may be the reply.
 async fn removed(node: &Node) -> Result<(), Refusal> {
     let request = RequestId { session: node.outside.random.u128(), sequence: 1 };
     let deadline = Instant::now() + REMOVE_DEADLINE;
@@ -170,7 +170,7 @@ async fn removed(node: &Node) -> Result<(), Refusal> {
     }
 }
 
-/// One try: `Err` if it is not known whether the node is removed.
+/// Sends one removal request. The outer `Err` means that the outcome is unknown.
 async fn ask(node: &Node, request: RequestId) -> Result<Result<(), Refusal>, Refusal> {
     let target = node.owner_target()?;
     match question::propose(Some(request), Command::Remove(node.me)).ask(&node.calls, &target, ATTEMPT_DEADLINE).await {

@@ -1,4 +1,4 @@
-//! `doctor`'s trials of the lines between this node and every other one, in both directions.
+//! Probes connectivity between this host and every other host, in both directions, for `doctor`.
 
 use std::time::Duration;
 
@@ -18,17 +18,17 @@ use crate::decide::operations::doctor::LineFact;
 use crate::node::reach::{self, Line, Way};
 use crate::node::{Node, question};
 
-/// Nodes that are tried at one time: each costs three connections.
+/// Maximum number of hosts probed concurrently. Each probe uses three connections.
 const AT_ONCE: usize = 16;
 
-/// How long another node may take to say what its clock reads.
+/// Timeout for reading another host's clock.
 const CLOCK_DEADLINE: Duration = Duration::from_secs(3);
 
-/// What trying one other node gave.
+/// The results of probing one host.
 #[derive(Default)]
 pub(super) struct Tried {
     pub lines: Vec<LineFact>,
-    /// Those lines that work in another way than at the listed address.
+    /// The working connections that use a route other than the address in the member list.
     pub routes: Vec<RouteInUse>,
     pub clock: Option<(String, i64)>,
     pub certificate: Option<(String, UnixMillis)>,
@@ -45,7 +45,7 @@ impl Tried {
     }
 }
 
-/// Tries every other member and every peer's agents, several at a time; `None` for one that took too long.
+/// Probes all other hosts of this site and of its peers. The result is `None` for a host whose probe timed out.
 pub(super) async fn try_all(node: &Node, state: &State, end: Instant) -> Vec<(String, Fqdn, Option<Tried>)> {
     let own = state.member_list();
     let peers = state.peers.values().map(|peer| (&peer.list, true));
@@ -54,7 +54,7 @@ pub(super) async fn try_all(node: &Node, state: &State, end: Instant) -> Vec<(St
         list.members.iter().filter(move |member| peer || member.id != node.me).map(move |member| (list, member, peer))
     });
     let tries = others.map(|(list, member, peer)| async move {
-        // Nodes of two clusters may have the same name.
+        // Hosts of different sites may have the same name, so a peer's hosts are labelled by FQDN.
         let label = if peer { member.fqdn.to_string() } else { member.node.to_string() };
         let tried = timeout_at(end, try_one(node, list, member, &label)).await.ok();
         (label, list.cap.clone(), tried)
@@ -64,7 +64,7 @@ pub(super) async fn try_all(node: &Node, state: &State, end: Instant) -> Vec<(St
 
 async fn try_one(node: &Node, list: &MemberList, member: &Member, label: &str) -> Tried {
     let [control, data] = [Alpn::Control, Alpn::Data].map(|port| Way::to(&list.cap, member, port));
-    // The first question measures the line, which sets the second one's deadline.
+    // The clock query measures the round-trip time, which determines the timeout of the dial-back request.
     let there_and_back = async {
         let talked = talk(node, &control.target).await;
         let back = if talked.is_ok() { Some(reach::ask_back(node, &control.target).await) } else { None };
@@ -90,13 +90,14 @@ async fn try_one(node: &Node, list: &MemberList, member: &Member, label: &str) -
             tried.line([label, me], "data", data, outcome(reached.1));
         }
         Some(Err(why)) => tried.line([label, me], "control", control, Err(why)),
-        // It was not reached at all, which is already reported.
+        // The host is unreachable, which was recorded above.
         None => {}
     }
     tried
 }
 
-/// The kept connection to `target`, and by how many milliseconds its clock is ahead.
+/// Queries the clock of `target` over the cached control connection. Returns the connection, its MTU and route, and the
+/// number of milliseconds by which the remote clock is ahead.
 async fn talk(node: &Node, target: &Target) -> Result<(Link, Line, i64), String> {
     let clock = &node.outside.clock;
     let ask = async || {
@@ -105,15 +106,15 @@ async fn talk(node: &Node, target: &Target) -> Result<(Link, Line, i64), String>
         Ok::<_, String>((link, asked, question::clock().ask(&node.calls, target, deadline).await))
     };
     let (link, asked, answer) = match ask().await? {
-        // A kept connection may not know yet that its line has become slow.
+        // Retry once: the link may have become slower than the cached connection's round-trip estimate.
         (_, _, Err(CallError::Late(_))) => ask().await?,
         answered => answered,
     };
     let theirs = answer.map_err(|error| error.to_string())?.map_err(|refusal| refusal.message)?;
-    // The clock was read about half-way between question and answer.
+    // Assume that the remote clock was read halfway between request and reply.
     let half = u64::try_from(clock.now().since(asked).as_millis() / 2).unwrap_or(u64::MAX);
     let ahead = i128::from(theirs.0) - i128::from(clock.wall().0.saturating_sub(half));
-    // The question may have replaced a connection that was dead.
+    // The request may have replaced a dead connection.
     let link = node.calls.open_link(target, Alpn::Control).unwrap_or(link);
     let line = Line {
         mtu: reach::settled_mtu(&link).await,
@@ -122,7 +123,7 @@ async fn talk(node: &Node, target: &Target) -> Result<(Link, Line, i64), String>
     Ok((link, line, i64::try_from(ahead).unwrap_or(i64::MAX)))
 }
 
-/// The control and the data address that are dialled first for `member`.
+/// Returns the preferred control and data addresses of `member`.
 fn addresses(member: &Member, across_sites: bool) -> [String; 2] {
     match member.outside.0.address.as_ref().filter(|_| across_sites) {
         Some(outside) => [outside.to_string(), outside.at(outside.port().saturating_add(1)).to_string()],

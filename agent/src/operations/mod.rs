@@ -1,4 +1,4 @@
-//! The local API's [`Operations`], carried out on the running agent.
+//! Implements the local API's [`Operations`] on the running agent.
 
 mod alerts;
 mod authorizing;
@@ -77,7 +77,7 @@ impl Agent {
         Ok(self.member()?.control.clone())
     }
 
-    /// Keeps names beside the replicas' files, and measures those, for as long as the present membership lasts.
+    /// Starts the workers that label replica folders with VM names and measure their size, if this host is a member.
     fn name_replicas(&self) {
         if let Some(membership) = self.membership() {
             files::start(&membership.control.replicas);
@@ -402,7 +402,7 @@ impl Operations for Agent {
             loop {
                 match following.recv().await {
                     Ok(event) => return Some((Ok(event), following)),
-                    // The reader sees the gap by the events' numbers.
+                    // The client can detect the gap from the events' sequence numbers.
                     Err(RecvError::Lagged(_)) => {}
                     Err(RecvError::Closed) => return None,
                 }
@@ -433,13 +433,13 @@ impl Operations for Agent {
     }
 }
 
-/// The agent's operations, to be served.
+/// Starts the storage workers, and returns the agent as a handler for the local API.
 pub fn of(agent: &Agent) -> Arc<dyn Operations> {
     agent.name_replicas();
     Arc::new(agent.clone())
 }
 
-/// Watches the other sites, stays reachable for them, and records findings. Never ends.
+/// Monitors the paired sites, keeps this host reachable for them, and records findings after runs. Never returns.
 pub async fn watch(agent: Agent) {
     tokio::join!(
         agent.supervisor().supervise("silent-sites", &agent, watch_peers),

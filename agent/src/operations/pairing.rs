@@ -1,4 +1,4 @@
-//! `peer invite`, `peer accept` and `peer connect`.
+//! Implements `peer invite`, `peer accept` and `peer connect`, which pair and reconnect sites.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,18 +28,18 @@ use crate::node::no_quorum::no_quorum;
 use crate::node::reach::{self, Way};
 use crate::node::{Node, peers};
 
-/// How long a new cluster may take to raise its level, and a node to follow a commit.
+/// How long to wait for a new site to raise its format level, or for this host to apply a commit.
 const MOMENT: Duration = Duration::from_secs(5);
 
-/// The port of `tcp_listen` that firewalls let pass.
+/// The usual `tcp_listen` port, which most firewalls allow.
 const USUAL_TCP_PORT: u16 = 443;
 
-/// Makes a pairing code.
+/// Creates a pairing code.
 pub async fn peer_invite(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
     invite(node, request, TicketKind::Pair).await
 }
 
-/// Makes a pairing code whose user may replicate here.
+/// Creates a pairing code that also authorizes the accepting site to replicate here.
 pub async fn peer_invite_authorized(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
     needs_level(node, "a pairing code with --authorize", feature::ALLOWANCES).await?;
     super::authorizing::check_storage(node, &"default".parse()?).map_err(|refusal| {
@@ -48,7 +48,7 @@ pub async fn peer_invite_authorized(node: &Node, request: PeerInvite) -> Result<
     invite(node, request, TicketKind::PairAndAuthorize(Form)).await
 }
 
-/// Refuses `what` unless the cluster has `level`, which a new one reaches in a moment.
+/// Fails unless the site has the format level that `what` requires. Waits briefly for a new site to reach the level.
 async fn needs_level(node: &Node, what: &str, level: Level) -> Result<(), Refusal> {
     drop(timeout(MOMENT, node.consensus.watch_state().wait_for(|state| state.level >= level)).await);
     known_everywhere(node, what, level)
@@ -61,7 +61,7 @@ async fn invite(node: &Node, request: PeerInvite, kind: TicketKind) -> Result<Pe
     Ok(PeerInvited { code: invitation::to_text(Purpose::Pair, &invitation)?, expires_at: ticket.expires_at.into() })
 }
 
-/// Pairs with the cluster that made a code, or connects to a peer again by a code without a ticket.
+/// Pairs with the site that created the code. A code without a ticket reconnects to an existing peer.
 pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) -> Result<PeerStatus, Refusal> {
     let invitation = invitation::from_text(Purpose::Pair, &request.code)?;
     if node.state().cap() == Some(&invitation.cap) {
@@ -97,7 +97,8 @@ pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) 
     Ok(peer_status(node, state.peers.get(&cap).ok_or_else(no_quorum)?))
 }
 
-/// Asks the agents of `invitation`. A peer that has begun to listen on TCP since it was last heard could not say so.
+/// Sends a request to the hosts in `invitation`. For `peer connect`, falls back to TCP, which the peer may have enabled
+/// since the last contact.
 async fn ask_any_way(
     endpoint: &Endpoint,
     invitation: &Invitation,
@@ -116,13 +117,14 @@ async fn ask_any_way(
     select_ok(tries).await.map(|(answer, _)| answer).map_err(|_| silent)
 }
 
-/// The address that an operator gave to `peer connect`.
+/// Returns the address that the operator passed to `peer connect`, if any.
 fn given_address(invitation: &Invitation) -> Option<HostPort> {
     let agent = *invitation.agents.first().filter(|_| invitation.ticket == BY_KEY)?;
     Some(invitation.outside_of(agent).address.unwrap_or_else(|| agent.into()))
 }
 
-/// Makes `given` a way to the node with `key`, unless that announces it or an outside address of its own.
+/// Records `given` as the outside address of the host with `key`, unless `given` is already in the list or the host
+/// advertises its own outside address.
 fn record_given(list: &mut MemberList, key: &Fingerprint, given: &HostPort) {
     let is_listed = given.address().is_some_and(|given| list.dialled().any(|listed| listed == given));
     for member in list.members.iter_mut().filter(|member| member.key == *key && !is_listed) {
@@ -133,7 +135,7 @@ fn record_given(list: &mut MemberList, key: &Fingerprint, given: &HostPort) {
     }
 }
 
-/// Refuses if the node with `key`, which has just answered at `given`, cannot be reached by its cluster's `list`.
+/// Fails if the host with `key`, which just answered at `given`, is unreachable at its addresses in `list`.
 async fn check_connected(node: &Node, list: &MemberList, key: &Fingerprint, given: &HostPort) -> Result<(), Refusal> {
     let Some(member) = list.by_key(key) else { return Ok(()) };
     let mut changes = node.trust.changes();

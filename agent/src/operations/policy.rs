@@ -1,4 +1,4 @@
-//! `settings` and `peer`: how this cluster replicates, and with whom.
+//! Implements the `settings` commands, `peer list` and `peer remove`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -34,18 +34,18 @@ use landfall_api::shapes::vm::{Health, NamedVm};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_vm::service::SettingsView;
 
-/// How long one node is asked at a time whether its VM service has a revision.
+/// Timeout for one request that waits for a host's VM service to apply a settings revision.
 const ASK_DEADLINE: Duration = Duration::from_secs(6);
 
-/// The pause before a node that has not applied them, or did not answer, is asked again.
+/// Pause before retrying a host that has not applied the settings or did not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Every setting.
+/// Returns all settings.
 pub fn settings_show(node: &Node) -> Settings {
     shown(&node.state())
 }
 
-/// Every setting that has a value, as a VM service takes it.
+/// Returns the effective settings as strings, the form that a VM service receives. Omits settings without a value.
 fn plain(state: &State) -> SettingsView {
     let values = state.settings_values();
     let value =
@@ -67,7 +67,8 @@ fn shown(state: &State) -> Settings {
     Settings { revision: state.revision(), settings }
 }
 
-/// Changes settings; with a wait, answers when every live node's VM service has them, or names those that have not.
+/// Changes settings. With `wait_seconds`, waits until the VM service of every live host has applied the change, or
+/// fails with the names of the hosts that have not.
 pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> Result<Settings, Refusal> {
     let by = format!("{caller} at {}", node.name);
     let changes = settings::zone::named(typed_settings::plain(request.settings))?;
@@ -83,8 +84,8 @@ pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> 
     Ok(shown(&node.state()))
 }
 
-/// Waits until the VM service of every live node has acknowledged `revision`. Each is asked directly: gossip is only a
-/// hint.
+/// Waits until the VM service of every live host has acknowledged `revision`. Asks each host directly, because gossip
+/// may be stale.
 async fn everywhere(node: &Node, revision: Revision, wait: WaitSeconds) -> Result<(), Refusal> {
     let deadline = Instant::now() + wait.duration();
     let state = node.state();
@@ -105,7 +106,7 @@ async fn everywhere(node: &Node, revision: Revision, wait: WaitSeconds) -> Resul
     }
 }
 
-/// Whether `member` says in time that its VM service has `revision`.
+/// Waits until the VM service of `member` has applied `revision`. Fails with the reason at `deadline`.
 async fn has_applied(node: &Node, member: &Member, revision: Revision, deadline: Instant) -> Result<(), String> {
     if member.id == node.me {
         let mut reported = node.vms.watch();
@@ -135,8 +136,8 @@ async fn has_applied(node: &Node, member: &Member, revision: Revision, deadline:
     until_applied(ask, live, deadline).await
 }
 
-/// Whether a silent node may be alive, by its last message. An agent that has been `up_for` less than `gone_after`, the
-/// time that a death takes to show, must not consider silent nodes dead.
+/// Returns true if a host may still be alive, judging by its last gossip message. `gone_after` is the failure detection
+/// time, so a host that was never seen counts as alive until this agent has been up that long.
 fn may_live(seen: Option<&Seen>, now: Time, up_for: Duration, gone_after: Duration) -> bool {
     match seen {
         Some(seen) => seen.live || seen.silent_since.is_none_or(|at| now.since(at) < gone_after),
@@ -144,8 +145,8 @@ fn may_live(seen: Option<&Seen>, now: Time, up_for: Duration, gone_after: Durati
     }
 }
 
-/// Asks a node until it reports that it has applied, or the time is up. `ask` returns `None` once the node is no
-/// member. The wait skips only a node that is both unreachable and not considered live.
+/// Calls `ask` until the host confirms the settings or `deadline` passes. Also succeeds if the host is no longer a
+/// member (`ask` returns `None`), or is both unreachable and considered dead.
 async fn until_applied<F: Future<Output = Option<Result<Reply<()>, String>>>>(
     ask: impl Fn(Duration) -> F,
     live: impl Fn() -> bool,
@@ -167,7 +168,7 @@ async fn until_applied<F: Future<Output = Option<Result<Reply<()>, String>>>>(
     }
 }
 
-/// The revisions that are remembered, oldest first.
+/// Returns the retained settings revisions, oldest first.
 pub fn settings_history(node: &Node) -> Vec<SettingsRevision> {
     let state = node.state();
     let revision = |change: &SettingsChange| {
@@ -181,7 +182,7 @@ pub fn settings_history(node: &Node) -> Vec<SettingsRevision> {
     state.settings.history.iter().map(|change| revision(change)).collect()
 }
 
-/// The settings as they change, from `from` on; a watcher that names no revision begins with a snapshot.
+/// Streams the settings changes since revision `from`. Without `from`, the stream starts with a snapshot.
 pub fn settings_watch(node: &Node, from: Option<Revision>) -> Stream<SettingsEvent> {
     let state = node.state();
     let (begins_at, first) = match from {
@@ -230,7 +231,7 @@ impl Watching {
     }
 }
 
-/// The peers, by CAP.
+/// Returns the status of all paired sites, ordered by CAP.
 pub fn peer_list(AgentContext { node, watch, .. }: &AgentContext) -> Vec<PeerStatus> {
     let status = |peer: &Peer| {
         let mut status = peer_status(node, peer);
@@ -272,7 +273,7 @@ pub(super) fn peer_status(node: &Node, peer: &Peer) -> PeerStatus {
     }
 }
 
-/// Forgets a peer and says which VMs' replication that stopped.
+/// Unpairs a site, and returns the VMs that stopped replicating as a result.
 pub async fn peer_remove(node: &Node, cap: Fqdn) -> Result<PeerRemoved, Refusal> {
     let before = node.state();
     let (outcome, _) = node.proposer.commit(Command::Unpair(cap.clone())).await?;

@@ -1,5 +1,6 @@
-//! Keeps a node reachable that another site cannot dial, as behind NAT: it holds connections to all nodes of that site,
-//! which dial back through them. Each costs keep-alives, so a node that can be dialled holds none.
+//! Keeps this host reachable when another site cannot connect to it, for example behind NAT. The host keeps outgoing
+//! connections open to all hosts of that site, which use them to connect back. These connections need keep-alives, so a
+//! directly reachable host opens none.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,16 +20,16 @@ use crate::agent::Agent;
 use crate::node::reach::{self, Way};
 use crate::node::{Node, peers};
 
-/// How often new peers, new members and lost connections are looked for.
+/// How often to check for new peers, new members and lost connections.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// How long a peer's word holds that it can dial this node.
+/// How long to rely on a peer's confirmation that it can connect to this host.
 const DIALLED_FOR: Duration = Duration::from_secs(3600);
-/// The pause after no node of a peer has said whether it can.
+/// Pause before retrying when no host of a peer answered the dial-back request.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
-/// How often connections over TCP try UDP again.
+/// How often connections that fell back to TCP try UDP again.
 const UDP_AGAIN: Duration = Duration::from_secs(300);
 
-/// Runs as long as the agent does.
+/// Runs one reachability task for each peer. Never returns.
 pub async fn stay_reachable(agent: Agent) {
     let (mut tasks, mut by_peer) = (JoinSet::new(), BTreeMap::<Fqdn, AbortHandle>::new());
     let mut udp_tried = Instant::now();
@@ -50,21 +51,21 @@ pub async fn stay_reachable(agent: Agent) {
     }
 }
 
-/// This node and its record of `cap`, as long as both are paired.
+/// Returns this node and its record of the peer `cap`, or `None` if the sites are no longer paired.
 fn paired(agent: &Agent, cap: &Fqdn) -> Option<(Node, Peer)> {
     let node = agent.context().ok()?.node;
     let peer = node.state().peers.get(cap)?.clone();
     Some((node, peer))
 }
 
-/// Holds connections to all nodes of `cap` once that has failed to dial this node. It never asks again then, because
-/// these connections may make its own address seem to work.
+/// Waits until the site `cap` fails to connect to this host, then keeps connections open to all hosts of that site.
+/// Does not test again, because the open connections can make this host appear directly reachable.
 async fn hold_lines(agent: &Agent, cap: &Fqdn) -> Option<()> {
     let (mut due, mut asked_at) = (Instant::now(), None);
     loop {
         let (node, peer) = paired(agent, cap)?;
         let lists = Some((peer.list.position, node.state().members_changed));
-        // An older version dials only where a node is listed.
+        // Older versions only connect to the addresses in the member list.
         if peer.list.level.0 >= feature::OUTSIDE_ADDRESSES && (asked_at != lists || due <= Instant::now()) {
             asked_at = lists;
             match can_dial(&node, &peer).await {
@@ -90,7 +91,7 @@ async fn hold_lines(agent: &Agent, cap: &Fqdn) -> Option<()> {
     }
 }
 
-/// Whether the first node of `peer` that answers reaches both ports of this one without its help.
+/// Returns whether `peer` can connect directly to both ports of this host, or `None` if no host of `peer` answers.
 async fn can_dial(node: &Node, peer: &Peer) -> Option<bool> {
     let is_direct = |reach: &Reach| reach.fault.is_none() && matches!(reach.route.0, Route::Listed | Route::Outside);
     for member in &peer.list.members {
@@ -102,8 +103,8 @@ async fn can_dial(node: &Node, peer: &Peer) -> Option<bool> {
     None
 }
 
-/// Sends each new member list to a peer that this node can dial back. The owner sends it too, but a peer behind NAT has no
-/// connection to an owner that it does not know yet.
+/// Sends each new member list to a peer that connects to this host from behind NAT. The leader also sends the list, but
+/// such a peer has no connection to a leader that it does not know yet.
 async fn announce_members(agent: &Agent, cap: &Fqdn) -> Option<()> {
     let mut announced = None;
     loop {
@@ -122,7 +123,7 @@ async fn announce_members(agent: &Agent, cap: &Fqdn) -> Option<()> {
     }
 }
 
-/// Whether a node of `peer` has a connection to this one from another address than it is listed at.
+/// Returns true if a host of `peer` is connected to this host from an address other than its listed address.
 fn is_heard_elsewhere(node: &Node, peer: &Peer) -> bool {
     let links = node.calls.endpoint(Alpn::Control).links();
     links.iter().filter(|link| link.direction() == Direction::Inbound).any(|link| {

@@ -1,4 +1,4 @@
-//! `cluster recover`, at the node that survives.
+//! Implements `cluster recover`, which rebuilds a site from one surviving host after the quorum is lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,10 +21,10 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::cluster::{ClusterRecover, ClusterRecovered};
 use landfall_replica::folder::leftover;
 
-/// How long another member may take to show that it is alive.
+/// Timeout for probing whether another member is alive.
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Begins the cluster's next incarnation with this node alone, or reports what that would give up.
+/// Starts a new generation of the site with this host as its only member. A dry run reports what would be lost.
 pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRecovered, Refusal> {
     let membership = agent.member()?;
     let context = &membership.control;
@@ -67,7 +67,7 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
              --dry-run to list the losses",
         ));
     }
-    // The present membership ends with this.
+    // Release the old membership, which the recovery replaces.
     drop(membership);
     let state = agent.begin_next_life(survivor).await?;
     let message = format!(
@@ -83,7 +83,7 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
     Ok(answer)
 }
 
-/// The other members that answer, whatever they think of this one's state.
+/// Returns the other members that are alive according to gossip or that answer a probe, even with an error.
 async fn answering(context: &AgentContext, state: &State) -> Vec<NodeName> {
     let node = &context.node;
     let live: BTreeSet<MemberId> =
@@ -98,7 +98,7 @@ async fn answering(context: &AgentContext, state: &State) -> Vec<NodeName> {
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// The replicas of which this node has a complete point on its disks.
+/// Returns the VMs that have at least one complete recovery point on this host.
 async fn points(context: &AgentContext, state: &State) -> BTreeSet<VmId> {
     let mut points = BTreeSet::new();
     for replica in state.replicas.values() {

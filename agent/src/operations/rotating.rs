@@ -1,4 +1,4 @@
-//! `cluster rotate-ca`, at any agent.
+//! Implements `cluster rotate-ca`, which replaces the site's certificate authority. Works on any host.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use crate::vms::context::AgentContext;
 use landfall_api::shapes::ca::{CaRotation, CaStatus, ClusterRotateCa, ClusterRotation};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 
-/// How long the owner may take to make a CA, hand its key out and commit it.
+/// How long the leader may take to create a CA, distribute its key and commit it.
 const BEGIN_DEADLINE: Duration = Duration::from_secs(20);
 
-/// Begins a rotation, ends one, or says what that would do.
+/// Starts or finishes a CA rotation. A dry run only reports the effects.
 pub async fn rotate(context: &AgentContext, request: ClusterRotateCa) -> Result<ClusterRotation, Refusal> {
     let node = &context.node;
     let state = node.state();
@@ -41,7 +41,7 @@ pub async fn rotate(context: &AgentContext, request: ClusterRotateCa) -> Result<
     Ok(ClusterRotation { cluster, rotated: !request.dry_run, ca: status(&state), missed, given_up })
 }
 
-/// Has the owner, whichever node it is, begin a rotation.
+/// Starts a CA rotation, forwarding the request to the leader if necessary.
 async fn begin(context: &AgentContext, dry_run: bool) -> Result<(Vec<NodeName>, Position), Refusal> {
     let node = &context.node;
     confirm::catch_up(node).await?;
@@ -52,7 +52,7 @@ async fn begin(context: &AgentContext, dry_run: bool) -> Result<(Vec<NodeName>, 
     question::rotate_ca(dry_run).ask(&node.calls, &target, BEGIN_DEADLINE).await?
 }
 
-/// Waits until the rotation that was begun at `position` is over.
+/// Waits until the rotation that started at log position `position` has finished.
 async fn retired(context: &AgentContext, position: Position, wait: WaitSeconds) -> Result<Arc<State>, Refusal> {
     let mut states = context.node.consensus.watch_state();
     let over = |state: &Arc<State>| !state.ca.line.rotating || state.ca.line.changed > position;
@@ -63,7 +63,7 @@ async fn retired(context: &AgentContext, position: Position, wait: WaitSeconds) 
     Err(timed_out("the new CA was created, and both CAs are valid", &missing, wait))
 }
 
-/// What ending a rotation now gives up.
+/// Describes the effect on each host and peer that would be left behind if the rotation finished now.
 fn given_up(state: &State) -> Vec<String> {
     let (members, peers) = state.waits_for().unwrap_or_default();
     let nodes = members.iter().filter_map(|id| state.members.get(id)).map(|member| {
@@ -81,7 +81,7 @@ fn given_up(state: &State) -> Vec<String> {
     nodes.chain(peers).collect()
 }
 
-/// The CAs, for people.
+/// Returns the current CA and the progress of any rotation.
 pub fn status(state: &State) -> CaStatus {
     let line = &state.ca.line;
     let rotation = state.ca.rotation.as_ref().zip(state.waits_for()).map(|(rotation, (members, peers))| {

@@ -1,4 +1,4 @@
-//! The local API's [`SiteOperations`], and the findings that a report ends with.
+//! Implements the local API's [`SiteOperations`], and records `doctor` findings for the report of each run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,11 +50,11 @@ use crate::vms::status::census::{name, resolve};
 use crate::vms::status::history;
 use crate::{Agent, codes, site};
 
-/// How long another node may take for a question.
+/// Timeout for a request to another host.
 const DEADLINE: Duration = Duration::from_secs(15);
-/// How often the owner looks for a run without findings.
+/// How often the leader checks for a finished run whose findings are not yet recorded.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The most findings of a report, and the most letters of each.
+/// Maximum number of findings in a run's report.
 const FINDINGS_MAX: usize = 30;
 const LETTERS_MAX: usize = 250;
 
@@ -62,7 +62,7 @@ fn has_result(run: &SiteRun) -> bool {
     state_of(run) != RunState::Running
 }
 
-/// Has the owner record what `doctor` finds after each run, as long as the agent runs.
+/// Records the findings of `doctor` after each run, while this host is the leader. Never returns.
 pub async fn record_findings(agent: Agent) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -83,7 +83,7 @@ async fn find_after(context: &AgentContext, run: u64) -> Result<Vec<(String, Str
     let short = |text: String| text.chars().take(LETTERS_MAX).collect::<String>();
     let found = report.causes.into_iter().chain(report.advice).take(FINDINGS_MAX);
     let found: Vec<_> = found.map(|one| (short(format!("{} ({})", one.about, one.code)), short(one.message))).collect();
-    // Without a quorum the report is still written.
+    // Ignore a failed commit, so that the report is available even without a quorum.
     drop(site::commit(&context.node, SiteChange::Findings(run, found.clone())).await);
     Ok(found)
 }

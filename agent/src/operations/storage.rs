@@ -1,4 +1,4 @@
-//! `storage list` and `storage remove`: the replicas' files on the nodes, and removing those that are not needed.
+//! Implements `storage list` and `storage remove`, which list replica files and delete those no longer needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::vms::status::census::ask;
 /// How long a node may take to scan its storage.
 const STORED_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Which replicas have files on the nodes of the cluster, the largest first.
+/// Lists the replicas stored on all hosts of the site, largest first.
 pub(super) async fn list(context: &AgentContext) -> Result<StorageList, Refusal> {
     let state = context.node.state();
     let hosts = state.members.values().filter(|member| !member.witness);
@@ -35,7 +35,7 @@ pub(super) async fn list(context: &AgentContext) -> Result<StorageList, Refusal>
     Ok(listed(&state, join_all(asked).await))
 }
 
-/// What `member` has stored, or why that is not known.
+/// Fetches the list of replica files on `member`, page by page.
 async fn stored_at(context: &AgentContext, member: &Member) -> Result<Vec<StoredFiles>, String> {
     let (mut all, mut after) = (Vec::new(), None);
     loop {
@@ -46,7 +46,7 @@ async fn stored_at(context: &AgentContext, member: &Member) -> Result<Vec<Stored
         };
         let last = part.last().map(|files| files.vm);
         all.extend(part);
-        // A node that sends the same part again has nothing more.
+        // Also stop if the cursor does not advance, so that a repeated page cannot cause an endless loop.
         if !more || last <= after {
             return Ok(all);
         }
@@ -54,7 +54,7 @@ async fn stored_at(context: &AgentContext, member: &Member) -> Result<Vec<Stored
     }
 }
 
-/// The answer, out of what each node has said.
+/// Merges the hosts' reports into one list, noting the hosts that could not be queried.
 fn listed(state: &State, reports: Vec<(NodeName, Result<Vec<StoredFiles>, String>)>) -> StorageList {
     let (mut replicas, mut silent_nodes) = (Vec::new(), Vec::new());
     for (node, stored) in reports {
@@ -87,10 +87,10 @@ fn row(state: &State, node: NodeName, files: StoredFiles) -> StoredReplica {
     }
 }
 
-/// Removes the files of one replica from this node. What the cluster needs, or anybody may need, is refused.
+/// Deletes the files of one replica from this host. Fails if the files are, or may be, still needed.
 pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<StorageRemoved, Refusal> {
     let node = &context.node;
-    // A replica may have come back by a commit that this node has not applied yet.
+    // A commit that this host has not applied yet may have put the replica back into use.
     if !confirm::is_current(node).await {
         return Err(no_quorum());
     }
@@ -148,7 +148,7 @@ fn what_frees(state: &State, vm: VmId) -> String {
     }
 }
 
-/// The VM that is meant, out of those with files here.
+/// Resolves the selector `vm` among the VMs that have files on this host.
 fn named(vm: &VmSelector, stored: &[(Stored, FileStatus)]) -> Result<VmId, Refusal> {
     let names: BTreeSet<(VmId, &str)> =
         stored.iter().map(|(stored, _)| (stored.vm, stored.name.as_deref().unwrap_or_default())).collect();
@@ -164,7 +164,7 @@ fn named(vm: &VmSelector, stored: &[(Stored, FileStatus)]) -> Result<VmId, Refus
     })
 }
 
-/// What is left here of replicas that have ended, by storage location.
+/// Returns the number and size of this host's leftover replicas, whose replication has ended, per storage location.
 pub(super) async fn ended(context: &AgentContext) -> Result<Vec<Left>, Refusal> {
     let mut left: BTreeMap<String, (usize, u64)> = BTreeMap::new();
     for (stored, _) in

@@ -1,4 +1,4 @@
-//! The time zone of a cluster that was just founded: that of the machine that founds it.
+//! Initializes the time zone of a new site from the host that creates the site.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use tokio::time::timeout;
 
 use crate::node::Node;
 
-/// How long a cluster of one node may take to speak the level that knows the setting: its owner checks once a second.
+/// How long a new site may take to reach the format level that the setting needs. The leader checks once a second.
 const LEVEL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Gives the cluster the machine's time zone, unless that is UTC, or nobody has set one up.
+/// Sets the site's time zone to this host's, unless the host's zone is UTC or unknown.
 pub(super) async fn adopt(node: &Node) {
     let machine = jiff::tz::TimeZone::try_system().ok();
     let Some(zone) = machine.and_then(|zone| Zone::find(zone.iana_name()?)) else { return };
@@ -35,7 +35,7 @@ async fn set(node: &Node, command: Command) -> Result<(), Refusal> {
     node.proposer.commit(command).await.map(drop)
 }
 
-/// Whether the zone is another name of UTC, which needs no setting.
+/// Returns true if the zone is an alias of UTC, which is the default.
 fn is_utc(zone: Zone) -> bool {
     matches!(zone.name(), "UTC" | "Etc/UTC" | "Etc/UCT" | "UCT" | "Etc/Universal" | "Universal" | "Etc/Zulu" | "Zulu")
 }

@@ -1,4 +1,4 @@
-//! `site failover`, `site failback`, `site drill` and `site cancel`, and the drill that begins by itself.
+//! Implements `site failover`, `site failback`, `site drill` and `site cancel`, and starts scheduled drills.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ use crate::node::{Node, question};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
-/// How long the other site, or this node's state, may take to show a change.
+/// Timeout for the other site's reply, or for a commit to appear in this host's state.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 fn is_called(text: &str, cap: &Fqdn, name: Option<&ClusterName>) -> bool {
@@ -46,7 +46,7 @@ fn name_of<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
     own.or_else(|| state.peers.get(cap).map(|peer| &peer.cluster))
 }
 
-/// Whether `text` is the name or the CAP of the site `cap`.
+/// Returns true if `text` is the name or the CAP of the site `cap`.
 pub(super) fn is_site(state: &State, text: &str, cap: &Fqdn) -> bool {
     is_called(text, cap, name_of(state, cap))
 }
@@ -55,7 +55,7 @@ pub(super) fn listed<'a>(caps: impl Iterator<Item = &'a Fqdn>) -> String {
     caps.map(Fqdn::as_str).collect::<Vec<_>>().join(", ")
 }
 
-/// The peer that was named, or else the only one that `fits`, or else the only one.
+/// Returns the `named` peer, or else the only peer that `fits`, or else the only peer. Fails if that is ambiguous.
 pub(super) fn the_peer(
     state: &State,
     named: Option<&Fqdn>,
@@ -80,7 +80,7 @@ pub(super) fn the_peer(
     }
 }
 
-/// The goal and the other site. A failover of this very site is a move.
+/// Determines the run's goal and the other site. A failover that names this site is a planned move.
 fn aim(state: &State, request: &RunRequest, homeward: &Homeward) -> Result<(Goal, Fqdn), Refusal> {
     let named = request.peer.as_ref();
     let keeps = |cap: &Fqdn| state.replicas.values().any(|replica| replica.primary == *cap);
@@ -94,7 +94,7 @@ fn aim(state: &State, request: &RunRequest, homeward: &Homeward) -> Result<(Goal
         (Some(Goal::Drill), None) => Ok((Goal::Drill, the_peer(state, named, "peer", keeps)?)),
         (Some(Goal::Failover), Some(site)) => {
             let sites = || state.peers.keys().chain(state.cap());
-            // A peer chooses its own name, so a CAP counts first.
+            // A match by CAP takes precedence, because a peer can choose any name for itself.
             let by_cap = sites().find(|cap| is_called(site, cap, None));
             let by_name: Vec<&Fqdn> = sites().filter(|cap| is_site(state, site, cap)).collect();
             match by_cap.or(by_name.first().copied().filter(|_| by_name.len() == 1)) {
@@ -124,18 +124,18 @@ fn options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) -> R
             .remedy("repeat the command without that option"));
     }
     check_start(node.outside.clock.wall(), start_at)?;
-    // A time that has passed means now.
+    // A start time in the past means "start now".
     Ok(RunOptions {
         before,
         start_at: start_at.filter(|start| *start > node.outside.clock.wall()),
-        // No VM runs twice by a move, so there it means nothing else.
+        // A move cannot cause split brain, so for a move `force` only means `overcommit`.
         force: force || (is_move && overcommit),
         skip_verify,
         keep,
     })
 }
 
-/// Refuses unless the operator has typed the name of `site`.
+/// Fails unless the operator confirmed by typing the name of `site` or passing `--yes`.
 pub(super) fn confirm(state: &State, site: &Fqdn, typed: Option<&str>, yes: bool) -> Result<(), Refusal> {
     let message = match typed {
         Some(typed) if is_called(typed, site, name_of(state, site)) => return Ok(()),
@@ -155,7 +155,7 @@ pub(super) async fn resolve_all(node: &Node, vms: &[String]) -> Result<Vec<VmId>
     Ok(ids)
 }
 
-/// Plans a run and begins it. If the same one is under way, that is the answer.
+/// Plans and starts a run. If an identical run is in progress, returns its status instead.
 pub async fn begin(
     context: &AgentContext,
     RunStart { request, overcommit, to, with }: RunStart,
@@ -218,7 +218,7 @@ pub async fn begin(
     commit_plan(context, plan, &choices).await
 }
 
-/// The plan of a failover or a drill.
+/// Plans an unplanned failover or a drill.
 async fn plan_start(
     context: &AgentContext,
     run: SiteRun,
@@ -231,13 +231,13 @@ async fn plan_start(
     plan.blockers.extend(started_too_late(context, &state, &plan.run).await);
     plan.blockers.extend(repeating::time_within_outage(&state, &plan.run));
     if check && plan.run.goal == Goal::Failover {
-        // Memory was counted when the hosts were chosen.
-        plan.notes.extend(context.failover.admissions.forewarn(&failover::starts(&state, &plan.run), true).await);
+        // Skip the memory check, which was done when the hosts were chosen.
+        plan.notes.extend(context.failover.forewarn(&failover::starts(&state, &plan.run), true).await);
     }
     plan
 }
 
-/// A failback that is typed at the VMs' home. Those that run here again come first.
+/// Plans, and unless `dry_run` starts, a failback requested at the home site. VMs already running here come first.
 async fn at_home(
     context: &AgentContext,
     run: SiteRun,
@@ -267,7 +267,7 @@ pub(super) async fn commit_plan(
     if !goal.has_two_halves() {
         batching::begin(node, plan.run, choices).await?;
     }
-    // Another node of this site may have committed this half.
+    // Another host may have committed this site's record of the run, so wait until it is applied here.
     drop(
         timeout(DEADLINE, node.consensus.watch_state().wait_for(|state| state.site.half(&peer, token).is_some())).await,
     );
@@ -277,7 +277,7 @@ pub(super) async fn commit_plan(
     status(context, RunSelector(Some(number)))
 }
 
-/// Why `--before` cannot hold: a VM is failed over already, from a later point.
+/// Returns an error if a VM is already failed over from a later recovery point than `--before` allows.
 async fn started_too_late(context: &AgentContext, state: &State, run: &SiteRun) -> Option<Refusal> {
     let before = run.options.before.filter(|_| run.goal == Goal::Failover)?;
     let staying = run.taking_part().filter(|row| !repeating::may_go_back(state, run, row.vm));
@@ -360,7 +360,7 @@ fn no_run() -> Refusal {
         .remedy("run `landfall site status` to see the latest one")
 }
 
-/// The run of that number; otherwise the latest one that `fits`.
+/// Returns the run with the given number or, without a number, the latest run that `fits`.
 pub fn find(
     state: &State,
     RunSelector(number): RunSelector,
@@ -370,14 +370,14 @@ pub fn find(
     found.map(|(number, run)| (*number, run)).last().ok_or_else(no_run)
 }
 
-/// How far a run is.
+/// Returns the progress of a run.
 pub fn status(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Refusal> {
     let state = context.node.state();
     let (number, run) = find(&state, run, |_| true)?;
     Ok(run_view::status(&state, Some(number), run, context.watch.silent_since(&run.peer)))
 }
 
-/// Lets a run write in place.
+/// Allows a run to write directly into the VMs' disks (`--in-place`).
 pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Refusal> {
     known_everywhere(&context.node, "--in-place", feature::ROUNDS)?;
     let (number, _) = find(&context.node.state(), run, |_| true)?;
@@ -385,7 +385,7 @@ pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<
     status(context, run)
 }
 
-/// Takes a run back: the one that is under way, or else a failover that is not final.
+/// Cancels the selected run: by default the run in progress, or else a failover that is not final.
 pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let (number, run) = repeating::to_cancel(&state, selector.0)?;
@@ -406,7 +406,7 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
     if discards {
         confirm(&state, &run.peer, request.name.as_deref(), request.yes)?;
     }
-    // Only the site that the VMs leave knows whether they are released. If it is silent, it finds this half ended.
+    // Only the source site knows whether the VMs were handed over. If unreachable, it sees the cancellation later.
     if run.goal.has_two_halves() && run.arrives && !run.moves_in() {
         let asked = ask_peer(node, &run.peer, &question::site_done(SiteRequest::Cancel(run.token)), DEADLINE).await;
         asked.or_else(|refusal| if refusal.class == Class::Unreachable { Ok(()) } else { Err(refusal) })?;
@@ -415,7 +415,7 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
     status(context, selector)
 }
 
-/// Has the owner begin drills by the setting `drill`.
+/// Starts the worker that runs drills on the leader, as scheduled by the `drill` setting.
 pub(super) fn start_schedule(context: &AgentContext) {
     let wake = Wake::after(minutes(&context.node, 1) / 6)
         .while_owner()

@@ -1,4 +1,4 @@
-//! `failover allow`. No request of another site leads here.
+//! Implements `failover allow`, which records an operator's consent to a risky failback. Other sites cannot call it.
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
@@ -14,7 +14,7 @@ use crate::node::levels::known_everywhere;
 use crate::vms::actions::failover::confirm_name;
 use crate::vms::status::census::resolve;
 
-/// Commits the consents of `request`.
+/// Commits the consents in `request` for the VM's next failback.
 pub async fn allow(node: &Node, vm: &VmSelector, request: FailbackAllow) -> Result<FailbackAllowed, Refusal> {
     known_everywhere(node, "`failover allow`", feature::CONSENTS)?;
     let id = resolve(node, vm).await?;

@@ -1,14 +1,15 @@
-//! The site as a whole: its plan, the rule that protects it, and its runs. A run is committed, and the owner carries it out
-//! by the steps that single VMs have.
+//! Site-wide operations. A *run* is one failover, move, failback, drill or restore. It is a committed record with one
+//! row per VM, which the leader executes using the single-VM operations. A move or failback has one such record at each
+//! site, called a *half*.
 //!
-//! - `plans`, `guest_networks`, `sharing`, `protecting`, `keeping`, `history`: what is kept up on quiet days;
-//! - `commands`: beginning, showing and cancelling a run, with the plans of `starting`, `moving`, `arriving` and `restoring`;
-//! - `homeward`, `rerouting`, `adopting`: which VMs a failback takes, giving a VM another destination, or another home;
-//! - `large`: what keeps a run of thousands of VMs within frames and deadlines;
-//! - `driving` and `steps`: the owner's part; `signs` and `screens`: each node's part; `connecting`: the way into a drill;
-//! - `estimating`, `room`, `removing`: whether protection fits, whether the storage has room for the night, and making some;
-//! - `pauses`: `vm pause`, which may end by itself, or be waited for;
-//! - `answers`: what other nodes and the other site ask.
+//! - `commands`: starts, shows and cancels runs.
+//! - `plan`: selects the VMs, recovery points and hosts of a run, and checks for blockers.
+//! - `run`: executes runs.
+//! - `protection`: keeps VMs replicated and ready for a failover during normal operation.
+//! - `points`: retains and removes recovery points.
+//! - `report`: site status, charts and free space.
+//! - `consent`: `failover allow`.
+//! - `requests`: handles requests from other hosts and sites.
 
 pub mod commands;
 pub mod consent;
@@ -32,7 +33,7 @@ use crate::node::question::{self, Question};
 use crate::node::{Node, peers};
 use crate::vms::context::AgentContext;
 
-/// Starts all that a member does for its site, once the site knows runs.
+/// Starts this host's site-wide workers, once the site's format level supports runs.
 pub async fn start_workers(context: AgentContext) {
     let AgentContext { node, replicas, .. } = &context;
     drop(node.consensus.watch_state().wait_for(|state| state.level >= feature::RUNS).await);
@@ -51,17 +52,17 @@ pub async fn start_workers(context: AgentContext) {
     report::charts::start(&context);
 }
 
-/// Commits a change of the site.
+/// Commits a change to the site-wide state.
 pub(crate) async fn commit(node: &Node, change: SiteChange) -> Result<(), Refusal> {
     node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
 }
 
-/// So many minutes. A node's file can shorten them for a test.
+/// Returns a duration of `count` minutes. Tests can shorten a minute in the configuration file.
 fn minutes(node: &Node, count: u64) -> Duration {
     Duration::from_millis(node.config.testing.minute_ms() * count)
 }
 
-/// Whether `peer` knows sites as a whole.
+/// Returns true if the format level of `peer` supports site-wide runs.
 fn is_new_enough(node: &Node, peer: &Fqdn) -> bool {
     node.state().peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::RUNS)
 }
@@ -76,7 +77,7 @@ async fn ask_peer<A>(node: &Node, peer: &Fqdn, question: &Question<A>, deadline:
     })?
 }
 
-/// Asks a node of this cluster, which may be this one.
+/// Sends a request to a host of this site, or handles it locally if `member` is this host.
 pub(crate) async fn ask_node(
     context: &AgentContext,
     member: MemberId,

@@ -1,4 +1,4 @@
-//! Answers other nodes about a run, and the other site about the plan and its half of a run.
+//! Dispatches site-level requests: `MemberRequest` from hosts of this site, and `SiteRequest` from paired sites.
 
 use std::path::PathBuf;
 
@@ -31,12 +31,12 @@ fn unknown_request() -> Refusal {
         .remedy("upgrade Landfall on the host")
 }
 
-/// For a request whose asker expects an answer.
+/// Returns an empty success reply, for callers that require a reply value.
 fn done() -> MemberAnswer {
     MemberAnswer::Notes(Form, Vec::new())
 }
 
-/// `None` means done.
+/// Handles a request from a host of this site. Returns `None` on success if there is no reply value.
 pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
     Ok(Some(match asked {
         MemberRequest::Signs(vms) => {
@@ -135,7 +135,7 @@ fn not_replicated(vm: VmId, with: &Fqdn) -> Refusal {
     Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("VM {vm} is not replicated with {with}"))
 }
 
-/// Answers `from`, as its certificate proved it. `None` means done.
+/// Handles a request from the site `from`, as identified by its certificate. `None` is success without a reply value.
 pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) -> Result<Option<SiteAnswer>, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     peers::outdated(node, from).map_or(Ok(()), Err)?;
@@ -187,7 +187,8 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
     commit(node, change).await.map(|()| None)
 }
 
-/// What is new in a `report` of the site `from`. Reports are repeated every hour.
+/// Returns the change to commit for a `report` from the site `from`, or `None` if, as in an hourly resend, nothing is
+/// new.
 fn news_in(state: &State, from: &Fqdn, report: SiteRequest) -> Result<Option<SiteChange>, Refusal> {
     let site = &state.site;
     Ok(match report {
@@ -225,7 +226,7 @@ fn news_in(state: &State, from: &Fqdn, report: SiteRequest) -> Result<Option<Sit
     })
 }
 
-/// Commits that exactly these `vms` of `from` cannot be sent.
+/// Marks `vms` as unable to replicate, and clears that flag on all other VMs of the site `from`.
 async fn record_stuck(context: &AgentContext, from: &Fqdn, vms: &[VmId]) -> Result<(), Refusal> {
     let state = context.node.state();
     for vm in received(&state, from).filter(|vm| state.site.stuck.contains(vm) != vms.contains(vm)) {

@@ -1,4 +1,4 @@
-//! The plan of a move or a failback at the site that the VMs come to.
+//! Plans a move or failback at the destination site.
 
 use std::collections::BTreeMap;
 
@@ -28,10 +28,11 @@ use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::name;
 
-/// The most blockers in a plan for the other site.
+/// Maximum number of blockers in a plan that is sent to the other site.
 const BLOCKERS_MAX: usize = 8;
 
-/// Of another site's run only the goal, the time and the list of VMs count.
+/// Builds this site's record of a run requested by the site `from`, without rows. Keeps only the token, goal, start
+/// times, sanitized initiator, and the `force` and `keep` options.
 pub(in crate::site) fn own_half(from: &Fqdn, theirs: &SiteRun) -> SiteRun {
     let by: String = theirs.by.chars().filter(|letter| !letter.is_control()).take(80).collect();
     let options = landfall_proto::model::RunOptions {
@@ -61,8 +62,10 @@ pub(in crate::site) fn within_a_frame(mut plan: RunPlan) -> RunPlan {
     plan
 }
 
-/// Plans the half of the site that the VMs of `from` come to. A `check` has the disks of those that are not sent now.
-/// Without one it begins, unless something blocks it.
+/// Plans the destination's half of a run that moves VMs here from the site `from`.
+///
+/// If `check` is set, this is a dry run, and `check` lists the disks of VMs that are not currently replicated.
+/// Otherwise the run starts, unless the plan has blockers.
 pub(in crate::site) async fn arrive(
     context: &AgentContext,
     from: &Fqdn,
@@ -71,7 +74,7 @@ pub(in crate::site) async fn arrive(
 ) -> Result<RunPlan, Refusal> {
     let theirs_by_vm: BTreeMap<VmId, &RunVm> = theirs.taking_part().map(|row| (row.vm, row)).collect();
     if theirs_by_vm.keys().any(|vm| context.node.state().vm(*vm).peer().is_none()) {
-        // Its replica may have been placed a moment ago; the probe brings this node's state up to date.
+        // A VM's replica may have been placed just now. Committing a probe brings this host's state up to date.
         context.node.proposer.commit(Command::Probe).await?;
     }
     let state = context.node.state();
@@ -90,7 +93,7 @@ pub(in crate::site) async fn arrive(
         let mut row = Selection::default().row(&state, vm.spec()?);
         let in_rounds = theirs.plans_rounds(theirs_by_vm.get(&vm.id)?) && state.inbound_host(vm.id).is_some();
         row.progress.point = theirs_by_vm.get(&vm.id)?.progress.point.filter(|_| in_rounds);
-        // This site has no plan yet for a VM that has just been placed.
+        // Use the source's boot settings for a newly placed VM, for which this site has none yet.
         let boot = Some(theirs_by_vm.get(&vm.id)?.boot)
             .filter(|boot| boot.check().is_ok() && !state.site.plans.contains(&vm.id));
         Some(RunVm { boot: boot.unwrap_or(row.boot), ..row })
@@ -103,10 +106,10 @@ pub(in crate::site) async fn arrive(
         warnings: Vec::new(),
         blockers: Vec::new(),
     };
-    // The admission refuses a VM that fits nowhere.
+    // Allow overcommit here: the admission check later rejects a VM that fits on no host.
     failover::give_nodes(context, &state, &mut plan, true, |vm| state.replicas.get(&vm));
     for row in &mut plan.run.vms {
-        // At home it goes to the node that has its images.
+        // A VM that returns home starts on the host that has its original images.
         row.progress.node.take_if(|_| state.homes.contains(&row.vm));
     }
     if state.site.half(from, theirs.token).is_none() {
@@ -131,7 +134,7 @@ pub(in crate::site) async fn arrive(
     Ok(within_a_frame(plan))
 }
 
-/// The site `from` may have just returned, and not know yet that its VMs were failed over.
+/// Returns an error if an incoming VM is already failed over here, which `from` may not know yet after an outage.
 fn failed_over_here(state: &State, from: &Fqdn, coming: &[VmRecord<'_>]) -> Option<Refusal> {
     let vm = coming.iter().find(|vm| vm.is_failed_over())?.spec()?;
     let here = state.cap().unwrap_or(from);
@@ -140,7 +143,7 @@ fn failed_over_here(state: &State, from: &Fqdn, coming: &[VmRecord<'_>]) -> Opti
     Some(refusal.remedy(format!("run `landfall site failback` at {here}")))
 }
 
-/// Adds to `plan` what the hosts say that would start its VMs. Each is asked again before the first VM stops.
+/// Adds the target hosts' preflight results to `plan`. The checks are repeated before the first VM is stopped.
 async fn admit(context: &AgentContext, state: &State, theirs: &SiteRun, plan: &mut RunPlan) {
     let start = |row: &RunVm| {
         let chosen = row.progress.node.as_ref().and_then(|node| state.member_named(node));
@@ -159,14 +162,14 @@ async fn admit(context: &AgentContext, state: &State, theirs: &SiteRun, plan: &m
     }
 }
 
-/// The node that has the old copy of a VM that comes here, or else its replica.
+/// Returns the host for an incoming VM: the host with its old copy or original images, or else its replica host.
 pub(in crate::site) fn host_for(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Option<MemberId> {
     let live = member_view::offers(&context.node).into_keys().collect();
     let of_replica = vm.replica.map(|replica| host_of_images(state, vm.id, &live).unwrap_or(replica.holder));
     vm.primary.and_then(|primary| primary.sender).or(of_replica)
 }
 
-/// What happens to the old copy of a VM that comes here. Refused if that needs a consent.
+/// Describes what will happen to the old copy of an incoming VM. Fails if the operator's consent is required.
 pub(in crate::site) async fn notes(
     context: &AgentContext,
     state: &State,

@@ -1,4 +1,4 @@
-//! Which VMs a failback takes, where to, and at which site it begins.
+//! Determines the VMs of a failback, their destination, and the site at which the failback may be started.
 
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::RunPlan;
@@ -15,21 +15,21 @@ use crate::site::protection::rule;
 use crate::site::run::batching::in_turns;
 use crate::vms::context::AgentContext;
 
-/// What an operator has asked of a failback beside its selection.
+/// The options that determine a failback's destination and which VMs are eligible.
 #[derive(Clone, Debug, Default)]
 pub(in crate::site) struct Homeward {
-    /// The VMs' new home.
+    /// A new home site for the VMs (`--to`).
     pub(in crate::site) to: Option<Fqdn>,
-    /// With a new home: the only former one whose VMs go there.
+    /// The site given with `--peer`. Together with `to`, limits the failback to VMs from this former home site.
     pub(in crate::site) from: Option<Fqdn>,
-    /// VMs of this site that go along.
+    /// Additional VMs of this site to move with the failback (`--with`).
     pub(in crate::site) with: Vec<VmId>,
-    /// Whether the other site has asked. It gets only VMs that it has had.
+    /// Whether the other site requested the failback. That site can only request VMs that it had before.
     pub(in crate::site) is_called: bool,
 }
 
 impl Homeward {
-    /// The other site of the failback.
+    /// Returns the other site of the failback.
     pub(in crate::site) fn peer(&self, state: &State) -> Result<Fqdn, Refusal> {
         if self.to.is_some() {
             return the_peer(state, self.to.as_ref(), "to", |_| true);
@@ -48,7 +48,7 @@ impl Homeward {
         }
     }
 
-    /// The VMs that run here and would go to `peer`.
+    /// Returns the VMs at this site that the failback would move to `peer`.
     pub(in crate::site) fn leaving(&self, state: &State, peer: &Fqdn) -> Vec<VmId> {
         let goes =
             |home: &Fqdn| home == peer || (self.to.is_some() && self.from.as_ref().is_none_or(|from| from == home));
@@ -56,7 +56,7 @@ impl Homeward {
         guests.map(|(vm, _)| vm).chain(self.with.iter().copied()).collect()
     }
 
-    /// Refuses what only an operator of this site may begin, or of the other one.
+    /// Fails if the failback was requested at the wrong site. `unknown` lists the VMs that the peer has no record of.
     pub(in crate::site) fn refuse(&self, state: &State, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
         let (here, peer) = (state.cap().unwrap_or(&run.peer), &run.peer);
         let rows = || run.taking_part().map(|row| row.vm);
@@ -93,7 +93,7 @@ fn not_paired(home: &Fqdn) -> Refusal {
     )
 }
 
-/// The offer to take along the VMs that would stay behind without a replica.
+/// Returns a warning that suggests `--with` for the VMs that would remain here without a replica.
 pub(in crate::site) async fn offer(context: &AgentContext, run: &SiteRun) -> Option<String> {
     let staying = rule::unprotected(&context.node).await.into_iter();
     let names: Vec<String> =
@@ -108,7 +108,7 @@ pub(in crate::site) async fn offer(context: &AgentContext, run: &SiteRun) -> Opt
     })
 }
 
-/// The plan for VMs that run at home again since their other site failed. `None` if there is no such VM.
+/// Plans re-protecting the VMs that failed over to their home when the other site failed. `None` if there are none.
 pub(in crate::site) async fn protect_again(
     context: &AgentContext,
     run: &SiteRun,

@@ -1,4 +1,5 @@
-//! Which VMs of a failback come home in rounds, and which ones a failover starts from their last round.
+//! Decides which VMs fail back in rounds, which copy changes straight to the original disks while the VM runs. Also
+//! lets a failover start a VM from the last complete round of an interrupted failback.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::site::run::batching::in_turns;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 
-/// Marks the rows of the VMs that could leave this site in rounds.
+/// Marks the VMs that could fail back in rounds, by setting `progress.point` in their rows.
 pub(in crate::site) async fn propose(context: &AgentContext, state: &State, run: &mut SiteRun) {
     if run.goal != Goal::Failback || state.level_with(&run.peer) < feature::ROUNDS {
         return;
@@ -28,7 +29,7 @@ pub(in crate::site) async fn propose(context: &AgentContext, state: &State, run:
     let hosts = vm_locations::recent(&context.node, Duration::ZERO).await;
     for row in run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting) {
         let vm = state.vm(row.vm);
-        // One that somebody has migrated gets no points.
+        // A VM that was migrated to another host gets no new recovery points, so it cannot use rounds.
         let seen = hosts.of(row.vm);
         let has_migrated = |holder| {
             let has_left =
@@ -41,7 +42,7 @@ pub(in crate::site) async fn propose(context: &AgentContext, state: &State, run:
     }
 }
 
-/// At home: takes that mark from the rows whose hosts cannot write rounds, and says why.
+/// At the home site, unmarks the VMs whose hosts cannot write rounds, and adds the reasons to the plan's notes.
 pub(in crate::site) async fn accept(
     context: &AgentContext,
     state: &State,
@@ -51,7 +52,7 @@ pub(in crate::site) async fn accept(
     let ask = async |row: &mut RunVm| {
         let disks = disks.get(&row.vm).or(state.vm(row.vm).spec().map(|spec| &spec.disks))?.clone();
         let asked = MemberRequest::TakesRounds(Form, row.vm, disks);
-        // The run waits for a host that is only silent.
+        // An unreachable host does not rule out rounds, because the run waits for the host.
         let why = ask_node(context, state.inbound_host(row.vm)?, asked, DEADLINE / 2)
             .await
             .err()
@@ -64,20 +65,20 @@ pub(in crate::site) async fn accept(
     plan.notes.extend(in_turns(proposed.map(ask).collect()).await.into_iter().flatten());
 }
 
-/// This site's half of `run` for the other site. That must not start a VM which is failed over here again.
+/// Returns the copy of `run` to send to the other site, edited so that it cannot start a VM that is failed over here.
 pub(in crate::site) fn as_told(state: &State, run: &SiteRun) -> SiteRun {
     let mut told = run.clone().bounded();
     for row in told.vms.iter_mut().filter(|row| !run.arrives && state.vm(row.vm).is_failed_over()) {
         row.progress.failover = None;
     }
-    // That site would start a VM that was given back, although this one has taken it over since.
+    // Hide `GIVEN_BACK` if this site has since taken the VM over, or the other site would start the VM too.
     for row in told.vms.iter_mut().filter(|row| run.arrives && takeover_here(state, row.vm).is_some()) {
         row.progress.fault.take_if(|fault| fault.code == codes::GIVEN_BACK);
     }
     told
 }
 
-/// Adds to the `plan` of a failover the VMs whose disks a failback from the lost site was writing here.
+/// Adds to a failover `plan` the VMs that were failing back to this site when the other site was lost.
 pub(in crate::site) async fn add_inbound(
     context: &AgentContext,
     state: &State,

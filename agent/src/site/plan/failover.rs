@@ -1,4 +1,4 @@
-//! The plan of a failover or a drill: each VM's point and node, and which VMs take no part.
+//! Plans an unplanned failover or a drill: chooses each VM's recovery point and host, and the VMs to skip.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,19 +35,19 @@ use crate::vms::peer::release;
 use crate::vms::status::census::{copies, name};
 use crate::vms::status::history;
 
-/// How long the VMs' own site may take to answer.
+/// Timeout for a request to the primary site or a replica host.
 const DEADLINE: Duration = Duration::from_secs(3);
 
-/// Which VMs an operator has named.
+/// The VMs that the operator included in or excluded from a run.
 #[derive(Clone, Debug, Default)]
 pub(in crate::site) struct Selection {
-    /// All if it is empty.
+    /// The VMs to include. Empty means all.
     pub(in crate::site) only: Vec<VmId>,
     pub(in crate::site) except: Vec<VmId>,
 }
 
 impl Selection {
-    /// The row of a VM that waits, or is left out on request.
+    /// Creates the run row for `vm`, marked as left out if the selection excludes the VM.
     pub(in crate::site) fn row(&self, state: &State, vm: &VmSpec) -> RunVm {
         let mut row =
             RunVm { vm: vm.id, name: vm.name.clone(), boot: state.site.boot(vm.id), progress: Progress::default() };
@@ -70,7 +70,7 @@ pub(in crate::site) fn no_point(before: Option<UnixMillis>) -> Refusal {
         .remedy("run `landfall point list VM` to see the VM's recovery points")
 }
 
-/// The points of a replica, from its other copy if its holder does not answer.
+/// Returns the recovery points of a replica. Falls back to the second copy if the replica host does not answer.
 async fn points(context: &AgentContext, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
     if !state.replicas.contains(&replica.vm.id) {
         let mut found = history::former(context, replica.vm.id).await.into_iter();
@@ -85,7 +85,7 @@ async fn points(context: &AgentContext, state: &State, replica: &Replica) -> Res
     }
 }
 
-/// The newest point or tick of `replica` that was here by `before`, and whose number is at most `up_to`.
+/// Returns the newest recovery or rewind point that had arrived by `before` and whose number is at most `up_to`.
 pub(in crate::site) async fn point_of(
     context: &AgentContext,
     state: &State,
@@ -115,7 +115,8 @@ pub(in crate::site) async fn point_of(
     Ok(chosen)
 }
 
-/// Refused if no node with a trail answers: a listed point may be hours older.
+/// Looks up the rewind point for `time`. Fails if no host with the rewind journal answers, because the nearest recovery
+/// point may be hours older.
 async fn tick_of(context: &AgentContext, replica: &Replica, time: UnixMillis) -> Result<Option<Point>, Refusal> {
     let find = |member| rewinding::ask(context, member, replica.vm.id, RewindRequest::Find(time));
     let found = match (find(replica.holder).await, replica.in_sync.iter().find(|member| **member != replica.holder)) {
@@ -129,7 +130,7 @@ async fn tick_of(context: &AgentContext, replica: &Replica, time: UnixMillis) ->
     }
 }
 
-/// Where the points of `vm` lie: its replica, or else the first former one.
+/// Returns the replica that has the recovery points of `vm`: the current replica, or else the first former replica.
 pub(in crate::site) async fn source(context: &AgentContext, state: &State, vm: VmId) -> Option<Replica> {
     match state.replicas.get(&vm) {
         Some(replica) if state.has_vm_itself(vm) => {
@@ -140,7 +141,7 @@ pub(in crate::site) async fn source(context: &AgentContext, state: &State, vm: V
     }
 }
 
-/// Fills in the VMs of `run`. With `--before` these include the other site's VMs that have moved here.
+/// Builds the plan for `run`. With `--before`, also includes the other site's VMs that have already moved here.
 pub(in crate::site) async fn plan(
     context: &AgentContext,
     run: SiteRun,
@@ -164,7 +165,7 @@ pub(in crate::site) async fn plan(
         let note = "the VM is already at this site, so it is stopped first and its current disks are saved as a branch";
         plan.notes.extend(plan.run.taking_part().filter(stops).map(|row| (row.vm, note.to_owned())));
     }
-    // A VM that is here already stays where it is, and only a drill needs memory for it once more.
+    // A VM that has already moved here keeps its host. Only a drill needs additional memory for such a VM.
     replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
     give_nodes(context, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
     if plan.run.goal == Goal::Failover {
@@ -187,13 +188,13 @@ pub(in crate::site) async fn plan(
     plan
 }
 
-/// The VMs of `run` that have a host, each with that host.
+/// Returns a VM and host pair for each participating VM of `run` that has been assigned a host.
 pub(in crate::site) fn starts(state: &State, run: &SiteRun) -> Vec<Start> {
     let start = |row: &RunVm| Some(Start::on(state.member_named(row.progress.node.as_ref()?)?.id, row.vm));
     run.taking_part().filter_map(start).collect()
 }
 
-/// Keeps as many `rows` as a run takes, and says so: at night a part is better than a refusal.
+/// Truncates `rows` to the size limit of a run and returns a warning. In a disaster, a partial failover beats an error.
 fn cut(state: &State, rows: &mut Vec<RunVm>) -> Option<String> {
     let most = SiteRun::vms_max(state.level);
     if rows.len() > most {
@@ -230,7 +231,7 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
         }
         _ if deleted.is_some() => deleted.into_iter().for_each(|why| leave_out(&mut row, why)),
         _ if !replica.acknowledged => leave_out(&mut row, no_point(None)),
-        // Without an answer it waits for its node.
+        // If the replica host does not answer, the VM remains in the run and waits for the host.
         _ => match point_of(context, state, replica, before, latest_start(state, run, vm.id)).await {
             Ok(point) if run.goal == Goal::Failover && state.has_vm_itself(vm.id) => {
                 match going_back(context, state, run, vm.id, point).await {
@@ -254,14 +255,16 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
     row
 }
 
-/// The newest point that `run` may start `vm` from. A site's failover does not go back to a failed-over VM's own points.
+/// Returns the highest point number from which `run` may start `vm`, if limited. A site failover never uses the points
+/// that an already failed-over VM has created here.
 fn latest_start(state: &State, run: &SiteRun, vm: VmId) -> Option<u64> {
     let promotion =
         state.vm(vm).promotion.filter(|_| run.goal == Goal::Failover && state.first_own_point(vm).is_some());
     promotion.map(|promotion| promotion.point.sequence)
 }
 
-/// A VM stays off only if it had been off for a day: a UPS shuts all VMs down just before their last point.
+/// Assigns `point` to the row, or skips the VM if it had been off for a day. A recent shutdown does not count, because
+/// a UPS shuts all VMs down just before their last point.
 fn choose(context: &AgentContext, state: &State, row: &mut RunVm, point: &Point) {
     let taken_at = dating::instant(state, row.vm, point);
     let off_since = state.site.plans.get(&row.vm).and_then(|plan| plan.profile.off_since);
@@ -284,7 +287,8 @@ fn take(state: &State, row: &mut RunVm, point: &Point) {
     row.progress.taken_at = Some(dating::instant(state, row.vm, point));
 }
 
-/// The point of a VM that is at this site already. To leave it out would report success while its bad data runs on.
+/// Checks that a VM that is already at this site can be rolled back to `point`. An error must fail the VM's row:
+/// skipping the VM would report success while it keeps running on bad data.
 async fn going_back(
     context: &AgentContext,
     state: &State,
@@ -303,12 +307,12 @@ async fn going_back(
     failover::blockers(context, vm, &request).await.into_iter().next().map_or(Ok(point), Err)
 }
 
-/// Whether `vm` is at this site with a later content than that of the point `sequence`.
+/// Returns true if `vm` is already at this site with data newer than the point `sequence`.
 fn stops_first(state: &State, vm: VmId, sequence: u64) -> bool {
     state.has_vm_itself(vm) && state.vm(vm).promotion.is_none_or(|promotion| sequence < promotion.point.sequence)
 }
 
-/// Short room only warns: a VM that can write little is better than none.
+/// Returns warnings about low disk space. Low space is not a blocker: a VM with little space is better than no VM.
 pub(in crate::site) async fn short_room(context: &AgentContext) -> Vec<String> {
     free_space::findings(context)
         .await
@@ -317,7 +321,7 @@ pub(in crate::site) async fn short_room(context: &AgentContext) -> Vec<String> {
         .collect()
 }
 
-/// Leaves out the VMs that would run twice.
+/// Asks the primary site which VMs still run there and, unless forced, skips those VMs to avoid split brain.
 async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan) {
     let (node, site, asked_at) = (&context.node, plan.run.peer.clone(), Instant::now());
     let planned = format!(
@@ -377,7 +381,7 @@ async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan)
     }
 }
 
-/// Gives each VM that has a `replica` its node. One that fits nowhere fails, unless memory is to be overcommitted.
+/// Assigns a host to each VM that has a replica. Unless `overcommit` is set, fails the VMs that lack memory.
 pub(in crate::site) fn give_nodes<'a>(
     context: &AgentContext,
     state: &'a State,

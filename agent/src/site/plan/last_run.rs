@@ -1,4 +1,4 @@
-//! Says when each version of a VM last ran, for the operator who must choose between them.
+//! Reports when each version of a VM last ran, to help the operator resolve a split brain.
 
 use std::time::Duration;
 
@@ -20,14 +20,14 @@ use crate::vms::context::AgentContext;
 /// How long a host may take to answer.
 const DEADLINE: Duration = Duration::from_secs(3);
 
-/// The answer of this host.
+/// Returns whether `vm` is running on this host, and when its images were last written.
 pub(in crate::site) async fn here(node: &Node, vm: VmId) -> Result<MemberAnswer, Refusal> {
     let report = node.vms.vm(vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     blocking(move || Ok(MemberAnswer::LastRun(Form, report.state == VmState::Running, last_written(&report.images))))
         .await
 }
 
-/// Adds this site's version to each of the `blockers` that is about a takeover. Their field names the VM.
+/// Appends the state of this site's version of the VM to each `TAKEN_OVER` blocker, whose `field` is the VM's ID.
 pub(in crate::site) async fn describe_versions(context: &AgentContext, blockers: &mut [Refusal]) {
     let state = context.node.state();
     for blocker in blockers.iter_mut().filter(|blocker| blocker.code == codes::TAKEN_OVER) {
@@ -45,7 +45,7 @@ async fn describe(context: &AgentContext, state: &State, vm: VmId) -> String {
     let Ok(MemberAnswer::LastRun(_, is_running, written_at)) = answer else {
         return "is on a host that does not report its state".to_owned();
     };
-    // A volume has no modification time.
+    // A volume has no modification time, so fall back to the recorded shutdown time.
     let off_since = || record.primary.and(state.site.plans.get(&vm)?.profile.off_since);
     match written_at.or_else(off_since) {
         _ if is_running => "is running".to_owned(),

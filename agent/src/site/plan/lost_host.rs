@@ -1,7 +1,8 @@
-//! `site failover --lost-host`: the failed-over VMs of a host that is dead, or has lost its storage, start from their
-//! newest points.
+//! Implements `site failover --lost-host`: restarts failed-over VMs from their newest recovery points after their host
+//! has died or lost its storage.
 //!
-//! A run starts them in boot order. If another run is under way, they all start at once, and that run follows them.
+//! A new run starts the VMs in boot order. If another run is in progress, the VMs all start at once instead, and that
+//! run tracks their progress.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,11 +39,12 @@ use crate::vms::actions::failover;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{self, name, newest, replica_at};
 
-/// How long a host that answers may take to look at a VM's images, and to stop that VM.
+/// How long a reachable host may take to check a VM's images.
 const CHECK_DEADLINE: Duration = Duration::from_secs(5);
 const STOP_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Whether the failed-over `vm` was on the lost `host`. After `cluster recover` that is no member, or has joined again.
+/// Returns true if the failed-over `vm` ran on the lost `host`. After `cluster recover`, that host is either no longer
+/// a member or has rejoined.
 fn was_on(state: &State, vm: VmId, host: &NodeName) -> bool {
     let record = state.vm(vm);
     let Some(promotion) = record.promotion.filter(|promotion| !promotion.state.is_over()) else { return false };
@@ -60,7 +62,7 @@ async fn answers(node: &Node, state: &State, host: MemberId) -> bool {
         || census::of_node(node, member).await.is_some()
 }
 
-/// Has `host`, which answers, give its run of `vm` to the host `to`. Without one it only says whether it would.
+/// Asks the reachable `host` to stop `vm` and hand it to the host `to`. Without `to`, only checks that this is allowed.
 async fn give_up(context: &AgentContext, host: MemberId, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
     let state = context.node.state();
     let host_name = name(&state, host);
@@ -93,10 +95,10 @@ fn confirm(request: &LostHost) -> Result<(), Refusal> {
     Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).field("name").remedy(remedy))
 }
 
-/// The host on which the VM of `replica` starts, and its newest point there.
+/// Chooses the host on which the VM of `replica` restarts, and the newest usable recovery point on that host.
 async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> Result<(MemberId, Point), Refusal> {
     let (node, vm) = (&context.node, replica.vm.id);
-    // Somebody may have migrated it, and then it runs on.
+    // The VM may have been migrated to another host and still be running.
     if let Some(host) =
         vm_locations::recent(node, Duration::ZERO).await.of(vm).runs_on.iter().find(|host| **host != replica.holder)
     {
@@ -110,14 +112,14 @@ async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> 
     let live: BTreeSet<MemberId> =
         member_view::live(node).into_iter().filter(|(_, is)| *is).map(|(host, _)| host).collect();
     let recovered = Some(replica.holder).filter(|_| state.vm(vm).is_right_unknown());
-    // A host that was down for a moment has left the in-sync set, and still has its points.
+    // A host that was briefly down has left the in-sync set, but still has recovery points.
     let behind = live
         .iter()
         .copied()
         .filter(|host| !replica.in_sync.contains(host) && state.members.get(host).is_some_and(|one| !one.witness));
-    // Its own host may have lost only the images of the run.
+    // The VM's current host is a candidate too: it may have lost the running VM's images but kept the replica.
     let in_sync = other_hosts(state, replica, &live).into_iter().chain(live.get(&replica.holder).copied());
-    // A recovery on a host without points has forgotten the fork.
+    // The fork (the first point since the failover) is unknown after `cluster recover` on a host without points.
     let is_own =
         |point: &&Point| state.fork_of(vm).map_or(state.runs_from(vm).is_none(), |fork| point.sequence >= fork.number);
     let mut best: Option<(MemberId, Point)> = None;
@@ -151,14 +153,14 @@ async fn row(context: &AgentContext, state: &State, replica: &Replica, selection
         Ok((_, point)) if was_off(&point) && selection.only.is_empty() && !state.stays_off(vm) => {
             let host = state.left_behind_on(vm).cloned().unwrap_or_else(|| name(state, replica.holder));
             let start = format!("run `landfall failover unplanned {} --lost-host {host}` to start it", replica.vm.name);
-            // A run's table shows only the message.
+            // Repeat the remedy in the message, because the run's table shows only the message.
             leave_out(
                 &mut row,
                 Refusal::new(Class::Refused, codes::VM_OFF, format!("the VM was shut off; {start}")).remedy(start),
             );
         }
         Ok((host, point)) => {
-            // With its failover in the row from the beginning, a run takes the VM to the host that the row names.
+            // A row that starts out with a failover ID makes the run move the VM to the host named in the row.
             row.progress.failover = state.vm(vm).promotion.map(|promotion| promotion.id);
             row.progress.node = Some(name(state, host));
             row.progress.stays_off = state.stays_off(vm) && selection.only.is_empty();
@@ -170,7 +172,7 @@ async fn row(context: &AgentContext, state: &State, replica: &Replica, selection
     row
 }
 
-/// Starts the failed-over `vm` on the host `to`, because its run is lost.
+/// Restarts the failed-over `vm` on the host `to`, after the VM's host or storage was lost.
 pub(in crate::site) async fn restart(context: &AgentContext, vm: VmId, to: MemberId) -> Result<(), Refusal> {
     let node = &context.node;
     let state = node.state();
@@ -185,7 +187,7 @@ pub(in crate::site) async fn restart(context: &AgentContext, vm: VmId, to: Membe
     node.proposer.commit(stay_command(vm, step)).await.map(drop)
 }
 
-/// Leaves out the VMs that `host` does not give up. Refused if that is every one.
+/// Skips the VMs that `host` refuses to release. Fails if the host refuses all of them.
 async fn leave_kept_out(context: &AgentContext, host: MemberId, rows: &mut [RunVm]) -> Result<(), Refusal> {
     let state = context.node.state();
     let meant = rows.iter_mut().filter(|row| row.progress.step != RunStep::LeftOut);
@@ -198,7 +200,7 @@ async fn leave_kept_out(context: &AgentContext, host: MemberId, rows: &mut [RunV
     in_turns(meant.map(check).collect()).await.into_iter().reduce(Result::or).unwrap_or(Ok(()))
 }
 
-/// Plans that, and begins it.
+/// Plans the restart of the lost host's VMs and, unless this is a dry run, starts it.
 pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Result<RunStatus, Refusal> {
     let (node, state, host) = (&context.node, context.node.state(), &request.host);
     known_everywhere(node, "--lost-host", feature::OWN_POINTS)?;
@@ -271,7 +273,7 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
     Ok(begun)
 }
 
-/// What the new hosts lack for the VMs of `run`. They start all the same.
+/// Returns warnings about resources that the new hosts lack. The warnings do not prevent the VMs from starting.
 async fn what_hosts_lack(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<String> {
     let warnings = context.failover.admissions.forewarn(&super::failover::starts(state, run), false).await;
     warnings.into_iter().filter_map(|(vm, text)| Some(format!("{} {text}.", run.row(vm)?.name))).collect()

@@ -1,4 +1,5 @@
-//! DESCRIBE
+//! Plans runs. A plan lists the VMs of a failover, move, failback, drill or restore with their recovery points and
+//! hosts, along with warnings and blockers. A dry run shows the plan; a real run commits it if there are no blockers.
 
 pub(super) mod arrival;
 pub(super) mod failback;

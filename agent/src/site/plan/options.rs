@@ -13,11 +13,11 @@ use crate::codes;
 use crate::site::commands;
 use crate::vms::context::AgentContext;
 
-/// What the plan of a failback says about `--discard-old-copy`.
+/// The warning in a failback plan for `--discard-old-copy`.
 pub(in crate::site) const DISCARD_WARNING: &str = "The VMs' original disks at the home site will be overwritten without being saved. Any data on them that was \
      never replicated will be lost.";
 
-/// The flags among `choices` that came with level 8.
+/// Returns the command-line flags set in `choices` that require format level 8.
 fn new_flags(choices: &RunChoices) -> Vec<&'static str> {
     let flags = [
         ("--no-undo", choices.no_undo),
@@ -28,7 +28,7 @@ fn new_flags(choices: &RunChoices) -> Vec<&'static str> {
     flags.into_iter().filter_map(|(flag, is_given)| is_given.then_some(flag)).collect()
 }
 
-/// Refuses the `choices` that a host of this site or of `peer` does not know.
+/// Fails if `choices` has an option that a host of this site or of `peer` is too old to support.
 pub(in crate::site) fn refuse_older(state: &State, peer: &Fqdn, choices: &RunChoices) -> Result<(), Refusal> {
     let Some(flag) = new_flags(choices).pop().filter(|_| state.level_with(peer) < feature::RECOVERY) else {
         return Ok(());
@@ -39,7 +39,7 @@ pub(in crate::site) fn refuse_older(state: &State, peer: &Fqdn, choices: &RunCho
     )))
 }
 
-/// Refuses to join the run `number` if it lacks one of the `choices`.
+/// Fails if `choices` has an option that the active run `number` was started without.
 pub(in crate::site) fn refuse_other_choices(state: &State, number: u64, choices: &RunChoices) -> Result<(), Refusal> {
     let has = state.site.runs.get(&number).map(|run| new_flags(&choices_of(state, run))).unwrap_or_default();
     let Some(flag) = new_flags(choices).into_iter().find(|flag| !has.contains(flag)) else { return Ok(()) };
@@ -51,7 +51,7 @@ pub(in crate::site) fn refuse_other_choices(state: &State, number: u64, choices:
     .remedy(format!("run `landfall site cancel {number}`, and repeat this command")))
 }
 
-/// Begins a failback with options.
+/// Starts a failback with the options in `start`.
 pub(crate) async fn begin_failback(
     context: &AgentContext,
     start: FailbackStart,
@@ -62,7 +62,7 @@ pub(crate) async fn begin_failback(
     let status =
         commands::begin(context, start, RunChoices { in_place, discard_old_copy, ..RunChoices::default() }, by).await?;
     let state = context.node.state();
-    // A run below level 8, or one that was under way, gets this option afterwards.
+    // Enable `--in-place` separately if the run was started below format level 8, or was already in progress.
     match status.id.and_then(|number| state.site.runs.get(&number)) {
         Some(run) if in_place && !choices_of(&state, run).in_place => {
             commands::allow_in_place(context, RunSelector(status.id)).await

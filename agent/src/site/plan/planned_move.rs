@@ -1,4 +1,5 @@
-//! The plan of a move or a failback, which both sites make together. The site that the VMs come to begins its half first.
+//! Plans a move or failback at the source site, in cooperation with the destination. Each site commits its own record
+//! ("half") of the run, and the destination commits first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,11 +38,11 @@ use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
 use crate::vms::status::notes;
 
-/// How long the other site may take for its plan: it asks its nodes, and perhaps this site.
+/// Base timeout for the other site's plan, for which that site queries its hosts and possibly this site.
 pub(in crate::site) const DEADLINE: Duration = Duration::from_secs(20);
 const DEADLINE_A_VM: Duration = Duration::from_millis(100);
 
-/// The VMs that are replicated with `peer`, in boot order.
+/// Returns the VMs that replicate to or from `peer`, in boot order.
 pub(in crate::site) fn related<'a>(state: &'a State, peer: &Fqdn) -> Vec<VmRecord<'a>> {
     let all = state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
     let mut related: Vec<_> = all.filter(|vm| vm.peer() == Some(peer)).collect();
@@ -72,7 +73,7 @@ pub(in crate::site) async fn ask_for_plan(
     }
 }
 
-/// The rows of the VMs that `run` would take from this site, in boot order.
+/// Returns the rows of the VMs that `run` would move away from this site, in boot order.
 async fn rows(
     context: &AgentContext,
     state: &State,
@@ -108,7 +109,7 @@ async fn rows(
     Ok(rows)
 }
 
-/// Plans `run` at the site that the VMs leave. Without `check` both halves begin, unless something blocks them.
+/// Plans `run` at the source site. Unless `dry_run` is set or there are blockers, starts the run at both sites.
 pub(in crate::site) async fn leave(
     context: &AgentContext,
     mut run: SiteRun,
@@ -127,7 +128,7 @@ pub(in crate::site) async fn leave(
     }
     state.refuse_run(&peer, run.goal)?;
     refuse_too_many(&state, &mut run)?;
-    // A silent site is found out once, and not for each VM.
+    // Detect an unreachable site once, instead of timing out for each VM.
     ask_peer(&context.node, &peer, &question::clock(), DEADLINE / 4).await?;
     let prospects = in_turns(run.taking_part().map(|row| blockers(context, &state, row, &peer)).collect()).await;
     let unknown = run.taking_part().zip(&prospects).filter(|(_, prospect)| !prospect.has_old_copy);
@@ -138,12 +139,12 @@ pub(in crate::site) async fn leave(
     super::failback_rounds::propose(context, &state, &mut run).await;
     let mut plan = rehearse(context, &state, &run, &unknown).await?;
     if plan.blockers.iter().any(|blocker| blocker.code == codes::TAKEN_OVER) {
-        // A plan would say that the failback loses nothing.
+        // Return an error instead of a plan, which would wrongly claim that the failback loses no data.
         plan.blockers.retain(|blocker| blocker.code == codes::TAKEN_OVER);
         super::last_run::describe_versions(context, &mut plan.blockers[..1]).await;
         return Err(plan.blockers.swap_remove(0));
     }
-    // They replicate back to this site afterwards.
+    // The VMs will replicate back afterwards, so the peer must be authorized here.
     plan.blockers
         .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));
     Box::pin(space_check::check(context, &state, &mut plan)).await;
@@ -167,7 +168,7 @@ pub(in crate::site) async fn leave(
     Ok(plan)
 }
 
-/// What else Pacemaker stops together with the VMs of `run`.
+/// Returns notes about the other resources that Pacemaker stops together with the VMs of `run`.
 async fn stopped_with_them(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
     let of_vm = async |primary: &Primary| {
         let notes = planned::sender_notes(&context.node, primary).await.into_iter();
@@ -196,7 +197,7 @@ fn refuse_too_many(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
         .remedy("use --except to move the VMs in smaller groups"))
 }
 
-/// Places the replicas of the VMs that the other site does not know. Its half of the run needs them.
+/// Creates replicas at the other site for the VMs that it has no record of, which its half of the run requires.
 async fn introduce(context: &AgentContext, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
     let state = context.node.state();
     let one = async |vm: VmId| match state.has_vm_itself(vm) {
@@ -209,7 +210,8 @@ async fn introduce(context: &AgentContext, run: &SiteRun, unknown: &[VmId]) -> R
     Ok(())
 }
 
-/// The plan as the other site sees it. That site does not know the `unknown` VMs, nor the disks of one that it is not sent.
+/// Asks the destination for a dry-run plan. Omits the `unknown` VMs, which that site has no record of, and includes the
+/// disk lists of failed-over VMs, which are not replicated to it.
 async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown: &[VmId]) -> Result<RunPlan, Refusal> {
     let mut known = for_request(run);
     known.vms.retain(|row| !unknown.contains(&row.vm));
@@ -225,7 +227,7 @@ async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown:
             }
             let unsent = local.into_iter().filter(|(vm, _)| state.vm(*vm).is_failed_over() && known.row(*vm).is_some());
             let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
-            // Rows fill the frame of a large run.
+            // In a large run, the rows leave no space in the message for disk lists.
             disks.truncate(if known.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { fits(&disks) });
             SiteRequest::Rehearse(Form, known, disks)
         };
@@ -242,7 +244,7 @@ async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown:
     Ok(plan)
 }
 
-/// A host that has just returned needs a few seconds to list its VMs.
+/// Checks whether `to` can accept `vm`. Retries for a few seconds, because a restarted host needs time to list its VMs.
 async fn patient_prospect(context: &AgentContext, state: &State, vm: VmId, to: &Fqdn) -> Result<Prospect, Refusal> {
     let deadline = tokio::time::Instant::now() + DEADLINE / 4;
     loop {
@@ -256,7 +258,7 @@ async fn patient_prospect(context: &AgentContext, state: &State, vm: VmId, to: &
     }
 }
 
-/// What keeps the VM of `row` from moving to `to`. One that is sent there counts as having its copy.
+/// Returns the blockers for moving the VM of `row` to `to`. Sets `has_old_copy` if the VM already replicates to `to`.
 pub(in crate::site) async fn blockers(context: &AgentContext, state: &State, row: &RunVm, to: &Fqdn) -> Prospect {
     let vm = state.vm(row.vm);
     let known = |blockers| Prospect { has_old_copy: true, blockers };
@@ -265,7 +267,7 @@ pub(in crate::site) async fn blockers(context: &AgentContext, state: &State, row
         (_, Some(primary)) if primary.to == *to => {
             let mut blockers =
                 crate::vms::actions::failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await;
-            // The half of such a site has no admission.
+            // An older site does no admission check in its plan, so request the check separately.
             if admission::peer::too_old(state, to).is_some() {
                 blockers.extend(Box::pin(admission::peer::ask(&context.node, state, primary, true)).await.obstacles);
             }
@@ -279,21 +281,21 @@ pub(in crate::site) async fn blockers(context: &AgentContext, state: &State, row
             .extend(known_everywhere(&context.node, "changing the destination site for a VM", feature::ORIGINS).err());
         found.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
     }
-    // The run waits for a host that is only silent.
+    // An unreachable host is not a blocker, because the run waits for the host.
     found
         .blockers
         .extend(require_run(context, state, row.vm).await.err().filter(|why| why.class != Class::Unreachable));
-    // The run stops an old copy that runs.
+    // A running old copy is not a blocker, because the run stops it.
     found.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
     found.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));
-    // Found only when the VM is to stop, this would have cost the VMs before it a restart.
+    // Check now: finding these problems at shutdown would needlessly restart the VMs that were stopped earlier.
     if let Some(sending) = vm.promotion.and_then(|_| state.sending(row.vm)) {
         found.blockers.extend(obstacles(&sending.vm, planned::sender_notes(&context.node, &sending).await));
     }
     found
 }
 
-/// The request of a failback that is typed at home: `run` names the VMs, since the other site makes the plan.
+/// Builds the request for a failback started at the home site. The request lists the VMs; the other site plans the run.
 pub(in crate::site) fn from_home(
     state: &State,
     run: &SiteRun,
@@ -311,7 +313,7 @@ pub(in crate::site) fn from_home(
     }
 }
 
-/// `home` wants its VMs back.
+/// Handles a failback request from the VMs' home site.
 pub(in crate::site) async fn called_home(
     context: &AgentContext,
     home: &Fqdn,
@@ -321,7 +323,7 @@ pub(in crate::site) async fn called_home(
 ) -> Result<RunPlan, Refusal> {
     let state = context.node.state();
     if let Some((_, run)) = state.site.half(home, theirs.token).filter(|(_, run)| run.goal == Goal::Failback) {
-        // Its request has reached two nodes.
+        // The run already exists, because the request reached two hosts of this site.
         return Ok(RunPlan {
             run: run.clone().bounded(),
             notes: Vec::new(),

@@ -1,9 +1,9 @@
-//! `vm restore`: its plan, and beginning it. No request of a peer leads here.
+//! Plans and starts `vm restore`. Other sites cannot trigger a restore.
 //!
-//! | the VM | the point | the way |
+//! | VM | Recovery point | Method |
 //! |---|---|---|
-//! | is replicated | is at the other site | [`Goal::Restore`]: the differences are written into its images |
-//! | is failed over, or has moved here since | is at this site | [`Goal::Rewind`]: it starts again from that point |
+//! | Replicating | At the other site | [`Goal::Restore`]: writes the differences into the VM's images |
+//! | Failed over, or moved here since | At this site | [`Goal::Rewind`]: restarts the VM from the point |
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::rewind::{PointChoice, VmRestore};
@@ -37,16 +37,16 @@ use crate::vms::actions::rewinding;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{name, resolve};
 
-/// How a VM gets a point.
+/// How a VM will be restored to a recovery point.
 struct Way {
     goal: Goal,
-    /// The point, and the node that does the work.
+    /// The target point and the host that performs the restore.
     progress: Progress,
-    /// What that node says of the VM's disks.
+    /// Notes for the operator about the effects of the restore.
     notes: Vec<String>,
 }
 
-/// Plans a restore and begins it. If the same one is under way, that is the answer.
+/// Plans and starts a restore. If an identical restore is in progress, returns its status instead.
 pub async fn begin(
     context: &AgentContext,
     vm: &VmSelector,
@@ -122,7 +122,7 @@ fn describe(context: &AgentContext, state: &State, plan: RunPlan) -> RunStatus {
     status
 }
 
-/// Before the run begins, because its undo point would displace the target.
+/// Pins the target point at the replica site. Must precede the run, whose undo point could cause the target's pruning.
 async fn pin_target(node: &Node, run: &SiteRun) -> Result<(), Refusal> {
     let state = node.state();
     let pins = run.goal == Goal::Restore && state.level_with(&run.peer) >= feature::RECOVERY;
@@ -135,7 +135,7 @@ fn progress_to(point: &Point) -> Progress {
     Progress { point: Some(name_of(point)), taken_at: Some(point.taken_at), ..Progress::default() }
 }
 
-/// A point of the other site.
+/// Plans a restore from a recovery point stored at the other site.
 async fn from_there(
     context: &AgentContext,
     state: &State,
@@ -171,7 +171,7 @@ async fn from_there(
     })
 }
 
-/// A point that this site has from before the VM's `arrival`.
+/// Plans a restore from a recovery point stored at this site, for a VM that failed over or moved here.
 async fn from_here(
     context: &AgentContext,
     state: &State,
@@ -185,7 +185,7 @@ async fn from_here(
         Which::Number(_) => rewinding::made_here(context, vm, which).await,
     };
     let point = match point {
-        // The other site may have had points of it before.
+        // The other site may have older recovery points of the VM.
         Err(none) if none.class == Class::NotFound && !arrival.is_failed_over && matches!(which, Which::Before(_)) => {
             check_restore(state, vm, choices)?;
             return from_there(context, state, vm, which, choices).await;
@@ -210,7 +210,7 @@ async fn from_here(
     Ok(Way { goal: Goal::Rewind, progress: Progress { node, ..progress_to(&point) }, notes })
 }
 
-/// The newest point by `time` that the VM descends from.
+/// Returns the newest recovery point up to `time` that is an ancestor of the VM's current state.
 async fn own_point(
     context: &AgentContext,
     state: &State,
@@ -228,7 +228,8 @@ async fn own_point(
     dating::refuse_given_up_stay(state, vm, time)?;
     let point = found?;
     dating::refuse_during_stay(state, vm, time, &point)?;
-    // What a failover has left behind at the VM's own site may be encrypted. It can be read by time, but is restored only by number.
+    // A point that a failover abandoned may be encrypted by ransomware. Such a point can be read by time, but restored
+    // only by number, so use the failover's start point instead.
     match state.own_stays(vm).into_iter().find(|stay| stay.abandons(point.sequence)) {
         Some(stay) => rewinding::made_here(context, vm, Which::Number(stay.from)).await,
         None => Ok(point),

@@ -1,4 +1,4 @@
-//! Asks the nodes of both sites which room a move or a failback needs, before anything of it is committed.
+//! Checks that the hosts of both sites have enough disk space for a move or failback, before the run is committed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,13 +26,13 @@ use crate::site::{ask_node, ask_peer};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
 
-/// Adds to the `plan` of the site that the VMs leave what does not fit, and what could not be checked.
+/// Adds disk space shortages to the source site's `plan`, and warns about anything that could not be checked.
 pub(in crate::site) async fn check(context: &AgentContext, state: &State, plan: &mut RunPlan) {
     let peer = plan.run.peer.clone();
     let local = census(&context.node).await.local;
     let ask = async |vm: VmId| {
         let host = local.get(&vm).and_then(|(name, _)| Some(state.member_named(name)?.id));
-        // A VM that has just failed over may be in no report yet.
+        // A VM that has just failed over may not be reported as running yet, so use the host in its failover record.
         let runs = local.get(&vm).is_some_and(|(_, found)| found.running);
         let host = state.vm(vm).promotion.filter(|_| !runs).map(|promotion| promotion.holder).or(host);
         let host = host.filter(|host| *host == context.node.me || state.level >= feature::ROOM_CHECKS)?;
@@ -72,7 +72,8 @@ pub(in crate::site) async fn check(context: &AgentContext, state: &State, plan: 
     }
 }
 
-/// Landfall cannot see the free space of a thin pool, so the plan says how much it writes to a VM's volumes at home.
+/// Returns a note on how much will be written to the VM's volumes, because Landfall cannot see a thin pool's free
+/// space.
 fn writes_to_volumes(state: &State, load: &VmLoad) -> Option<String> {
     let images = &state.replicas.get(&load.vm)?.vm.launch.images;
     let is_volume = |path: &Path| network_name(path).is_some() || stored_in(path).starts_with("/dev");
@@ -88,7 +89,7 @@ fn writes_to_volumes(state: &State, load: &VmLoad) -> Option<String> {
     ))
 }
 
-/// For `doctor`: the VMs that would need a replica at this site to come home, if it has no room for them.
+/// Returns a `doctor` finding if this site lacks the space for VMs that could only fail back through a replica.
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
     let ask = async |primary: &Primary| {
@@ -133,7 +134,7 @@ async fn needs_at(
     Ok(needs)
 }
 
-/// The room that this site needs for the VMs that would come from the site `from`.
+/// Returns the disk space that this site needs to receive the given VMs from the site `from`.
 pub(in crate::site) async fn needs_here(
     context: &AgentContext,
     from: &Fqdn,
@@ -149,11 +150,11 @@ pub(in crate::site) async fn needs_here(
     let mut asked = Vec::new();
     for load in loads {
         let vm = state.vm(load.vm);
-        // A site learns nothing of the VMs of others.
+        // Do not reveal anything about the VMs of a third site.
         if vm.peer().is_some_and(|peer| peer != from) && !state.may_claim_branch(vm.id, from) {
             continue;
         }
-        // One that has no host yet will be placed where there is room.
+        // Assume that a VM without a host will be placed on the host with the most free space.
         let host = host_for(context, &state, &vm).or_else(|| {
             let (host, bytes) = free.iter_mut().max_by_key(|(_, bytes)| **bytes)?;
             *bytes = load.disks.iter().map(|disk| disk.data_bytes).fold(*bytes, u64::saturating_sub);

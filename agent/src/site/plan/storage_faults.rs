@@ -1,4 +1,4 @@
-//! What damaged or full storage means for the plan of a failover, a move or a failback.
+//! Adjusts the plan of a failover, move or failback for damaged or full storage.
 
 use landfall_proto::id::VmId;
 use landfall_proto::internal::RunChoices;
@@ -16,7 +16,7 @@ use crate::vms::actions::storage_checks::{ask_host, damage, last_images_note};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 
-/// Leaves the VMs with unreadable disks out of a move, so that the others do not wait for them. Refused if none remains.
+/// Excludes VMs with unreadable disks from a move, so that they do not hold up the others. Fails if no VM remains.
 pub(in crate::site) async fn leave_out_damaged(context: &AgentContext, run: &mut SiteRun) -> Result<(), Refusal> {
     let rows = run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting);
     let mut last = None;
@@ -28,7 +28,8 @@ pub(in crate::site) async fn leave_out_damaged(context: &AgentContext, run: &mut
     last.filter(|_| run.taking_part().next().is_none()).map_or(Ok(()), Err)
 }
 
-/// Tells the `plan` of a failback what it does without: the old copies, or recovery points at a full site.
+/// Adds notes to a failback `plan` about discarded old copies and full storage. If there is no space for a VM's
+/// recovery point, sets `reads_live_disks` in `choices`.
 pub(in crate::site) async fn warn_of_failback(context: &AgentContext, plan: &mut RunPlan, choices: &mut RunChoices) {
     if context.node.state().level_with(&plan.run.peer) < feature::RECOVERY {
         return;
@@ -50,7 +51,7 @@ pub(in crate::site) async fn warn_of_failback(context: &AgentContext, plan: &mut
     }
 }
 
-/// Has the VMs of a failover start from those images, and so on their host.
+/// Makes a failover resume each VM from the images that it last ran on at this site, if usable, and on their host.
 pub(in crate::site) fn prefer_last_images(state: &State, plan: &mut RunPlan) {
     for RunVm { vm, progress, .. } in plan.run.vms.iter_mut().filter(|_| plan.run.options.before.is_none()) {
         plan.notes.extend(last_images_note(state, *vm).map(|note| (*vm, note)));

@@ -1,4 +1,4 @@
-//! `point remove`: an operator of this site frees room. No request of a peer leads here.
+//! Implements `point remove`, which deletes recovery points to free disk space. Other sites cannot trigger it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,10 +26,11 @@ use crate::vms::peer::release;
 use crate::vms::status::census::{copies, name};
 use crate::vms::status::history;
 
-/// How long a node may take to merge what the points leave behind: a terabyte at 100 MB/s.
+/// How long a host may take to merge the overlays of the removed points: one terabyte at 100 MB/s.
 const DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
-/// Each node that answers with its points, oldest first. The holder comes first: if it refuses, the copies stay alike.
+/// Returns each reachable host's recovery points of `vm`, oldest first. The replica host is listed first, so that the
+/// copies remain identical if it refuses the removal.
 async fn listings(context: &AgentContext, state: &State, vm: VmId) -> Result<Vec<(MemberId, Vec<Point>)>, Refusal> {
     let mut all = Vec::new();
     if let Some(replica) = state.replicas.get(&vm) {
@@ -42,7 +43,7 @@ async fn listings(context: &AgentContext, state: &State, vm: VmId) -> Result<Vec
     if all.is_empty() { Err(no_replica(vm)) } else { Ok(all) }
 }
 
-/// Those of one node's `points` that `request` means. Age never takes the newest, or the one that a VM runs from.
+/// Returns the `points` that `request` selects. Selection by age spares the newest point and any that a VM runs from.
 fn meant(state: &State, vm: VmId, points: &[Point], request: &PointRemove, now: UnixMillis) -> Vec<PointName> {
     let record = state.vm(vm);
     let (start, test) = (record.promotion.map(|one| one.point), record.test.map(|one| one.point));
@@ -54,7 +55,7 @@ fn meant(state: &State, vm: VmId, points: &[Point], request: &PointRemove, now: 
     points.iter().filter(|point| request.points.contains(&point.sequence) || is_old(point)).map(name_of).collect()
 }
 
-/// Removes points on every node that has them.
+/// Removes the requested recovery points from every reachable host that has them.
 pub async fn remove(
     context: &AgentContext,
     selector: &VmSelector,
@@ -97,7 +98,7 @@ pub async fn remove(
     Ok(removed)
 }
 
-/// Removes points from this node, and returns the bytes that have become free.
+/// Removes recovery points from this host, and returns the number of bytes freed.
 pub(in crate::site) async fn here(context: &AgentContext, vm: VmId, points: Vec<PointName>) -> Result<u64, Refusal> {
     let node = &context.node;
     let (freed, newest) = context.replicas.remove_points(vm, points.clone()).await?;

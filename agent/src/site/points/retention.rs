@@ -1,4 +1,5 @@
-//! The holder dates the points of its replicas by this site's clock, and commits which are kept.
+//! Workers on the replica host that record when recovery points arrived, by this site's clock, and which points are
+//! retained as daily or weekly points.
 
 use std::time::Duration;
 
@@ -13,13 +14,13 @@ use crate::node::workers::Wake;
 use crate::site::commit;
 use crate::vms::context::AgentContext;
 
-/// How often the newest points are looked at.
+/// How often each replica's newest point is considered for retention.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a node commits dates at most, however many replicas it holds.
+/// Minimum interval between a host's commits of arrival times, regardless of its number of replicas.
 const DATE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Commits when the points of this node's replicas have arrived.
+/// Starts the worker that commits the arrival times of this host's recovery points.
 pub(in crate::site) fn start_dating(context: &AgentContext) {
     context
         .node
@@ -43,7 +44,7 @@ async fn date(context: &AgentContext) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Commits which points are kept.
+/// Starts the worker that commits which recovery points are retained under `keep_days`.
 pub(in crate::site) fn start_keeping(context: &AgentContext) {
     context
         .node
@@ -66,7 +67,7 @@ async fn keep(context: &AgentContext) {
 
 async fn keep_one(context: &AgentContext, replica: &Replica, keeping: Keeping) -> Result<(), Refusal> {
     let (node, vm, store) = (&context.node, replica.vm.id, context.replicas.store(replica).await?);
-    // Held until the commit: the next change set would take the place of this point.
+    // Hold the lock until the commit, or the next change set could replace this point.
     let Ok(store) = store.try_lock() else { return Ok(()) };
     let Some(newest) = store.points().pop() else { return Ok(()) };
     let Some(arrival) = keeping.arrival(&node.state().site, vm, &newest, node.outside.clock.wall()) else {

@@ -1,4 +1,4 @@
-//! `site adopt`: this site becomes the home of VMs whose own is gone for good.
+//! Implements `site adopt`, which makes this site the home of VMs whose home site is permanently lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,10 +20,10 @@ use crate::site::run::batching::in_turns;
 use crate::vms::actions::lost_runs::require_run;
 use crate::vms::context::AgentContext;
 
-/// How long the home may take to show that it is there.
+/// Timeout for checking whether the old home site is still reachable.
 const DEADLINE: Duration = Duration::from_secs(3);
 
-/// Adopts the VMs of one site.
+/// Makes this site the home of the VMs that came from another site.
 pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     known_everywhere(node, "`site adopt`", feature::HISTORY)?;
@@ -68,7 +68,7 @@ pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdo
     Ok(SiteAdopted { vms: vms.into_iter().filter_map(shown).collect(), from })
 }
 
-/// The home that was `named`, or else the only one.
+/// Returns the home site that matches `named` or, without a name, the only other home site of VMs running here.
 fn the_home(state: &State, named: Option<&str>) -> Result<Fqdn, Refusal> {
     let homes: BTreeSet<&Fqdn> = state.guests().map(|(_, home)| home).collect();
     let mut meant = homes.iter().filter(|home| named.is_none_or(|named| is_site(state, named, home)));

@@ -1,4 +1,5 @@
-//! Gives a VM that runs here another destination. That site has an old copy of it, a replica from before, or nothing.
+//! Changes the site that a VM replicates to. The new site may have an old copy of the VM, an earlier replica, or
+//! nothing.
 
 use std::time::Duration;
 
@@ -20,10 +21,10 @@ use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use crate::vms::status::places;
 
-/// How long the other site may take: it asks the node that has the old copy.
+/// Timeout for the other site's reply, for which that site queries the host with the old copy.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Asks `to` to keep the replica instead of its `old` copy; with `check` only whether it would.
+/// Asks the site that has the `old` copy to keep a replica in its place. With `dry_run`, only checks for blockers.
 async fn ask(context: &AgentContext, vm: VmId, old: &OldCopy, check: bool) -> Result<Prospect, Refusal> {
     let asked = question::reverse(vm, old.back, old.parent, check);
     ask_peer(&context.node, &old.site, &asked, DEADLINE).await.map(Prospect::of)
@@ -54,7 +55,7 @@ fn other_peer(vm: VmId, to: &Fqdn) -> Refusal {
         ))
 }
 
-/// Has `to` keep a replica of `vm`, which may be there already. Nothing is sent yet.
+/// Asks the site `to` to place a replica of `vm`, if it has none yet. Sends no disk data.
 pub(in crate::site) async fn place(context: &AgentContext, state: &State, vm: VmId, to: &Fqdn) -> Result<(), Refusal> {
     let record = state.vm(vm);
     let of_primary = record.primary.map(|one| (&one.vm, one.frequency, one.recovery_points, one.sender));
@@ -68,7 +69,7 @@ pub(in crate::site) async fn place(context: &AgentContext, state: &State, vm: Vm
     placing::place(context, &request(to, frequency, points)?, spec, &images).await.map(drop)
 }
 
-/// A request for replication without further options.
+/// Builds a request to enable replication with default options.
 pub(in crate::site) fn request(
     to: &Fqdn,
     frequency: landfall_proto::model::Frequency,
@@ -88,7 +89,8 @@ pub(in crate::site) fn request(
     })
 }
 
-/// Makes `to` the destination of `vm`, and with `is_home` its home. Only then an old copy that runs there is stopped.
+/// Makes `to` the replication destination of `vm`. With `is_home`, also makes `to` the VM's home site, and stops an old
+/// copy that is running at that site.
 pub(in crate::site) async fn reroute(
     context: &AgentContext,
     vm: VmId,
@@ -107,7 +109,7 @@ pub(in crate::site) async fn reroute(
             given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
         }
         let asking = || ask(context, vm, &old, false);
-        // A failback repeats this step by itself.
+        // Retry while the other site is still releasing its old copy. A failback repeats the whole step instead.
         let Prospect { has_old_copy, blockers } = if is_home { asking().await? } else { once_yielded(asking).await? };
         blockers.into_iter().next().map_or(Ok(()), Err)?;
         is_kept |= has_old_copy;

@@ -1,4 +1,5 @@
-//! Asks the hosts of both sites for the figures of an estimate. No disk is read, and nothing is changed.
+//! Collects the statistics for a bandwidth and disk space estimate from both sites. Reads no disk data, and changes
+//! nothing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,11 +25,11 @@ use crate::site::{ask_node, ask_peer};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
 
-/// How long a host or the other site may take. The estimate says what it lacks.
+/// Timeout for a request to a host or the other site. Missing replies are noted in the estimate.
 const DEADLINE: Duration = Duration::from_secs(4);
 const HOUR_MILLIS: u64 = 3_600_000;
 
-/// For the VMs that `site protect` has or would have.
+/// Estimates the needs of the VMs that `site protect` covers or would cover.
 pub async fn of_site(context: &AgentContext, request: EstimateRequest) -> Result<SiteEstimate, Refusal> {
     let state = context.node.state();
     let except = resolve_all(&context.node, &request.except).await?;
@@ -39,7 +40,7 @@ pub async fn of_site(context: &AgentContext, request: EstimateRequest) -> Result
     Ok(of_vms(context, &request, counts).await)
 }
 
-/// For `doctor`: what the VMs that are protected would lack, once they have been so for long enough to tell.
+/// Returns `doctor` advice on capacity shortfalls, for VMs that have replicated long enough for a reliable estimate.
 pub async fn advice(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
     let since = UnixMillis(context.node.outside.clock.wall().0.saturating_sub(TELLING_SECONDS * 1000));
@@ -99,7 +100,7 @@ async fn of_vms(context: &AgentContext, request: &EstimateRequest, counts: impl 
     sums
 }
 
-/// The site's bandwidth limit over the hours of a week; `None` if any of them has none.
+/// Returns the site's bandwidth limit in kbit/s, averaged over a week, or `None` if any hour is unlimited.
 fn average_limit(state: &State) -> Option<u64> {
     let limit = &state.resolved_settings().bandwidth_limit;
     let hourly = (0..7 * 24).map(|hour| limit.at(UnixMillis(hour * HOUR_MILLIS)).kbit().map(u64::from));
@@ -117,7 +118,7 @@ async fn room_at(node: &Node, site: Option<&Fqdn>) -> Result<Option<SiteRoom>, S
     }
 }
 
-/// The room that this site has for the replicas of `primary`.
+/// Returns the free space on each host for replicas from the site `primary`, capped by that site's quota.
 pub(in crate::site) fn room_for(node: &Node, primary: &Fqdn) -> Result<SiteRoom, Refusal> {
     let state = node.state();
     let storage = state.permit(primary)?.storage;
@@ -131,7 +132,7 @@ pub(in crate::site) fn room_for(node: &Node, primary: &Fqdn) -> Result<SiteRoom,
     Ok(SiteRoom { copies: state.resolved_settings().copies as u32, hosts: hosts.collect() })
 }
 
-/// What `vm`, which is on this node, holds and writes.
+/// Returns the disk sizes and write statistics of a VM on this host.
 pub(in crate::site) async fn usage_here(context: &AgentContext, vm: VmId) -> Result<VmUsage, Refusal> {
     let (load, indexes) = context.failover.disks.load_and_indexes(vm).await?;
     let writes = match sent(context, vm) {
@@ -150,7 +151,7 @@ pub(in crate::site) async fn usage_here(context: &AgentContext, vm: VmId) -> Res
     })
 }
 
-/// What the cycles of `vm` have sent in this monitoring window, if that is long enough to tell.
+/// Returns the bytes replicated for `vm` in the current statistics window, unless the window is too short.
 fn sent(context: &AgentContext, vm: VmId) -> Option<Writes> {
     let counted = context.senders.figures(vm)?.statistics;
     let seconds = context.node.outside.clock.wall().0.saturating_sub(counted.since.0) / 1000;

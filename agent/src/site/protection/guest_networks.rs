@@ -1,4 +1,4 @@
-//! Each node at a VM's home commits what its guest has, so that the rules of the other site can translate it.
+//! Records each guest's network configuration at its home site, for the replica site's mapping rules to translate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,18 +15,18 @@ use crate::node::Node;
 use crate::node::workers::Wake;
 use crate::site::{commit, minutes};
 
-/// How often it is looked for a guest that is due.
+/// How often to check whether a guest is due to be queried.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How a running guest was asked.
+/// The polling state of one running guest.
 struct Asked {
     due: Instant,
-    /// Since the last answer that was news. It is asked ever more rarely, and at least hourly.
+    /// The number of queries since the answer last changed. Each doubles the interval, up to 64 minutes.
     count: u32,
     answers: GuestAnswers,
 }
 
-/// Asks the guests of the VMs that this node sends.
+/// Starts the worker that queries the guests of the VMs replicated by this host.
 pub(in crate::site) fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).only_if(|state| state.level >= feature::HISTORY);
     node.start_worker("guest-networks", wake, node, |node, asked| Box::pin(learn(node, asked)));
@@ -46,7 +46,7 @@ async fn learn(node: &Node, asked: &mut BTreeMap<(VmId, u64), Asked>) {
     for run in reports.iter().filter(is_asked).map(|report| (report.vm.id, report.run)) {
         let mut one =
             before.remove(&run).unwrap_or(Asked { due: Instant::now(), count: 0, answers: GuestAnswers::default() });
-        // A rule may be set at night, so each guest is asked after its start.
+        // Query each guest after it starts even if there are no mapping rules, which may be added during a disaster.
         let has_no_rules = |primary: &Primary| state.site.has_rules.get(&primary.to) == Some(&false);
         let is_settled = one.answers.are_complete() && state.primaries.get(&run.0).is_some_and(has_no_rules);
         if one.due <= Instant::now() && !is_settled {

@@ -1,4 +1,5 @@
-//! DESCRIBE
+//! Keeps the site ready for a disaster: enables, pauses and redirects replication, estimates capacity, and records and
+//! shares the information that the replica site needs to start the VMs.
 
 pub mod adoption;
 pub(super) mod destination;

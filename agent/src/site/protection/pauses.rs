@@ -1,4 +1,5 @@
-//! `vm pause` and `vm disable`. Both can wait until other programs can work on the VM, and a pause can end by itself.
+//! Implements `vm pause` and `vm disable`, which can wait until the VM's disks are released for other programs. Also
+//! ends timed pauses.
 
 use std::time::Duration;
 
@@ -24,20 +25,20 @@ use crate::vms::actions::relationships;
 use crate::vms::context::AgentContext;
 use crate::vms::status::show;
 
-/// How often the owner looks for pauses that have had their time.
+/// How often the leader checks for expired pauses.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the VM's host is asked whether the VM is free.
+/// How often the VM's host is asked whether it has released the disks.
 const ASK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long `vm disable --wait` waits for the removal of the bitmaps.
 const REMOVAL_DEADLINE: Duration = Duration::from_secs(20);
 
-/// Pauses a VM at this side.
+/// Pauses the replication of a VM at this site.
 pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) -> Result<VmDetail, Refusal> {
     if request != VmPause::default() {
         known_everywhere(&context.node, "this option of `vm pause`", feature::TIMED_PAUSES)?;
     }
-    // Only the site that reads the VM can tell when it is free.
+    // Only the sending site can tell when the VM's disks are released.
     let id = match request.wait() {
         Some(_) => pausing::sending(context, vm).await?.vm.id,
         None => pausing::replicated(context, vm).await?,
@@ -62,7 +63,7 @@ pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) ->
     Ok(shown)
 }
 
-/// Repeats `asked` at whichever host sends `vm`, until that succeeds or the pause ends.
+/// Repeats `request` on the host that sends `vm` until it succeeds. Fails if the pause ends or `wait` expires first.
 async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait: WaitSeconds) -> Result<(), Refusal> {
     let mut obstacle = None;
     let is_paused = || context.node.state().paused_since(vm).is_some();
@@ -72,7 +73,7 @@ async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait
                 Some(host) => match ask_node(context, host, asked.clone(), wait.duration()).await {
                     Ok(_) => return true,
                     Err(refusal) if is_paused() || obstacle.is_none() => obstacle = Some(refusal),
-                    // The end of the pause must not hide what was in the way until then.
+                    // Keep the earlier error: one caused by the end of the pause would hide the real obstacle.
                     Err(_) => {}
                 },
                 None if matches!(asked, MemberRequest::IsFree(..)) => return true,
@@ -102,8 +103,8 @@ async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait
     Err(timed_out("replication is paused", &message, wait).remedy(remedy))
 }
 
-/// Ends the replication of a VM. With `wait`, it returns once the VM's host has removed the dirty bitmaps: libvirt forgets
-/// a transient VM when it stops, and nothing could find its bitmaps then.
+/// Stops replicating a VM. With `wait`, also waits for the VM's host to remove the dirty bitmaps, which could no longer
+/// be found once a transient VM stops and libvirt forgets it.
 pub async fn disable(
     context: &AgentContext,
     vm: &VmSelector,
@@ -133,7 +134,7 @@ pub async fn disable(
     Ok(disabled)
 }
 
-/// Refuses until this node knows that `vm` is paused or no longer replicated, and has ended its last reading of it.
+/// Fails unless this host knows that `vm` is paused or no longer replicated, and has finished reading its disks.
 pub(in crate::site) async fn check_free(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
     let node = &context.node;
     let state = node.state();
@@ -145,7 +146,7 @@ pub(in crate::site) async fn check_free(context: &AgentContext, vm: VmId) -> Res
     Err(Refusal::new(Class::Failed, codes::VM_FROZEN, format!("{} is still reading the VM's disks", node.name)))
 }
 
-/// Removes the bitmaps of `vm`, which is paused or no longer replicated. Refuses while any is left that would hinder a revert.
+/// Removes the dirty bitmaps of a paused or unreplicated VM. Fails if a remaining bitmap would block a snapshot revert.
 pub(in crate::site) async fn drop_bitmaps(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
     check_free(context, vm).await?;
     let service = context.node.vms.service()?;
@@ -157,7 +158,7 @@ pub(in crate::site) async fn drop_bitmaps(context: &AgentContext, vm: VmId) -> R
     }
 }
 
-/// Has the owner end the pauses that have had their time.
+/// Starts the worker that ends expired pauses while this host is the leader.
 pub(in crate::site) fn start(context: &AgentContext) {
     let wake = Wake::after(CHECK_INTERVAL).while_owner();
     context.node.start_worker("timed-pauses", wake, context, |context, ()| Box::pin(end_due(context)));

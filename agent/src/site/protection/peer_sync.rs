@@ -1,4 +1,4 @@
-//! The owner passes on to each peer what it must know before the night, and finds the VMs that are gone.
+//! Sends each peer the metadata that it needs before a disaster, and detects deleted VMs. Runs on the leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,19 +21,19 @@ use crate::site::{ask_peer, commit, is_new_enough, minutes};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::absent;
 
-/// How often a change is looked for.
+/// How often to check for changes to send.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the other site may take.
+/// Timeout for a request to a peer, and the pause after a failure.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// After so long everything is sent again.
+/// How often all metadata is resent, even if unchanged.
 const REFRESH: Duration = Duration::from_secs(3600);
 
 /// This site's VMs without a replica.
 #[derive(Default)]
 struct Unprotected {
-    /// As many of their names as a request takes.
+    /// The VMs' names, truncated to fit into one request.
     names: Vec<VmName>,
-    /// How many of them are not exempt.
+    /// The number of unprotected VMs that are not exempt from `site protect`.
     unexempt: u32,
 }
 
@@ -44,7 +44,7 @@ async fn count_unprotected(node: &Node) -> Unprotected {
     Unprotected { names, unexempt: all.iter().filter(|vm| !vm.is_exempt).count() as u32 }
 }
 
-/// Commits which VMs no node has any more. While a node is silent, nothing changes.
+/// Commits the list of VMs that no longer exist on any host. Does nothing while a host is unreachable.
 async fn record_gone(node: &Node, state: &State) {
     let left: Vec<VmId> = state.primaries.keys().copied().filter(|vm| state.may_be_gone(*vm)).collect();
     let is_open = |vm: &VmId| state.gone_since(*vm).is_none() && !state.vm(*vm).is_in_failover();
@@ -56,12 +56,12 @@ async fn record_gone(node: &Node, state: &State) {
     }
 }
 
-/// `all` in requests that fit into a frame.
+/// Splits `items` into requests that each fit into one protocol frame.
 fn in_parts<T: Serialize>(mut all: Vec<T>, request: fn(Vec<T>) -> SiteRequest) -> impl Iterator<Item = SiteRequest> {
     std::iter::from_fn(move || (!all.is_empty()).then(|| request(all.drain(..fits(&all).max(1)).collect())))
 }
 
-/// All that `peer` is to know, in requests that fit into a frame.
+/// Builds the complete set of updates for `peer`, as requests that each fit into one protocol frame.
 fn news(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteRequest> {
     let sent = || state.primaries.values().filter(|primary| primary.to == *peer).map(|primary| primary.vm.id);
     let plans: Vec<(VmId, VmPlan)> = sent().filter_map(|vm| Some((vm, state.site.plans.get(&vm)?.clone()))).collect();
@@ -90,31 +90,31 @@ fn news(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteReques
     news
 }
 
-/// What one peer has been sent.
+/// The updates that one peer has acknowledged.
 #[derive(Default)]
 struct Sent {
     requests: Vec<SiteRequest>,
-    /// The position of the state of which the peer has all news.
+    /// The log position up to which the peer has all updates.
     whole_at: Option<Position>,
     is_under_way: bool,
 }
 
-/// What the worker remembers between its steps.
+/// The state that the worker keeps between iterations.
 #[derive(Default)]
 struct Memory {
     sent: BTreeMap<Fqdn, Sent>,
-    /// When everything was last sent.
+    /// When the last full resend started.
     since: Option<Instant>,
     under_way: JoinSet<(Fqdn, Sent)>,
     unprotected: Unprotected,
-    /// When those were counted, and how many primaries there were.
+    /// When `unprotected` was last computed, and the number of replicated VMs at that time.
     counted: Option<(Instant, usize)>,
     seen: Option<Position>,
 }
 
-/// Has the owner send each peer what has changed, and hourly all of it.
+/// Starts the worker on the leader that sends changes to each peer, and resends everything hourly.
 ///
-/// A silent peer holds up no other: during an outage, VMs can move on to a third site within seconds.
+/// An unreachable peer does not delay the others, so that during an outage VMs can move to a third site within seconds.
 pub(in crate::site) fn start(context: &AgentContext) {
     let wake = Wake::every(CHECK_INTERVAL).while_owner();
     context.node.start_worker("sharing", wake, context, |context, memory| Box::pin(share(context, memory)));
@@ -158,7 +158,7 @@ async fn share(context: &AgentContext, memory: &mut Memory) {
     }
 }
 
-/// Sends `peer` what it lacks of the `news` of the state at `position`. After a failure it pauses.
+/// Sends `peer` the `updates` for log position `position` that are not in `delivered`. Sleeps after a failure.
 async fn send(node: &Node, peer: &Fqdn, news: Vec<SiteRequest>, had: &[SiteRequest], position: Position) -> Sent {
     let mut sent = Sent::default();
     for request in news {

@@ -1,4 +1,4 @@
-//! `site protect`: the rule that every VM is replicated, also those that come later.
+//! Implements `site protect`, which sets the protection rule: replicate every VM, including VMs created later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,22 +29,22 @@ use crate::vms::actions::{placing, reaching, relationships};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{Census, census, complete_census};
 
-/// Half a day of hourly points, unless the operator says otherwise.
+/// Default number of hourly recovery points.
 const POINTS: u8 = 12;
-/// The minutes after which a new VM is enabled: by then it is installed, or gone again.
+/// Delay before a new VM is protected, by which time it is usually installed or deleted again.
 const NEW_MINUTES: u64 = 10;
-/// How long the nodes may take to claim the VMs before the command answers all the same.
+/// How long `site protect` waits for hosts to register as senders of the VMs before it returns anyway.
 const CLAIM_WAIT: Duration = Duration::from_secs(3);
 /// How long the command waits for a host that does not report its VMs.
 const BUSY_HOST_WAIT: Duration = Duration::from_secs(60);
-/// How many VMs are enabled at a time.
+/// Maximum number of VMs for which replication is enabled concurrently.
 pub(in crate::site) const AT_ONCE: usize = 8;
 
 pub(in crate::site) fn shown(rule: &Protection) -> SiteRule {
     SiteRule { to: rule.to.clone(), frequency_seconds: rule.frequency, recovery_points: rule.recovery_points }
 }
 
-/// The VMs of the nodes that answer which have no replica, by name.
+/// Returns the VMs on reachable hosts that have no replica, sorted by name.
 pub(in crate::site) async fn unprotected(node: &Node) -> Vec<UnprotectedVm> {
     among(&census(node).await, &node.state())
 }
@@ -65,18 +65,18 @@ fn among(census: &Census, state: &State) -> Vec<UnprotectedVm> {
     vms
 }
 
-/// How many points the rule that there is keeps, or the usual one.
+/// Returns the number of recovery points in the current protection rule, or the default.
 pub(in crate::site) fn usual_points(state: &State) -> u8 {
     state.site.protection.as_ref().map_or(POINTS, |rule| rule.recovery_points)
 }
 
-/// The rule that there is, or the usual one, for the site `to`.
+/// Returns a protection rule for the site `to`, with the current rule's settings or the defaults.
 pub(in crate::site) fn usual_rule(state: &State, to: &Fqdn) -> Protection {
     let frequency = state.site.protection.as_ref().map_or(Frequency::FiveMinutes, |rule| rule.frequency);
     Protection { to: to.clone(), frequency, recovery_points: usual_points(state) }
 }
 
-/// Commits the rule, and enables the VMs that exist.
+/// Commits the protection rule, and enables replication for the existing VMs.
 pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<SiteProtected, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     known_everywhere(node, "`site protect`", feature::RUNS)?;
@@ -124,7 +124,7 @@ fn is_due(vm: &UnprotectedVm) -> bool {
     !vm.is_exempt && vm.fault.is_none()
 }
 
-/// The VMs that run here, and are failed over from another site than `to` or replicate to one that is silent.
+/// Returns the VMs to redirect to `to`: those that failed over from another site, or replicate to a lost site.
 fn stranded(context: &AgentContext, state: &State, to: &Fqdn) -> Vec<UnprotectedVm> {
     let is_lost = |peer: &Fqdn| !state.peers.contains(peer) || context.watch.silent_since(peer).is_some();
     let failed_over = state.failovers().filter(|vm| vm.promotion.is_some());
@@ -148,7 +148,7 @@ fn guest_bytes(vm: &VmSpec) -> u64 {
     own.fold(0, |sum, disk| sum.saturating_add(disk.bytes))
 }
 
-/// Gives a fault to those of `vms` that one run could not start any more.
+/// Sets an error on the `vms` that would exceed the number of VMs that one site failover can start.
 fn refuse_past_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
     let most = site::run_limit(state, to);
     let sent = state.primaries.values().filter(|primary| primary.to == *to).count();
@@ -160,7 +160,8 @@ fn refuse_past_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
     }
 }
 
-/// A busy host reports some VMs late, or with a fault that passes. So those are tried again while any round enables one.
+/// Enables replication for `vms`. A busy host may report a VM late or with a transient error, so such VMs are retried
+/// as long as passes make progress.
 async fn enable_in_rounds(context: &AgentContext, rule: &Protection, mut found: Census, vms: &mut [UnprotectedVm]) {
     let (node, mut progress_at) = (&context.node, Instant::now());
     let mut open: Vec<&mut UnprotectedVm> = vms.iter_mut().filter(|vm| !vm.is_exempt).collect();
@@ -180,7 +181,7 @@ async fn enable_in_rounds(context: &AgentContext, rule: &Protection, mut found: 
             return;
         }
         found = census(node).await;
-        // Somebody else may have enabled it meanwhile.
+        // Another command may have enabled replication for the VM in the meantime.
         open.extract_if(.., |vm| node.state().primaries.contains(&vm.uuid)).for_each(|vm| vm.fault = None);
         let mut now = among(&found, &node.state());
         now.retain(|vm| open.iter().any(|one| one.uuid == vm.uuid));
@@ -198,13 +199,13 @@ fn not_listed(vm: VmId) -> Refusal {
         .remedy("check the VM's host with `landfall node list`, then repeat the command")
 }
 
-/// Whether the host of `vm` has not yet said what it is.
+/// Returns true if the host of `vm` has not yet listed or measured the VM.
 fn is_unreported(vm: &UnprotectedVm) -> bool {
     let is_missing = |fault: &ErrorBody| fault.class == Class::NotFound && fault.field.as_deref() == Some("vm");
     vm.fault.as_ref().is_some_and(|fault| fault.code == Code::NotMeasured.word() || is_missing(fault))
 }
 
-/// Enables those of `vms` that are due, and records why not. The nodes are asked for their VMs only once.
+/// Enables replication for the eligible `vms`, and stores any error in the VM's `fault`. All VMs share one `census`.
 async fn enable_all(context: &AgentContext, rule: &Protection, census: &Census, vms: &mut [&mut UnprotectedVm]) {
     let node = &context.node;
     let is_here = |vm: VmId| census.local.get(&vm).is_some_and(|(host, _)| *host == node.name);
@@ -226,7 +227,7 @@ async fn enable_all(context: &AgentContext, rule: &Protection, census: &Census, 
         let done = join_all(some.iter().map(|vm| Box::pin(one(vm.uuid)))).await;
         some.iter_mut().zip(done).for_each(|(vm, done)| vm.fault = done.err().map(Into::into));
     }
-    // Until a node has claimed it, a VM is shown as if none had it.
+    // Wait for hosts to register as senders. Until then, a VM's status would show it as not found on any host.
     let are_claimed =
         |state: &Arc<State>| due.iter().all(|vm| state.primaries.get(&vm.uuid).is_none_or(|one| one.sender.is_some()));
     drop(timeout(CLAIM_WAIT, node.consensus.watch_state().wait_for(are_claimed)).await);
@@ -237,7 +238,7 @@ pub(in crate::site) async fn enable_one(context: &AgentContext, rule: &Protectio
     Box::pin(enable(context, rule, vm, None)).await
 }
 
-/// Enables `vm`, which may have been `found` on a node, with the points and exclusions that it has had before.
+/// Enables replication for `vm`, preserving its earlier point count and disk exclusions. `found` avoids a new lookup.
 async fn enable(
     context: &AgentContext,
     rule: &Protection,
@@ -256,7 +257,7 @@ async fn enable(
     relationships::begin(context, &host, &local, &request).await.map(drop)
 }
 
-/// Has the owner enable new VMs under the rule. One that is refused is tried again as if it were new.
+/// Starts the worker on the leader that protects new VMs. A failed VM is retried after the same delay as a new VM.
 pub(in crate::site) fn start(context: &AgentContext) {
     let wake = Wake::after(minutes(&context.node, 1)).while_owner().only_if(|state| state.site.protection.is_some());
     context.node.start_worker("new-vms", wake, context, |context, seen| Box::pin(protect_new_vms(context, seen)));

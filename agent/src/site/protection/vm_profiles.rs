@@ -1,4 +1,5 @@
-//! Keeps the plan before the night: each node commits what its VMs need.
+//! Records the profile of each replicated VM (memory, vCPUs, networks and shutdown time) and its boot settings, so that
+//! the replica site can plan a failover without the primary site.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,12 +28,12 @@ use crate::site::{ask_peer, commit, is_new_enough, minutes};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
-/// How often a change is looked for.
+/// How often to check this host's VMs for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the other site may take.
+/// Timeout for a request to the other site.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// `vm set --order --port`, at either site. The other one is asked first, so that both have the same plan.
+/// Sets a VM's boot order and probe port (`vm set --order --port`). Updates the other site first, so that both agree.
 pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     known_everywhere(node, "a boot order", feature::RUNS)?;
@@ -46,7 +47,7 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
     let port = request.port.map_or(before.port, |port| Some(port).filter(|port| *port > 0));
     let boot = Boot { order: request.order.unwrap_or(before.order), port };
     boot.check()?;
-    // At night the order must be changeable without the dead site.
+    // Skip an unreachable peer, so that the boot order can be changed during a disaster.
     if is_new_enough(node, peer) && context.watch.silent_since(peer).is_none() {
         ask_peer(node, peer, &question::site_done(SiteRequest::Boot(spec.id, boot)), DEADLINE).await?;
     }
@@ -54,7 +55,7 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
     Ok(VmBoot { uuid: spec.id, name: spec.name.to_string(), order: boot.order, port })
 }
 
-/// One VM of this node.
+/// The observed state of one VM on this host, used to detect changes.
 #[derive(PartialEq)]
 struct Observed {
     vm: VmId,
@@ -63,16 +64,16 @@ struct Observed {
     is_stuck: bool,
 }
 
-/// What the worker remembers between its steps.
+/// The state that the worker keeps between iterations.
 #[derive(Default)]
 struct Memory {
     before: Vec<Observed>,
-    /// When the VM service is asked although nothing has changed.
+    /// When to query the VM service again even if nothing has changed.
     due: Option<Instant>,
     asked: BTreeMap<VmId, (Instant, u32)>,
 }
 
-/// Works out what this node offers, and commits what has changed of the VMs that it sends.
+/// Starts the worker that computes this host's spare capacity and commits profile changes of the VMs that it sends.
 pub(in crate::site) fn start(context: &AgentContext) {
     context.node.start_worker("profiles", Wake::every(CHECK_INTERVAL), context, |context, memory| {
         Box::pin(observe(context, memory))
@@ -129,7 +130,8 @@ async fn observe(context: &AgentContext, memory: &mut Memory) {
     *due = Some(Instant::now() + minutes(node, 1));
 }
 
-/// Commits what has changed of what only the sender of `vm` knows. A failed commit is repeated within a minute.
+/// Commits changes to the VM's stuck and transient flags, which only its sender knows. A failed commit is retried
+/// within a minute.
 async fn record_marks(node: &Node, state: &State, vm: VmId, is_stuck: bool, is_transient: Option<bool>) {
     let stuck = (is_stuck != state.site.stuck.contains(&vm)).then_some(SiteChange::Stuck(Form, vm, is_stuck));
     let transient = is_transient
@@ -176,7 +178,8 @@ async fn profile(
     .bounded()
 }
 
-/// A guest gets its addresses soon after its start, so it is asked ever more rarely. Those that it had stay until it has others.
+/// Updates the guest's IP addresses in `profile`, keeping the old addresses if none are found. Backs off exponentially,
+/// because a guest usually gets its addresses soon after it starts.
 async fn look_up_addresses(node: &Node, vm: VmId, profile: &mut Profile, (due, count): &mut (Instant, u32)) {
     let Some(service) = node.vms.service().ok().filter(|_| !profile.adapters.is_empty() && *due <= Instant::now())
     else {

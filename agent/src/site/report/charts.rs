@@ -1,4 +1,5 @@
-//! The last day of each VM's replication, for the page's charts. It is in the memory of the node that sends or receives it.
+//! Samples each VM's replication lag and traffic for the web page's charts. The sending or receiving host keeps the
+//! last 24 hours in memory.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,17 +10,17 @@ use landfall_proto::message::site::Sample;
 use crate::node::workers::Wake;
 use crate::vms::context::AgentContext;
 
-/// The samples of a day.
+/// Number of samples per day: one every ten minutes.
 const SAMPLES: u64 = 144;
-/// How often the figures are read for one sample.
+/// Number of readings that are combined into one sample.
 const LOOKS: u64 = 10;
 
-/// What this node has recorded of `vm`.
+/// Returns the samples that this host has recorded for `vm`.
 pub(in crate::site) fn here(context: &AgentContext, vm: VmId) -> Vec<Sample> {
     context.watch.lock().history.get(&vm).into_iter().flatten().copied().collect()
 }
 
-/// The instant of a VM's newest point, and the bytes that were transferred so far.
+/// Returns the time of the VM's newest recovery point, and the total bytes transferred so far.
 async fn look(context: &AgentContext, vm: VmId) -> Option<(UnixMillis, u64)> {
     if let Some(sender) = context.senders.figures(vm) {
         return Some((sender.acknowledged?.taken_at, sender.traffic.sent_bytes));
@@ -28,7 +29,7 @@ async fn look(context: &AgentContext, vm: VmId) -> Option<(UnixMillis, u64)> {
     Some((holder.points.last()?.taken_at, holder.received.sent_bytes))
 }
 
-/// Takes the samples.
+/// Starts the sampling worker.
 pub(in crate::site) fn start(context: &AgentContext) {
     let span = (context.node.config.testing.day_ms() / SAMPLES).max(1);
     let wake = Wake::every(Duration::from_millis((span / LOOKS).max(500))).not_at_start();

@@ -1,4 +1,4 @@
-//! Asks the nodes how much room VMs would have, or have, after a failover.
+//! Checks that the replica hosts have enough free space for VMs to write to after a failover.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use crate::node::member_view;
 use crate::site::ask_node;
 use crate::vms::context::AgentContext;
 
-/// How long a node may take. One that is silent, or whose disk hangs, is reported elsewhere.
+/// Timeout for a host's reply. Unreachable hosts and hung disks are reported by other checks.
 const DEADLINE: Duration = Duration::from_secs(2);
 
-/// The storage locations with less room than their reserve.
+/// Returns a finding for each storage location whose free space is below its reserve.
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
     let is_asked = |member: MemberId| {

@@ -1,4 +1,4 @@
-//! `site status`: protection, memory and runs, for each peer.
+//! Implements `site status`, which shows protection, memory capacity and runs for each peer.
 
 use std::time::Duration;
 
@@ -24,10 +24,10 @@ use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use crate::vms::status::{list, notes};
 
-/// How long a replica site may take to check its readiness. Monitoring programs wait ten seconds in all.
+/// Timeout for a replica site's readiness check. Stays below the ten seconds that monitoring tools allow in total.
 const PEER_DEADLINE: Duration = Duration::from_secs(6);
 
-/// How the site stands.
+/// Returns the site's protection rule, unprotected VMs, peers and suggested next step.
 pub async fn status(context: &AgentContext) -> SiteStatus {
     let unprotected = rule::unprotected(&context.node).await;
     let state = context.node.state();
@@ -90,7 +90,7 @@ async fn judge_readiness(context: &AgentContext, peer_obstacles: impl Future<Out
     SiteOverview { readiness: seen.verdicts(), host_loss: seen.host_loss(), status }
 }
 
-/// What `replicas` would take of each node, and the names of those that would not fit.
+/// Returns the memory that starting `replicas` would need on each host, and the names of the VMs that would not fit.
 pub(in crate::site) fn memory<'a>(
     context: &AgentContext,
     state: &State,

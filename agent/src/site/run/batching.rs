@@ -1,4 +1,4 @@
-//! What keeps a run of thousands of VMs within frames, entries and deadlines.
+//! Helpers that keep a run of thousands of VMs within the limits on message size, log entry size and time.
 
 use std::time::Duration;
 
@@ -14,20 +14,20 @@ use crate::node::Node;
 use crate::node::answers::fits;
 use crate::site::commit;
 
-/// About how many VMs are asked or ordered at a time. With more, deadlines would pass in the queue.
+/// Maximum number of VMs processed concurrently. With more, requests would time out while queued.
 pub(in crate::site) const AT_A_TIME: usize = 64;
 
-/// The results of `work`, in its order.
+/// Runs `futures` with bounded concurrency, and returns their results in order.
 pub(in crate::site) async fn in_turns<F: Future>(work: Vec<F>) -> Vec<F::Output> {
     stream::iter(work).buffered(AT_A_TIME).collect().await
 }
 
-/// `base` and `each` more for every row of a run.
+/// Returns `base` plus `per_vm` for each row beyond `SiteRun::VMS_MAX`.
 pub(in crate::site) fn scaled(base: Duration, each: Duration, rows: usize) -> Duration {
     base + each * rows.saturating_sub(SiteRun::VMS_MAX) as u32
 }
 
-/// `run` for a request. The other site reads only which VMs take part, and their order.
+/// Copies `run` for a request. A large run loses its VM names and most progress fields, which the other site ignores.
 pub(in crate::site) fn for_request(run: &SiteRun) -> Box<SiteRun> {
     let mut run = Box::new(run.clone());
     if let Some(name) = "-".parse::<VmName>().ok().filter(|_| run.vms.len() > SiteRun::VMS_MAX) {
@@ -39,7 +39,7 @@ pub(in crate::site) fn for_request(run: &SiteRun) -> Box<SiteRun> {
     run
 }
 
-/// Commits the beginning of `run`.
+/// Commits a new run, splitting a large run across several log entries.
 pub(in crate::site) async fn begin(node: &Node, run: SiteRun, choices: &RunChoices) -> Result<(), Refusal> {
     let choices = (node.state().level_with(&run.peer) >= feature::RECOVERY).then(|| with_force(&run, choices.clone()));
     let all = run.vms.len();

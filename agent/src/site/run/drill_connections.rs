@@ -1,4 +1,4 @@
-//! `site connect`: passes each request on to the node that runs the copy.
+//! Implements `site connect`, which tunnels TCP connections into a drill, by forwarding requests to the test VM's host.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ use crate::site::ask_node;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
-/// How long that node may take: it tries a silent port for ten seconds.
+/// Timeout for the test VM's host, which tries an unresponsive port for ten seconds.
 const DEADLINE: Duration = Duration::from_secs(15);
 
-/// The drill that has a copy of `vm`, and the node of that.
+/// Returns the drill that runs a test copy of `vm`, and the host of that copy.
 fn copy_of(state: &State, vm: VmId) -> Result<(PromotionId, MemberId), Refusal> {
     let found = state.vm(vm).test.and_then(|test| {
         let mut drills = state.site.active().filter(|(_, run)| run.goal == Goal::Drill);
@@ -40,7 +40,7 @@ fn copy_of(state: &State, vm: VmId) -> Result<(PromotionId, MemberId), Refusal> 
     })
 }
 
-/// A request of the local API.
+/// Forwards a connection request from the local API to the host that runs the test copy.
 pub async fn ask(
     context: &AgentContext,
     vm: &VmSelector,
@@ -67,7 +67,7 @@ pub async fn ask(
     Ok(ConnectionStatus { uuid, connection, sent, data: BASE64.encode(&received), has_ended })
 }
 
-/// At the node of the copy.
+/// Handles a connection request on the host that runs the test copy.
 pub(in crate::site) async fn here(
     context: &AgentContext,
     vm: VmId,

@@ -1,4 +1,5 @@
-//! The owner's part in a run: it gathers what `decide::site::run` needs, and carries out the orders.
+//! Executes runs on the leader: polls the hosts and the other site, passes the observations to `decide::site::run`, and
+//! performs the actions ("orders") that it returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,23 +40,23 @@ use crate::vms::actions::{proofs, resolving};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 
-/// How often the nodes and the other site are asked.
+/// How often the hosts and the other site are polled while a run makes progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// The same while a run only waits, perhaps for hours.
+/// Polling interval while a run is only waiting, which can last hours.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3);
-/// What each VM of a large run adds to both.
+/// Added to the polling interval for each additional VM of a large run.
 const INTERVAL_A_VM: Duration = Duration::from_millis(2);
-/// The pause after an order was refused.
+/// Pause before retrying an order that failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a node or the other site may take to answer.
 const DEADLINE: Duration = Duration::from_secs(3);
-/// How many VMs one request asks about: their faults fit into its answer.
+/// Maximum number of VMs in one status request, so that the reply fits into a frame even if each VM has an error.
 const VMS_A_REQUEST: usize = 32;
 
-/// For how many VMs the steps run at a time.
+/// Maximum number of VMs whose hook scripts run concurrently.
 const STEPS_AT_A_TIME: usize = 4;
 
-/// Drives every run while this node is the owner.
+/// Executes all active runs whenever this host is the leader. Never returns.
 pub(in crate::site) async fn drive_all(context: &AgentContext) {
     let (mut driven, mut drives) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
@@ -63,7 +64,7 @@ pub(in crate::site) async fn drive_all(context: &AgentContext) {
             let mut states = context.node.consensus.watch_state();
             let is_undriven = |(number, _): (u64, &SiteRun)| !driven.contains(&number);
             if states.wait_for(|state| state.site.active().any(is_undriven)).await.is_err() {
-                // The log has stopped, as after a failed sync. Each further wait would end at once.
+                // The consensus log has stopped, as after a failed sync. Park here, because retrying would busy-loop.
                 std::future::pending::<()>().await;
             }
             context.node.owning().await;
@@ -86,9 +87,9 @@ struct Driver<'a> {
     context: &'a AgentContext,
     number: u64,
     other: Mutex<Other>,
-    /// For the orders about single VMs.
+    /// Limits the number of concurrent per-VM orders.
     turns: Semaphore,
-    /// For their steps, which must not keep other VMs from starting.
+    /// Limits concurrent hook scripts separately, so that slow scripts cannot keep other VMs from starting.
     step_turns: Semaphore,
 }
 
@@ -118,7 +119,7 @@ impl<'p> Driver<'p> {
             () = self.follow_other() => {}
             () = self.give_orders() => {}
         }
-        // A run that is cancelled ends at once, and its steps learn that afterwards.
+        // A cancelled run ends immediately, so its `end` hook scripts run afterwards.
         let node = &self.context.node;
         let has_ended = node.state().site.runs.get(&self.number).is_some_and(|run| run.ended_at.is_some());
         if has_ended && node.state().site.awaits_steps(self.number) && node.owner.acting().is_some() {
@@ -126,7 +127,8 @@ impl<'p> Driver<'p> {
         }
     }
 
-    /// Also while this node does not act as the owner: the lease may be back before the orders notice its lapse.
+    /// Polls the other site's record of the run. Continues while this host is not the leader, because the lease may be
+    /// renewed before the order loop notices that it lapsed.
     async fn follow_other(&self) {
         let (node, mut heard) = (&self.context.node, Instant::now());
         while let Some(run) = node.state().site.runs.get(&self.number).filter(|run| run.goal.has_two_halves()) {
@@ -143,7 +145,8 @@ impl<'p> Driver<'p> {
         std::future::pending().await
     }
 
-    /// Each VM has one order at a time, and none waits for another's.
+    /// Computes and executes orders until the run or the leadership ends. VMs proceed independently, one order at a
+    /// time.
     async fn give_orders(&self) {
         let (mut busy, mut working) = (BTreeSet::new(), FuturesUnordered::new());
         let mut pause = Duration::ZERO;
@@ -168,7 +171,7 @@ impl<'p> Driver<'p> {
                 }
             };
             let Some((orders, interval)) = looked else { return self.announce_end() };
-            // What was decided while an order of the same VM was under way may be outdated.
+            // Skip orders for VMs that were busy during the decision, because those orders may be stale.
             let has_moved = orders.iter().any(|order| !matches!(order, Order::Steps(_)));
             for order in orders.into_iter().filter(|order| busy.insert(order.vm())) {
                 working.push(Box::pin(self.obey(order)));
@@ -223,7 +226,7 @@ impl<'p> Driver<'p> {
         signs
     }
 
-    /// Returns the VM that the order was about.
+    /// Executes an order and handles its failure. Returns the VM that the order applied to, if any.
     async fn obey(&self, order: Order) -> Option<VmId> {
         let (vm, state) = (order.vm(), self.context.node.state());
         let Some(run) = self.run(&state) else { return vm };
@@ -269,10 +272,10 @@ impl<'p> Driver<'p> {
             (Order::Reverse(vm), Some(row)) => {
                 let promotion = state.vm(vm).promotion;
                 if promotion.is_some_and(|promotion| promotion.order.is_none()) {
-                    // A home that was founded again has no old copy.
+                    // Ignore `NotFound`: a home site that was rebuilt has no old copy.
                     let given_up = resolving::ask_to_give_up(self.context, state, vm).await;
                     given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
-                    // Nor has a site that has ended the replication while the VM ran at home again.
+                    // A site that disabled replication while the VM ran at home has no old copy, and needs a replica.
                     if run.arrives && !destination::prospect(self.context, state, vm, &run.peer).await?.has_old_copy {
                         Box::pin(destination::place(self.context, state, vm, &run.peer)).await?;
                     }
@@ -297,7 +300,7 @@ impl<'p> Driver<'p> {
         )
         .await;
         let point = failover::point_of(self.context, state, &replica, run.options.before, chosen).await?;
-        // One that has arrived between the plan and its commit loses less. An older one is never taken.
+        // A point that arrived after planning loses less data. Never use a point older than the planned point.
         let planned = row.progress.point.map_or(0, |point| point.sequence);
         let point =
             point.filter(|point| point.sequence >= planned).ok_or_else(|| failover::no_point(run.options.before))?;
@@ -317,7 +320,7 @@ impl<'p> Driver<'p> {
         })
     }
 
-    /// Starts the VM of a restore again from the point of its plan.
+    /// Restores a VM by restarting it from the planned recovery point at this site.
     async fn go_back(&self, row: &RunVm) -> Result<(), Refusal> {
         let node = &self.context.node;
         let planned = row.progress.point.ok_or_else(|| failover::no_point(None))?;

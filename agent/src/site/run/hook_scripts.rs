@@ -1,4 +1,5 @@
-//! Has the VM service run the operator's steps, commits what has come of them, and compares them between the nodes.
+//! Runs the operator's hook scripts ("steps") through the VM service and commits their outcomes. Also checks that all
+//! hosts have the same scripts.
 
 use std::time::Duration;
 
@@ -20,20 +21,21 @@ use crate::site::{ask_node, commit, minutes};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 
-/// How long a step may take, in minutes.
+/// Time limit for one hook script, in minutes.
 const LIMIT_MINUTES: u64 = 5;
-/// How long a node may take to list its steps.
+/// How long a host may take to list its hook scripts.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// The pause before a step is given to a VM service again that did not answer.
+/// Pause before retrying a script when the VM service did not answer.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// This node's steps.
+/// Lists the hook scripts installed on this host.
 pub(in crate::site) async fn list(node: &Node) -> Vec<StepFile> {
     let Some(folder) = node.vms.steps.clone() else { return Vec::new() };
     blocking(move || Ok(landfall_vm::steps::list(&folder))).await.unwrap_or_default()
 }
 
-/// Runs all steps of a moment, one after the other. If this node dies before the commit, the next owner runs them again.
+/// Runs all hook scripts for `moment` in sequence. If this host dies before the commit, the next leader runs them
+/// again.
 pub(in crate::site) async fn run(node: &Node, number: u64, moment: Moment) -> Result<(), Refusal> {
     let state = node.state();
     let Some(run) = state.site.runs.get(&number).filter(|_| !state.site.has_stepped(number, moment)) else {
@@ -56,7 +58,7 @@ pub(in crate::site) async fn run(node: &Node, number: u64, moment: Moment) -> Re
     commit(node, SiteChange::Steps(Form, number, moment, outcomes)).await
 }
 
-/// A VM service that is restarting gets a minute.
+/// Runs one hook script. Retries for up to a minute while the VM service is unavailable, as during a restart.
 async fn call(node: &Node, call: StepCall) -> StepOutcome {
     let begun = Instant::now();
     loop {
@@ -71,7 +73,7 @@ async fn call(node: &Node, call: StepCall) -> StepOutcome {
     }
 }
 
-/// What is wrong with the steps of the nodes that could own a run.
+/// Returns `doctor` findings about the hook scripts of the hosts that could become the leader.
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
     let is_asked = |member: MemberId| {

@@ -1,4 +1,4 @@
-//! Pictures of the VMs' screens in a run. Each stays on the node that took it, in `screens/<run>/<uuid>.png`.
+//! Screenshots of the VMs that a run starts. Each is stored on the host that took it, in `screens/<run>/<uuid>.png`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,20 +15,20 @@ use crate::node::blocking::blocking;
 use crate::site::ask_node;
 use crate::vms::context::AgentContext;
 
-/// The bytes of all pictures of a node. Those of the oldest runs go first.
+/// Size limit for all screenshots on a host. The oldest runs are pruned first.
 const ALL_MAX: u64 = 256 << 20;
-/// The bytes of one picture in a report: a guest chooses what its screen shows.
+/// Size limit for one screenshot in a report, since the guest controls what its screen shows.
 const ONE_MAX: usize = 2 << 20;
-/// The bytes of a picture in one answer.
+/// Maximum number of screenshot bytes in one reply.
 const PART: usize = 48 << 10;
-/// How long its node may take for them.
+/// Timeout for fetching one chunk of a screenshot.
 const DEADLINE: Duration = Duration::from_secs(2);
 
 fn file(node: &Node, run: PromotionId, vm: VmId) -> PathBuf {
     node.config.data_dir.join("screens").join(run.to_string()).join(format!("{vm}.png"))
 }
 
-/// Takes the picture of `vm`, which runs as `running`. A VM without a screen has none.
+/// Takes a screenshot of `vm`, which runs under the ID `running`. Saves nothing if the VM has no video device.
 pub(in crate::site) async fn take(node: &Node, run: PromotionId, vm: VmId, running: VmId) {
     let file = file(node, run, vm);
     let folder = file.parent().map(Path::to_owned).unwrap_or_default();
@@ -40,7 +40,7 @@ pub(in crate::site) async fn take(node: &Node, run: PromotionId, vm: VmId, runni
     }
 }
 
-/// Removes the oldest runs beside the folder `new` if they take too much.
+/// Deletes the oldest run directories next to `new_dir` until the rest fit into the size limit.
 fn make_room(new: &Path) -> std::io::Result<()> {
     let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
     let mut runs: Vec<_> = entries(new.parent().unwrap_or(new))
@@ -58,14 +58,14 @@ fn make_room(new: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// A part of a picture of this node; empty after its end, and if there is none.
+/// Reads a chunk of a local screenshot. Returns no bytes past the end, or if there is no screenshot.
 pub(in crate::site) async fn part(node: &Node, run: PromotionId, vm: VmId, offset: u64) -> Result<Vec<u8>, Refusal> {
     let file = file(node, run, vm);
     blocking(move || Ok(fs::read(file).unwrap_or_default().into_iter().skip(offset as usize).take(PART).collect()))
         .await
 }
 
-/// The picture of a VM in a run, if its node answers and has one.
+/// Fetches a VM's screenshot from its host. Returns `None` if it is missing or too large, or the host is unreachable.
 pub async fn fetch(context: &AgentContext, run: &SiteRun, row: &RunVm) -> Option<Vec<u8>> {
     let member = context.node.state().member_named(row.progress.node.as_ref().filter(|_| run.arrives)?)?.id;
     let mut png = Vec::new();

@@ -1,4 +1,4 @@
-//! What this node sees of the VMs of a run, and asking their guests whether they have booted.
+//! Reports the state of a run's VMs on this host to the leader, and probes their guests to detect a completed boot.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -29,17 +29,17 @@ use crate::vms::context::AgentContext;
 /// How long the VM service may take to list its findings.
 const NOTES_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How often a guest is asked.
+/// How often a booting guest is probed.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
-/// The ports that prove a boot if neither a port is named nor a guest agent answers.
+/// The ports probed to detect a boot if no port is configured and no guest agent answers.
 const USUAL_PORTS: [u16; 5] = [22, 80, 443, 445, 3389];
 
-/// The VM that the VM service runs for a row.
+/// Returns the ID under which the row's VM runs: the test copy's ID in a drill, otherwise the VM's own.
 fn running_vm(run: &SiteRun, row: &RunVm) -> VmId {
     row.progress.failover.filter(|_| run.goal == Goal::Drill).map_or(row.vm, test_vm)
 }
 
-/// What this node sees of `vm`.
+/// Returns the power state, replication progress and errors of `vm` on this host, for the VM's active run.
 pub(in crate::site) fn of(context: &AgentContext, vm: VmId) -> Signs {
     let state = context.node.state();
     let Some((run, row)) = state.site.run_of(vm) else { return Signs::default() };
@@ -54,8 +54,8 @@ pub(in crate::site) fn of(context: &AgentContext, vm: VmId) -> Signs {
     let BootingGuest { signs: guest, unaddressed, unplugged } =
         row.progress.failover.and_then(|id| context.watch.lock().guests.get(&id).cloned()).unwrap_or_default();
     let is_about_to_stop = !run.arrives && row.progress.step == RunStep::Prepared;
-    let may_start_again = is_about_to_stop && !context.failover.local.has_unlocked(vm);
-    // One that is owed a start counts as running, so that it is started after this run.
+    let may_start_again = is_about_to_stop && !context.failover.has_unlocked(vm);
+    // A VM that Landfall shut down and has yet to restart counts as running, so that this run starts it.
     let is_owed = row.progress.step == RunStep::Prepared && state.site.debts.contains(&vm);
     let running = context.node.vms.vms().map(|reports| is_owed || reports.iter().any(runs));
     let has_point = sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some());
@@ -73,7 +73,7 @@ pub(in crate::site) fn of(context: &AgentContext, vm: VmId) -> Signs {
         running: running.filter(|running| *running || !may_start_again),
         is_sent: landfall_store::internal::serves_disks(&state, vm)
             || (has_point && not_sending.is_none() && context.senders.backlog(vm).is_none()),
-        // A restore waits for its sender itself, and words what holds that up.
+        // Ignore sender errors in a restore, which waits for the sender and reports delays itself.
         fault: unaddressed
             .or(home.fault.clone())
             .or(figures.fault)
@@ -88,7 +88,7 @@ pub(in crate::site) fn of(context: &AgentContext, vm: VmId) -> Signs {
     }
 }
 
-/// Without its VM service, a host can neither stop an old copy nor know that its images are unused.
+/// Returns an error if the VM service is down, since the host then cannot stop an old copy or check its images for use.
 fn service_down(node: &Node) -> Option<Refusal> {
     node.vms.vms().is_none().then(|| {
         let host = crate::vms::status::census::name(&node.state(), node.me);
@@ -101,7 +101,8 @@ fn service_down(node: &Node) -> Option<Refusal> {
     })
 }
 
-/// Corrects the `signs` of VMs that seem to be off before they leave: they may have just migrated, or started (R18).
+/// Asks all hosts about departing VMs that appear to be off, and corrects `signs` if a VM just migrated or started
+/// (R18).
 pub(in crate::site) async fn confirm_off(node: &Node, run: &SiteRun, signs: &mut BTreeMap<VmId, Signs>) {
     let would_stay_off = |row: &&RunVm| match row.progress.step {
         RunStep::Prepared => true,
@@ -128,7 +129,7 @@ fn of_agent(guest: &Guest) -> GuestSigns {
     }
 }
 
-/// What the guest agent of the test of `vm` says. That test is on no network.
+/// Queries the guest agent in the test failover of `vm`. The test VM has no network, so no ports are probed.
 pub(in crate::site) async fn of_test(context: &AgentContext, vm: VmId) -> Result<GuestSigns, Refusal> {
     let id = context
         .node
@@ -140,7 +141,7 @@ pub(in crate::site) async fn of_test(context: &AgentContext, vm: VmId) -> Result
     Ok(of_agent(&context.node.vms.service()?.guest(test_vm(id), &GuestQuestion::default()).await?))
 }
 
-/// The rows whose VMs boot on this node, by their failovers.
+/// Returns the failover ID and VM ID of each VM that is booting on this host as part of a run.
 fn booting(state: &State, context: &AgentContext) -> Vec<(PromotionId, VmId)> {
     let rows = state
         .site
@@ -153,7 +154,7 @@ fn booting(state: &State, context: &AgentContext) -> Vec<(PromotionId, VmId)> {
     here.filter_map(|(_, row)| Some((row.progress.failover?, row.vm))).collect()
 }
 
-/// Asks the guest of each VM that boots here for a run.
+/// Spawns a probing task for each VM that boots on this host as part of a run.
 pub(in crate::site) async fn ask_guests(context: &AgentContext) {
     let mut states = context.node.consensus.watch_state();
     let is_new = |(id, _): &(PromotionId, VmId)| !context.watch.lock().guests.contains_key(id);
@@ -169,7 +170,7 @@ pub(in crate::site) async fn ask_guests(context: &AgentContext) {
     }
 }
 
-/// A guest agent answers without a network, so the result would otherwise look good.
+/// Returns a note if the VM has an unconnected adapter. The boot probe misses this, as a guest agent needs no network.
 async fn find_unplugged_adapter(node: &Node, vm: VmId) -> Option<String> {
     let notes = timeout(NOTES_DEADLINE, node.vms.notes(Some(vm))).await.ok()?;
     let note = notes.into_iter().find(|note| note.code == codes::ADAPTER_UNCONNECTED)?;
@@ -190,7 +191,7 @@ async fn follow(context: &AgentContext, id: PromotionId, vm: VmId) {
         if let Some(signs) = ask(context, &state, (run, row), &mut open_since, has_answered).await {
             let (signs, unaddressed) = with_addresses(context, running_vm(run, row), signs, &mut open_since).await;
             has_answered = matches!(signs, GuestSigns::Answers(_));
-            // The picture comes first, because the answer may end the VM.
+            // Take the screenshot before reporting the boot, because the run may then stop the VM.
             if has_answered || pictured.is_none_or(|at| at.elapsed() >= minutes(node, 1) / 2) {
                 screenshots::take(node, run.token, vm, running_vm(run, row)).await;
                 pictured = Some(Instant::now());
@@ -202,7 +203,8 @@ async fn follow(context: &AgentContext, id: PromotionId, vm: VmId) {
     }
 }
 
-/// A guest that is to get addresses is ready once it has them. Also returns why it does not take them.
+/// Assigns the guest's failover IP addresses, and reports the guest as not ready until it has them. Also returns the
+/// error if the assignment failed.
 async fn with_addresses(
     context: &AgentContext,
     vm: VmId,
@@ -219,7 +221,7 @@ async fn with_addresses(
             (GuestSigns::Answers(format!("{proof}, at {}", addresses.join(", "))), None)
         }
         (Addressed::Pending, GuestSigns::Answers(_)) => (waiting(), None),
-        // A port may open before the agent starts, or the guest may have none and cloud-init instead.
+        // Wait up to a minute: a port may open before the guest agent starts, but the guest may only have cloud-init.
         (Addressed::Silent, GuestSigns::Answers(_))
             if open_since.get_or_insert_with(Instant::now).elapsed() < minutes(&context.node, 1) =>
         {
@@ -229,7 +231,7 @@ async fn with_addresses(
     }
 }
 
-/// `open_since` is when a port was first found open.
+/// Probes the guest once, through its ports or guest agent. `open_since` records when a port was first found open.
 async fn ask(
     context: &AgentContext,
     state: &State,
@@ -250,7 +252,7 @@ async fn ask(
     }
     Some(match (of_agent(&guest), probe(&USUAL_PORTS)) {
         (agent @ GuestSigns::Answers(_), _) => agent,
-        // The agent says more, and mostly starts a little later.
+        // Wait up to a minute for the guest agent, which gives more detail but usually starts after the ports open.
         (_, Some(Some(port)))
             if !guest.has_agent
                 || open_since.get_or_insert_with(Instant::now).elapsed() >= minutes(&context.node, 1) =>
@@ -262,7 +264,8 @@ async fn ask(
     })
 }
 
-/// The addresses that a VM may have here: those of its failover, and those that it had.
+/// Returns the IPv4 addresses that the VM may have here: its failover addresses and those last seen at the primary
+/// site.
 fn expected(state: &State, vm: VmId) -> Vec<std::net::Ipv4Addr> {
     let plans = state.replicas.get(&vm).map(|replica| planned(state, replica)).unwrap_or_default();
     let given = plans.iter().flat_map(|plan| plan.brought_up().network.addresses);
