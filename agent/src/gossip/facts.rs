@@ -1,4 +1,6 @@
-//! What a node says of itself in gossip: one small JSON text, so that nodes of different versions read each other.
+//! The status that a node publishes about itself through gossip.
+//!
+//! The status is a small JSON document, so that nodes of different versions can parse it.
 
 use std::collections::BTreeMap;
 
@@ -11,98 +13,98 @@ use crate::decide::cluster::rollback::Loss;
 use crate::decide::cluster::twins::Twin;
 use crate::decide::site::capacity::Offer;
 
-/// The longest text that is read: a node sends a few hundred bytes, and anything longer is ignored.
+/// Longer status documents are ignored. A normal one has a few hundred bytes.
 pub(super) const FACTS_MAX_BYTES: usize = 16 * 1024;
 
-/// Free room is announced in steps of this size, so that ordinary writing does not cause gossip all day.
+/// Free space is rounded down to a multiple of this size, so that ordinary writes do not cause constant gossip.
 const ROOM_STEP_BYTES: u64 = 16 * 1024 * 1024;
 
-/// What one node reports about itself.
+/// The status that a node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Facts {
-    /// Its VM service.
+    /// The state of the node's VM service.
     pub vm_service: VmServiceFacts,
-    /// Its storage locations.
+    /// The node's storage locations.
     pub storage: Vec<StorageFacts>,
-    /// The settings revision that its VM service has acknowledged.
+    /// The settings revision that the node's VM service has acknowledged.
     pub settings_revision: Revision,
-    /// The position that it has applied.
+    /// The last consensus log position that the node has applied.
     pub applied: Position,
-    /// Replicas that it receives.
+    /// The number of replicas that the node receives.
     pub replicas: u32,
-    /// Its version of Landfall.
+    /// The Landfall version that the node runs.
     pub version: String,
-    /// What it speaks; a version that does not say so speaks the first one.
+    /// The protocol level that the node supports. Versions that omit this field support only the first level.
     #[serde(default)]
     pub level: Level,
-    /// Its state regarding the CAP's own address.
+    /// The state of the CAP's IP address on this node.
     #[serde(default)]
     pub cap_address: CapAddressFacts,
-    /// The members that it considers lost, while it owns the CAP: only an owner probes silent members.
+    /// The members that the node considers lost. Only the owner (leader) probes members and sets this field.
     #[serde(default)]
     pub lost: Vec<MemberId>,
-    /// The keys of others that it sees in use at two addresses.
+    /// Keys of other nodes that this node has seen in use at two addresses.
     #[serde(default)]
     pub twins: Vec<Twin>,
-    /// What its log has lost.
+    /// The entries that the node's consensus log has lost, if the log was rolled back.
     #[serde(default)]
     pub rolled_back: Option<Loss>,
-    /// The members that it holds in quarantine, while it owns the CAP.
+    /// The members in quarantine. Only the owner (leader) sets this field.
     #[serde(default)]
     pub quarantined: Vec<Quarantined>,
-    /// What it has for the VMs of other sites.
+    /// The resources that the node offers for running VMs of other sites.
     #[serde(default)]
     pub offer: Option<Offer>,
-    /// The largest disk that its table of zeroes covers, unless that has failed.
+    /// The largest disk size that the node's table of zero hashes covers, or `None` if building the table failed.
     #[serde(default)]
     pub zeroes_bytes: Option<u64>,
-    /// The size of the largest file at each of its storage locations.
+    /// The maximum file size at each storage location.
     #[serde(default)]
     pub largest_files: BTreeMap<StorageName, u64>,
 }
 
-/// What a node says of the CAP's own address.
+/// The state of the CAP's IP address on one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct CapAddressFacts {
-    /// Whether it has it.
+    /// Whether the address is assigned to this node.
     pub held: bool,
-    /// Why it cannot have it.
+    /// The error that prevents this node from taking the address.
     pub fault: Option<String>,
-    /// Who else has it.
+    /// Another machine that is using the address.
     pub foreign: Option<String>,
-    /// Why it is not announced as it should be.
+    /// The error that prevents the address from being announced on the network.
     pub unannounced: Option<String>,
 }
 
-/// The VM service of a node.
+/// The state of a node's VM service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct VmServiceFacts {
     /// `running`, `stopped`, `degraded` or `none`.
     pub state: String,
-    /// Why it is not running.
+    /// The reason why the service is not running.
     pub reason: Option<String>,
 }
 
 /// One storage location of a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StorageFacts {
-    /// Its name.
+    /// The name of the storage location.
     pub name: StorageName,
     /// Bytes free, rounded down.
     pub free_bytes: u64,
-    /// Why nothing can be stored there.
+    /// The error that makes the location unusable.
     pub fault: Option<String>,
 }
 
 impl StorageFacts {
-    /// The fact for a location with `free_bytes` free.
+    /// Creates the status of a storage location, rounding `free_bytes` down.
     pub fn new(name: StorageName, free_bytes: u64, fault: Option<String>) -> Self {
         Self { name, free_bytes: free_bytes / ROOM_STEP_BYTES * ROOM_STEP_BYTES, fault }
     }
 }
 
 impl Facts {
-    /// Parses another node's facts; `None` if they are invalid, which is no error: gossip is a hint.
+    /// Parses another node's status. Returns `None` for invalid input, which is harmless because gossip is only a hint.
     pub fn read(text: &str) -> Option<Self> {
         (text.len() <= FACTS_MAX_BYTES).then(|| serde_json::from_str(text).ok()).flatten()
     }

@@ -1,8 +1,8 @@
-//! Which nodes are asked for a round in addition to those that chitchat draws.
+//! Schedules extra gossip rounds, in addition to those with chitchat's randomly chosen peers.
 //!
-//! chitchat asks three nodes a round, tries dead ones now and then, and finally forgets them. Third-party reports do
-//! not count here ([`super::sieve`]). So two members that missed each other's first messages, or were cut off for
-//! longer than chitchat remembers, would never speak again.
+//! chitchat contacts three nodes per round, retries dead nodes occasionally, and eventually forgets them. Reports about
+//! third parties are filtered out ([`super::sieve`]). Without extra rounds, two members would never reconnect after
+//! missing each other's first messages, or after a partition that lasts longer than chitchat remembers dead nodes.
 
 use std::time::Duration;
 
@@ -10,15 +10,15 @@ use landfall_proto::seam::Time;
 
 use super::HEARTBEAT_PAUSE_MAX;
 
-/// A member whose last message is within this time, but not within the last round, is asked every round: in a larger
-/// cluster a live member must not be left to chance.
+/// A member that missed the last round but was heard from within this time is contacted every round. In a large
+/// cluster, random selection could otherwise skip a live member for too long.
 const MISSED_WITHIN: Duration = HEARTBEAT_PAUSE_MAX;
 
-/// How often each silent node is asked: often enough that nobody waits for long once the network carries messages
-/// again, and seldom beside chitchat's own attempts.
+/// How often unreachable nodes are contacted. This reconnects them soon after an outage, and adds little to chitchat's
+/// own traffic.
 const SILENT_EVERY: Duration = Duration::from_secs(5);
 
-/// When a node asked the silent last.
+/// Decides which members need an extra gossip round.
 #[derive(Clone, Copy, Debug)]
 pub struct Greeting {
     round: Duration,
@@ -26,13 +26,13 @@ pub struct Greeting {
 }
 
 impl Greeting {
-    /// One that has asked nobody yet; gossip has a round every `round`.
+    /// Creates a schedule for a gossip interval of `round`.
     pub const fn new(round: Duration) -> Self {
         Self { round, asked: None }
     }
 
-    /// The `members` that are due at `now`. Each comes with how long it has been silent, or `None` if it never sent
-    /// anything.
+    /// Returns the members to contact at `now`. Each of `members` is paired with the time since its last message, if
+    /// any.
     pub fn due<M>(&mut self, members: impl IntoIterator<Item = (M, Option<Duration>)>, now: Time) -> Vec<M> {
         let everybody = self.asked.is_none_or(|asked| now.since(asked) >= SILENT_EVERY);
         if everybody {

@@ -1,8 +1,9 @@
-//! What the nodes continuously report about themselves: a hint, never a reason.
+//! Exchanges status and liveness information between the nodes of a cluster.
 //!
-//! Gossip makes the owner check; only a commit moves anything (R7). chitchat runs over this agent's own QUIC
-//! connections, so only members take part, and each is trusted only about itself ([`sieve`]). The result is the
-//! [`View`]: which members are live, and what each reports.
+//! Gossip is only a hint: it prompts the owner (leader) to probe a node, but only a commit changes anything (R7).
+//! chitchat runs over the agent's QUIC connections, so only members take part, and each is trusted only about itself
+//! ([`sieve`]). The result is the [`View`]: the liveness and status of each member. A *generation* is chitchat's term
+//! for one start of a node.
 
 pub mod facts;
 mod greeting;
@@ -34,24 +35,25 @@ pub use sieve::{LastContact, Unfit};
 pub use transport::{GossipInbox, GossipLinks};
 pub use view::{Seen, View, programs};
 
-/// Rounds without a message after which a member is silent, even before the detector misses it. One can be lost.
+/// A member counts as unreachable after this many rounds without a message, even before the failure detector reports
+/// it. A single lost round is tolerated.
 const SILENT_ROUNDS: u32 = 2;
 
-/// The longest pause between heartbeats that the detector takes for normal.
+/// The longest gap between heartbeats that the failure detector treats as normal.
 const HEARTBEAT_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// How long a dead generation is remembered, and a deleted key. A node restarted often must not fill the digest.
+/// How long dead generations and deleted keys are remembered. Frequent restarts must not fill the digest.
 const GRACE: Duration = Duration::from_secs(15 * 60);
 
-/// Where a node's facts stand in its gossip state.
+/// The chitchat key under which a node publishes its status.
 const FACTS_KEY: &str = "facts";
 
-/// A running gossip: publishes this node's facts and keeps the view.
+/// The running gossip service, which publishes this node's status and maintains the view of all members.
 pub struct Gossip {
     handle: ChitchatHandle,
     inbox: GossipInbox,
     view: watch::Sender<Arc<View>>,
-    /// A pause longer than a live node makes.
+    /// The time without a message after which a member counts as unreachable.
     silence: Duration,
 }
 
@@ -96,25 +98,25 @@ impl Gossip {
         Ok(Self { handle, inbox, view: watch::Sender::new(Arc::default()), silence: pace.round * SILENT_ROUNDS })
     }
 
-    /// What is seen now, and each time it changes.
+    /// Subscribes to the view of all members.
     pub fn watch(&self) -> watch::Receiver<Arc<View>> {
         self.view.subscribe()
     }
 
-    /// Publishes this node's facts. Nothing is sent if nothing changed.
+    /// Publishes this node's status. Nothing is sent if the status is unchanged.
     pub async fn publish(&self, facts: &Facts) {
         let Ok(text) = serde_json::to_string(facts) else { return };
         self.handle.with_chitchat(|state| state.self_node_state().set(FACTS_KEY, &text)).await;
     }
 
-    /// Asks `address` for a round immediately: a node that has just become known.
+    /// Starts a gossip round with `address` immediately, for example because that node has just joined.
     pub fn greet(&self, address: SocketAddr) {
         if let Err(error) = self.handle.gossip(address) {
             tracing::debug!(%address, %error, "gossip loop is gone");
         }
     }
 
-    /// Greets those of `members` that are due for it.
+    /// Starts a gossip round with each of `members` that is due for an extra round.
     pub fn keep_in_touch<'a>(&self, greeting: &mut Greeting, members: impl Iterator<Item = &'a Member>) {
         let now = self.inbox.clock().now();
         let due = {
@@ -124,7 +126,7 @@ impl Gossip {
         due.into_iter().for_each(|address| self.greet(address));
     }
 
-    /// Brings the view up to date with chitchat's state; ids that are no members are left out.
+    /// Updates the view from chitchat's state, ignoring nodes that are not in `members`.
     pub async fn refresh(&self, members: &BTreeSet<MemberId>) {
         let heard: BTreeMap<MemberId, LastContact> = {
             let mut sieve = self.inbox.sieve();
@@ -143,30 +145,30 @@ impl Gossip {
         });
     }
 
-    /// Completes when a member announces that it stops, which changes the view.
+    /// Waits until a member announces its shutdown, which changes the view.
     pub async fn a_member_stops(&self) {
         self.inbox.a_member_stops().await;
     }
 
-    /// Whether the gossip loop has ended without being stopped, which happens only when its transport breaks.
+    /// Waits until the gossip loop exits. Unless the loop is stopped, that happens only when its transport fails.
     pub async fn ended(&self) {
         if let Err(error) = self.handle.termination_watcher().await {
             tracing::warn!(%error, "gossip ended");
         }
     }
 
-    /// Stops taking part.
+    /// Stops the gossip loop.
     pub fn stop(&self) {
         self.handle.abort();
     }
 }
 
-/// Whether chitchat can read `bytes`: what the sieve leaves must be a message for it.
+/// Returns true if chitchat can decode `bytes`, which must hold for all output of the message filter.
 pub fn is_understood(bytes: &[u8]) -> bool {
     ChitchatMessage::deserialize(&mut &bytes[..]).is_ok()
 }
 
-/// What each member said of itself since its last start, and whether its heartbeats arrive.
+/// Builds the view from each member's liveness and the status published by its current generation.
 fn view_of(
     state: &chitchat::Chitchat,
     heard: &BTreeMap<MemberId, LastContact>,

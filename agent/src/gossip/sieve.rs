@@ -1,11 +1,13 @@
-//! What of a member's gossip counts: only what it says of itself.
+//! Filters incoming gossip so that each member is trusted only about itself.
 //!
-//! chitchat trusts any member about every other one, heartbeats included. So one bad node could keep a dead one alive,
-//! silence a live one for good (with a heartbeat that no real one can follow), change another's facts, fill memory with
-//! invented nodes, or end the others' gossip by tripping an assertion. Here each node is trusted only about itself, in
-//! its newest generation, within bounds. Entries about others stay only if this node has had direct contact with them,
-//! and without heartbeats: they show what the sender need not be sent again. So a node without direct messages from
-//! another considers it silent, whatever third nodes say, and the owner probes it (R7).
+//! chitchat trusts every member about all others, including their heartbeats. One faulty node could therefore keep a
+//! dead node alive, make a live node look dead forever (with a heartbeat too high to exceed), change another node's
+//! status, fill memory with invented nodes, or crash the gossip loop by tripping an assertion.
+//!
+//! The filter accepts only bounded data about the sender's newest generation. Digest entries about other nodes tell
+//! chitchat what not to resend. They are kept, without heartbeats, if this node has had direct contact with those
+//! nodes. A member that sends no direct messages thus counts as unreachable whatever others report, and the owner
+//! (leader) probes it (R7).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,36 +21,36 @@ use super::facts::FACTS_MAX_BYTES;
 use super::wire::{Message, News, NodeDigest, Step, Value};
 use landfall_proto::allowance::{Allowance, Quota};
 
-/// Messages of one member: two busy nodes exchange two rounds at the same time, and a node that was stopped catches up.
+/// The message rate limit per member. It allows for two concurrent rounds, and for a suspended node catching up.
 const MESSAGES: Quota = Quota { at_once: 64, every: Duration::from_millis(25) };
 
-/// Generations of one member. Each stays in chitchat's memory until it is forgotten ([`super::GRACE`]), so constant
-/// restarts would fill it. A node that restarts at this rate is still accepted each time.
+/// The rate limit for new generations per member. chitchat keeps each generation for [`super::GRACE`], so constant
+/// restarts would fill its memory. A node that restarts at this rate is always accepted.
 const LIVES: Quota = Quota { at_once: 16, every: Duration::from_secs(10) };
 
-/// After this much silence a generation is over, and one with any number may follow: clocks can go back.
+/// A generation expires after this long without a message. A lower number is then accepted, as clocks can go back.
 const LIFE_OVER_AFTER: Duration = Duration::from_secs(15);
 
-/// The highest heartbeat and version: one a microsecond for nine years, and far from overflow.
+/// The maximum heartbeat or version. It allows one increment per microsecond for nine years, and is far from overflow.
 const COUNT_MAX: u64 = 1 << 48;
 
-/// Why a message of a member does not count at all.
+/// The reason why a gossip message was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unfit {
-    /// It is no message, or one beyond the bounds.
+    /// The message cannot be parsed, or exceeds a size limit.
     Malformed,
-    /// More messages than a node sends.
+    /// The sender has exceeded the message rate limit.
     TooMany,
-    /// It is of another cluster.
+    /// The message belongs to another cluster.
     OtherCluster,
-    /// It begins new generations more often than a real node does.
+    /// The sender starts new generations faster than a real node can restart.
     TooManyLives,
-    /// A heartbeat, a version or a value beyond the bounds.
+    /// A heartbeat, version or value is out of range.
     Beyond,
 }
 
 impl Unfit {
-    /// The reason in words.
+    /// Returns a description for the event log.
     pub fn why(self) -> &'static str {
         match self {
             Self::Malformed => "the message is malformed or too large",
@@ -60,18 +62,18 @@ impl Unfit {
     }
 }
 
-/// What this node has received from a member directly.
+/// The last direct contact with a member.
 #[derive(Clone, Debug)]
 pub struct LastContact {
-    /// The generation of its last message.
+    /// The member's generation in its last message.
     pub life: ChitchatId,
-    /// When that was.
+    /// When the last message arrived.
     pub at: Time,
-    /// Whether it has said since that it stops.
+    /// Whether the member has announced its shutdown since that message.
     pub stops: bool,
 }
 
-/// What is known of one member as a sender.
+/// The last contact and the rate limits of one member.
 #[derive(Clone, Debug)]
 struct Sender {
     heard: Option<LastContact>,
@@ -79,7 +81,7 @@ struct Sender {
     lives: Allowance,
 }
 
-/// Filters incoming messages, for this node's present generation.
+/// Filters incoming gossip messages for this node's current generation.
 #[derive(Clone, Debug, Default)]
 pub struct Sieve {
     own: Option<ChitchatId>,
@@ -88,13 +90,13 @@ pub struct Sieve {
 }
 
 impl Sieve {
-    /// Begins anew as `own`, a node of `cluster`. No message has arrived yet.
+    /// Resets the filter for the local generation `own` in `cluster`.
     pub fn begin(&mut self, own: ChitchatId, cluster: String) {
         *self = Self { own: Some(own), cluster, senders: BTreeMap::new() };
     }
 
-    /// The valid part of the message `bytes` from `member`, listed at `address`, as bytes for chitchat. Nothing if this
-    /// node does not take part yet.
+    /// Filters a message from `member`, whose listed address is `address`, and re-encodes the accepted part for
+    /// chitchat. Returns `None` if gossip has not started on this node.
     pub fn sift(
         &mut self,
         member: MemberId,
@@ -117,7 +119,7 @@ impl Sieve {
         }
         let name = member.number().to_string();
         let is_sender = |id: &ChitchatId| *id.node_id == *name && id.gossip_advertise_addr == address;
-        // The newest generation that the message names is the speaker's.
+        // Take the sender's newest generation in the message as its current one.
         let named = message.digest.iter().map(|known| &known.id).chain(message.news.iter().map(|news| &news.id));
         if let Some(life) = named.filter(|id| is_sender(id)).max_by_key(|id| id.generation_id) {
             sender.speaks_in(life, now)?;
@@ -131,7 +133,8 @@ impl Sieve {
         Ok(Some(Message { step: message.step, digest, news, cluster: message.cluster }.write()))
     }
 
-    /// At most one entry a node: the speaker's unchanged, the others' only to show what need not be sent again.
+    /// Reduces `digest` to at most one entry per known node. Only the sender's entry keeps its heartbeat; the other
+    /// entries just tell chitchat what not to resend.
     fn digest(
         &self,
         own: &ChitchatId,
@@ -156,24 +159,24 @@ impl Sieve {
         Ok(kept.into_values().collect())
     }
 
-    /// `member` has said that it stops.
+    /// Records that `member` has announced its shutdown.
     pub fn stops(&mut self, member: MemberId) {
         if let Some(heard) = self.senders.get_mut(&member).and_then(|sender| sender.heard.as_mut()) {
             heard.stops = true;
         }
     }
 
-    /// The last contact with `member`.
+    /// Returns the last direct contact with `member`.
     pub fn heard(&self, member: MemberId) -> Option<&LastContact> {
         self.senders.get(&member)?.heard.as_ref()
     }
 
-    /// How long ago the last message of `member` arrived; `None` if there was none.
+    /// Returns the time since the last message from `member`, or `None` if none has arrived.
     pub fn silent_for(&self, member: MemberId, now: Time) -> Option<Duration> {
         Some(now.since(self.heard(member)?.at))
     }
 
-    /// Forgets everybody but `members`.
+    /// Removes the state of all nodes that are not in `members`.
     pub fn retain(&mut self, members: &BTreeSet<MemberId>) {
         self.senders.retain(|member, _| members.contains(member));
     }
@@ -183,7 +186,7 @@ impl Sender {
     fn speaks_in(&mut self, life: &ChitchatId, now: Time) -> Result<(), Unfit> {
         match &mut self.heard {
             Some(heard) if heard.life == *life => (heard.at, heard.stops) = (now, false),
-            // A late message of an earlier generation: only what it says of the present one counts.
+            // A delayed message from an earlier generation must not replace the current generation.
             Some(heard) if heard.life.generation_id > life.generation_id && now.since(heard.at) < LIFE_OVER_AFTER => {}
             heard => {
                 if !self.lives.take(LIVES, now) {
@@ -196,11 +199,11 @@ impl Sender {
     }
 }
 
-/// The one thing that a node says of itself, in its newest version.
+/// Reduces a node's delta to the newest version of its status key.
 fn own_words(news: News) -> Result<Vec<News>, Unfit> {
     let facts = news.values.into_iter().filter(|value| value.key == FACTS_KEY && value.status == 0);
     let Some(newest) = facts.max_by_key(|value: &Value| value.version) else { return Ok(Vec::new()) };
-    // Versions begin with one; chitchat reads nothing else.
+    // Versions start at 1, and chitchat cannot handle version 0.
     if newest.version == 0 || newest.version > COUNT_MAX || news.collected != 0 || newest.text.len() > FACTS_MAX_BYTES {
         return Err(Unfit::Beyond);
     }

@@ -1,8 +1,8 @@
-//! chitchat over this agent's QUIC connections.
+//! Carries chitchat's messages over the agent's QUIC connections.
 //!
-//! chitchat sends from inside its own loop, so sending never waits: a message goes to the peer's bounded queue, and a
-//! task of that peer dials and writes. What arrives comes only from members, under the address that the member list
-//! gives them, whatever the packet's source was, and goes through the [`sieve`](super::sieve) first.
+//! chitchat sends from inside its main loop, so sending must not block. Each peer has a bounded queue and a task that
+//! connects and writes. Incoming messages are accepted only from members, and pass through the [`sieve`](super::sieve).
+//! They are attributed to the address in the member list, regardless of the packet's source.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,18 +22,18 @@ use tokio::sync::{Mutex, Notify, mpsc, watch};
 
 use super::sieve::{Sieve, Unfit};
 
-/// Messages that wait for one peer: a second of gossip. More means that the peer does not answer; the next round
-/// repeats everything.
+/// The capacity of a peer's send queue: about a second of gossip. The queue fills only if the peer is unresponsive, and
+/// the next round repeats whatever is dropped.
 const LINK_QUEUE: usize = 16;
 
-/// Messages that wait for the gossip loop: a full round of the largest cluster. One that was sifted holds some tens of
-/// bytes for each member, and one node's facts.
+/// The capacity of the receive queue: a full round of the largest cluster. A filtered message holds a few dozen bytes
+/// per member, plus one node's status.
 const INBOX_QUEUE: usize = 256;
 
-/// The largest message: chitchat's own bound.
+/// chitchat's maximum message size.
 const MESSAGE_MAX: usize = 65_507;
 
-/// Where gossip goes: the members, by address. Other addresses are sent nothing.
+/// The destinations of outgoing gossip. Messages to addresses outside the member list are dropped.
 #[derive(Clone)]
 pub struct GossipLinks {
     calls: Calls,
@@ -41,18 +41,18 @@ pub struct GossipLinks {
 }
 
 impl GossipLinks {
-    /// Links over `calls` to the members that `targets` names at any time.
+    /// Creates links that use `calls` to reach the members currently in `targets`.
     pub fn new(calls: Calls, targets: watch::Receiver<Arc<BTreeMap<SocketAddr, Target>>>) -> Self {
         Self { calls, targets }
     }
 
-    /// The members' addresses now.
+    /// Returns the current addresses of all members.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.targets.borrow().keys().copied().collect()
     }
 }
 
-/// Where gossip arrives: handed to the accept loop (which feeds it) and to gossip (which reads it).
+/// The queue of incoming gossip, filled by the accept loop and drained by chitchat.
 #[derive(Clone)]
 pub struct GossipInbox {
     sender: mpsc::Sender<(SocketAddr, ChitchatMessage)>,
@@ -63,14 +63,14 @@ pub struct GossipInbox {
 }
 
 impl GossipInbox {
-    /// An empty one. Nothing is taken before gossip begins.
+    /// Creates an empty inbox. Messages are dropped until gossip has started.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         let (sender, receiver) = mpsc::channel(INBOX_QUEUE);
         Self { sender, receiver: Arc::new(Mutex::new(receiver)), sieve: Arc::default(), clock, stopped: Arc::default() }
     }
 
-    /// Reads the gossip of the member at the other end of `link` until the connection ends, and passes rejections to
-    /// `unfit`. The member and its listed address are looked up for each message, because it may move.
+    /// Receives gossip from `link` until the connection closes, and reports rejected messages to `on_reject`. The
+    /// member is looked up for each message, because its listed address may change.
     pub async fn feed(&self, link: &Link, unfit: impl Fn(Unfit)) {
         let connection = link.connection();
         let end = loop {
@@ -112,23 +112,23 @@ impl GossipInbox {
         }
     }
 
-    /// Completes when a member has announced its stop since the last call.
+    /// Waits for a member to announce its shutdown. Returns immediately if one has done so since the last call.
     pub async fn a_member_stops(&self) {
         self.stopped.notified().await;
     }
 
-    /// The sieve that everything passes.
+    /// Locks the filter for incoming messages.
     pub(super) fn sieve(&self) -> MutexGuard<'_, Sieve> {
         self.sieve.lock()
     }
 
-    /// What the sieve's times are read from.
+    /// Returns the clock that timestamps incoming messages.
     pub(super) fn clock(&self) -> &dyn Clock {
         &*self.clock
     }
 }
 
-/// chitchat's view of all this.
+/// Implements chitchat's `Transport` on top of QUIC.
 pub(super) struct QuicTransport {
     links: GossipLinks,
     inbox: GossipInbox,
@@ -150,8 +150,7 @@ impl Transport for QuicTransport {
 struct QuicSocket {
     links: GossipLinks,
     inbox: GossipInbox,
-    /// Each peer's queue, with the target that its task dials: a replaced node has its predecessor's address and
-    /// another key.
+    /// Each peer's target and send queue. The target reveals a replaced node, which has the same address but a new key.
     queues: BTreeMap<SocketAddr, (Target, mpsc::Sender<Bytes>)>,
 }
 
@@ -165,7 +164,7 @@ impl Socket for QuicSocket {
         let mut bytes = Vec::with_capacity(message.serialized_len());
         message.serialize(&mut bytes);
         if self.queues.get(&to).is_some_and(|(known, _)| *known != target) {
-            // Ends its task, too.
+            // Dropping the queue also stops its send task.
             self.queues.remove(&to);
         }
         let calls = &self.links.calls;
@@ -174,7 +173,7 @@ impl Socket for QuicSocket {
             tokio::spawn(carry(calls.clone(), target.clone(), receiver));
             (target, sender)
         });
-        // A full queue drops the message for the same reason as a full inbox.
+        // If the queue is full, drop the message. The next round repeats its content.
         drop(queue.try_send(Bytes::from(bytes)));
         Ok(())
     }
@@ -185,7 +184,7 @@ impl Socket for QuicSocket {
     }
 }
 
-/// Carries one peer's messages: as a datagram if it fits, else as a stream of its own.
+/// Sends one peer's queued messages: as a datagram if the message fits, otherwise on a new stream.
 async fn carry(calls: Calls, target: Target, mut queue: mpsc::Receiver<Bytes>) {
     while let Some(bytes) = queue.recv().await {
         let link = match calls.link(&target, Alpn::Gossip).await {

@@ -1,4 +1,4 @@
-//! What gossip sees of the members.
+//! The liveness and status of the cluster's members, as learned through gossip.
 
 use std::collections::BTreeMap;
 
@@ -9,23 +9,23 @@ use landfall_store::State;
 use super::facts::Facts;
 use crate::decide::cluster::levels::Program;
 
-/// What one member looks like from here.
+/// This node's view of one member.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Seen {
-    /// Whether its heartbeats arrive.
+    /// Whether the failure detector considers the member alive.
     pub live: bool,
-    /// When its last message arrived, if it is silent now: that is before heartbeats are missed.
+    /// The time of the member's last message, if it is unreachable. May be set while `live` is still true.
     pub silent_since: Option<Time>,
-    /// Whether its agent has announced that it stops, which heartbeats show some three seconds later.
+    /// Whether the member has announced its shutdown. The failure detector takes about three seconds longer to notice.
     pub stops: bool,
-    /// What it last said of itself.
+    /// The member's last published status.
     pub facts: Option<Facts>,
 }
 
-/// All members from which a message ever arrived, by id.
+/// The state of this node and of every member from which a message has arrived.
 pub type View = BTreeMap<MemberId, Seen>;
 
-/// What each member says of its program; those that have said nothing yet are left out.
+/// Returns the Landfall version and protocol level of each member that has published its status.
 pub fn programs(state: &State, view: &View) -> Vec<Program> {
     let program = |(id, seen): (&MemberId, &Seen)| {
         let (member, facts) = (state.members.get(id)?, seen.facts.as_ref()?);

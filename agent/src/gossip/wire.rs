@@ -1,8 +1,8 @@
-//! chitchat's messages as bytes, taken apart before chitchat sees them.
+//! A bounds-checked parser and an encoder for chitchat's wire format.
 //!
-//! chitchat's decoder trusts its input: it creates state for every node that a message names, and asserts things that a
-//! sender controls. So a message is parsed here, within bounds. The [`sieve`](super::sieve) decides what counts, and
-//! only that is encoded again for chitchat. The format is that of chitchat 0.11.2, which is therefore pinned.
+//! chitchat's decoder trusts its input: it creates state for every node in a message, and asserts on values that the
+//! sender controls. Messages are therefore parsed here first, and only the part that the [`sieve`](super::sieve)
+//! accepts is re-encoded for chitchat. The format is that of chitchat 0.11.2, so that version is pinned.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -11,84 +11,84 @@ pub use chitchat::ChitchatId;
 
 use landfall_replica::pack;
 
-/// The most bytes of news in one message once it is unpacked: two kilobytes for each of the most members.
+/// The maximum size of a message's deltas after decompression: 2 KiB per member of the largest cluster.
 const NEWS_MAX_BYTES: usize = 256 * 1024;
 
-/// The most bytes of one block of news: its length has two bytes.
+/// The maximum size of a block of deltas, whose length field has two bytes.
 const BLOCK_MAX_BYTES: usize = u16::MAX as usize;
 
-/// What every message begins with, and the format's version.
+/// The magic number and format version at the start of every message.
 const PREAMBLE: [u8; 3] = [0x53, 0xb0, 0];
 
-/// The longest id of a node and of a cluster that is read: a number, a name.
+/// The maximum length of a node id or cluster name.
 const NAME_MAX_BYTES: usize = 255;
 
-/// Which message of a round it is.
+/// The position of a message in chitchat's three-way exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Begins a round: what its sender knows.
+    /// Starts a round with the initiator's digest.
     Syn = 0,
-    /// The answer: what the other one knows, and what is new to the sender.
+    /// The responder's digest, and the deltas that the initiator lacks.
     SynAck = 1,
-    /// Ends a round: what is new to the other one.
+    /// Ends a round with the deltas that the responder lacks.
     Ack = 2,
 }
 
-/// How much of one node its sender knows.
+/// A summary of the sender's knowledge about one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeDigest {
-    /// The node, in one of its generations.
+    /// The node and its generation.
     pub id: ChitchatId,
-    /// Its newest heartbeat.
+    /// The node's latest known heartbeat.
     pub heartbeat: u64,
-    /// Nothing is sent about what was deleted before this version.
+    /// Deletions before this version have been garbage-collected and are no longer sent.
     pub collected: u64,
-    /// The newest version.
+    /// The latest known version of the node's state.
     pub version: u64,
 }
 
-/// One value of a node.
+/// A versioned key-value pair in a node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
-    /// Its name.
+    /// The key.
     pub key: String,
     /// The value.
     pub text: String,
-    /// Its version.
+    /// The version at which the value was set.
     pub version: u64,
-    /// Whether it stays: anything but zero is on its way out.
+    /// Zero for a live value. Any other status marks the value for deletion.
     pub status: u8,
 }
 
-/// News of one node.
+/// The changes to one node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct News {
-    /// The node, in one of its generations.
+    /// The node and its generation.
     pub id: ChitchatId,
-    /// As in [`NodeDigest`].
+    /// Deletions before this version have been garbage-collected and are no longer sent.
     pub collected: u64,
-    /// Everything that is newer than this is sent.
+    /// The delta contains the changes after this version.
     pub from: u64,
-    /// What is new.
+    /// The changed values.
     pub values: Vec<Value>,
 }
 
-/// A message.
+/// A parsed chitchat message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Which one.
+    /// The message type.
     pub step: Step,
-    /// What its sender knows; nothing in the last message of a round.
+    /// The sender's knowledge about each node. Empty in an `Ack`.
     pub digest: Vec<NodeDigest>,
-    /// What is new; nothing in the first message of a round.
+    /// The changes that the receiver lacks. Empty in a `Syn`.
     pub news: Vec<News>,
-    /// The cluster, in the first message of a round.
+    /// The cluster name. Set only in a `Syn`.
     pub cluster: String,
 }
 
 impl Message {
-    /// Parses a message; `None` if the bytes are invalid or exceed a bound. An entry with a version but no value, which
-    /// Landfall's nodes never send, is left out.
+    /// Parses a message, or returns `None` if it is invalid or exceeds a limit. Skips entries that have a version but
+    /// no value, which Landfall never sends.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         let mut bytes = Bytes(bytes.strip_prefix(&PREAMBLE)?);
         let step = match bytes.byte()? {
@@ -103,12 +103,12 @@ impl Message {
         bytes.0.is_empty().then_some(Self { step, digest, news, cluster })
     }
 
-    /// The message as bytes.
+    /// Encodes the message in chitchat's wire format.
     pub fn write(&self) -> Vec<u8> {
         let mut out = PREAMBLE.to_vec();
         out.push(self.step as u8);
         if self.step != Step::Ack {
-            // Lists, texts and blocks have two-byte lengths, which everything that was parsed above fits.
+            // Lists, strings and blocks have 16-bit lengths. The casts cannot truncate a message that was parsed.
             out.extend((self.digest.len() as u16).to_le_bytes());
             for known in &self.digest {
                 put_id(&mut out, &known.id);
@@ -190,7 +190,7 @@ fn news(plain: &[u8]) -> Option<Vec<News>> {
     Some(all)
 }
 
-/// What is left to read.
+/// A cursor over the unparsed rest of a message.
 struct Bytes<'a>(&'a [u8]);
 
 impl<'a> Bytes<'a> {
@@ -243,7 +243,7 @@ impl<'a> Bytes<'a> {
         Some(known)
     }
 
-    /// The blocks of a message's news, unpacked.
+    /// Reads, decompresses and concatenates the blocks that contain a message's deltas.
     fn unpacked(&mut self) -> Option<Vec<u8>> {
         let mut plain = Vec::new();
         loop {

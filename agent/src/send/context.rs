@@ -9,7 +9,7 @@ use landfall_store::State;
 use crate::node::Node;
 use crate::send::destination::Destination;
 
-/// What stays the same for the life of a sender. Each stage copies the fields that it needs.
+/// The parameters that are fixed for a sender's lifetime. Each stage copies the fields that it needs.
 pub(crate) struct SenderContext {
     pub node: Node,
     /// The VM and its replication settings.

@@ -1,4 +1,4 @@
-//! Where a sender sends its VM, and everything that depends on that.
+//! The destination of a sender, and the behavior that depends on it.
 
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId};
@@ -63,7 +63,7 @@ impl Destination {
         self.is_peer()
     }
 
-    /// Returns true if other hosts of this site may run the VM. A failed-over VM is barred on all of them.
+    /// Returns true if other hosts of this site may run the VM. A failed-over VM is blocked from starting on them.
     pub(super) fn allows_other_hosts(&self) -> bool {
         self.is_peer()
     }

@@ -1,18 +1,19 @@
 //! The sending end of replication.
 //!
-//! Each replicated VM has one sender, which is a pipeline. In each cycle it reads the blocks that differ from its index of the
-//! holder's content, writes them to a spool file as a change set, and sends that file to the holder.
+//! Each replicated VM has one sender, which is a pipeline. The sender keeps an *index* of the hashes of the data on the
+//! *holder* (the replica host). In each cycle it reads the blocks that differ from the index, writes them to a spool
+//! file as a *change set*, and sends that file to the holder.
 //!
 //! ```text
 //!   schedule:    VM --> source --> spool --> transport --> holder
 //! ```
 //!
-//! Each module imports only those below it in this table, which `tests/tidy` checks. `source` is above `transport` because a
-//! resync asks the holder for its hashes.
+//! Each module imports only those below it in this table, which `tests/tidy` checks. `source` is above `transport`
+//! because a resync asks the holder for its hashes.
 //!
 //! | module | main type | responsibility |
 //! |---|---|---|
-//! | `senders` | `Senders` | starts and stops this host's senders, and answers for them to the rest of the agent |
+//! | `senders` | `Senders` | starts and stops this host's senders, and is their interface to the rest of the agent |
 //! | `seed` | `Seed` | exports and imports disks for an initial replication without the network |
 //! | `schedule` | `Sender` | decides when a cycle runs, drives the other stages, and retries |
 //! | `source` | `SourceReader` | finds the changed blocks and reads them into the spool |
@@ -22,8 +23,9 @@
 //! | `context` | `SenderContext` | the fixed parameters from which the stages are built |
 //! | `destination` | `Destination` | another site, or the local replica of a failed-over VM |
 //!
-//! A failed attempt leaves its change set in the spool, and the next attempt resumes at the holder's position. Changes that do not
-//! fit into one spool become a backlog, which is sent in rounds of parts.
+//! A failed attempt leaves its change set in the spool, and the next attempt resumes at the holder's position. Changes
+//! that do not fit into one spool become a *backlog*, which is sent in batches called *parts*. An *instant* is a
+//! point-in-time view of a VM's disks, and a *mark* names the dirty bitmap that records the writes after an instant.
 
 mod context;
 mod destination;

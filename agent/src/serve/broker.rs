@@ -1,9 +1,8 @@
-//! Answering primaries: Probe, Place, Locate, Remove, Respecify.
+//! Serves the broker requests of primary sites: `Probe`, `Place`, `TakeOver`, `Locate`, `Remove` and `Respecify`.
 //!
-//! Any agent answers. Questions are answered from the applied state; a Place is the owner's, and another agent forwards
-//! it with the name that the caller's certificate proved.
-//!
-//! The owner answers a Place once the chosen node's VM service has registered the replica; otherwise it tries another node.
+//! Any agent answers queries from its applied state. Only the owner (leader) handles `Place`; other agents forward the
+//! request together with the caller's authenticated name. The owner replies once the chosen node's VM service has
+//! registered the replica, and tries another node if that fails.
 
 use std::time::Duration;
 
@@ -29,37 +28,37 @@ use crate::node::targets::control_target;
 use crate::node::{Node, heard, member_view, peers, question, vm_locations};
 use crate::replica_host::replicas::Replicas;
 
-/// How old the hosts' answers may be when a replica is placed. A whole site is placed within seconds.
+/// The maximum age of the hosts' VM reports when placing a replica. All VMs of a site are placed within seconds.
 const SIGHTING_AGE: Duration = Duration::from_secs(2);
 
-/// How long a question waits for this agent to apply what the asker has already seen.
+/// How long a request waits for this agent to apply the log entries that the caller has already seen.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
 /// How long the chosen node has to register the replica with its VM service before another is chosen.
 const REGISTER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Nodes tried for one Place: the next one is drawn when the chosen one does not register.
+/// The maximum number of nodes tried for one placement. Another is tried if a node fails to register the replica.
 const PLACE_TRIES: u32 = 3;
 
-/// How long a Place waits at an agent for an owner: longer than a dead one's succession takes, and shorter than a
-/// client has patience with one agent ([`landfall_proto::limits::ATTEMPT_TIME`]), so that it gets the reason.
+/// How long a placement waits for a leader. Longer than an election, but shorter than the client's timeout per agent
+/// ([`landfall_proto::limits::ATTEMPT_TIME`]), so that the client receives the error.
 const OWNER_WAIT: Duration = Duration::from_secs(4);
 
-/// How long a leader to whom a Place was forwarded may take to own the CAP: two commits and a round trip.
+/// How long a forwarded placement waits for a new leader to acquire its lease: two commits and a round trip.
 const CLAIM_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a forwarded Place may take: all tries of the owner.
+/// The timeout for a forwarded placement, which covers all of the leader's attempts.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(20);
 
-/// How long the holder may take to say which points it has: within a client's patience with one agent.
+/// The timeout for querying the replica host's recovery points. Shorter than the client's timeout per agent.
 const FIGURES_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Answers one request of `primary`, the CAP (or FQDN) that the caller's certificate proved.
+/// Answers one broker request. `primary` is the site name (CAP or FQDN) authenticated by the caller's certificate.
 pub async fn answer(node: &Node, primary: &Fqdn, request: BrokerRequest) -> BrokerAnswer {
     answer_with(node, None, primary, request).await
 }
 
-/// As [`answer`], with this node's own replicas, about which it then need not call itself.
+/// Like [`answer`], but reads `local` replicas directly instead of querying this node over the network.
 pub(super) async fn answer_with(
     node: &Node,
     own: Option<&Replicas>,
@@ -106,14 +105,14 @@ async fn locate(node: &Node, primary: &Fqdn, vm: VmId, at_least: Position) -> Re
     location(&state, replica).map(BrokerAnswer::Located)
 }
 
-/// Makes `primary` the one whose data a replica takes; places one if there is none.
+/// Makes `primary` the primary site of an existing replica, or places a new replica if there is none.
 async fn take_over(node: &Node, own: Option<&Replicas>, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
     let state = node.proposer.applied(node.state().applied, Instant::now() + CATCH_UP).await?;
     let Some(replica) = state.replicas.get(&place.vm.id).filter(|replica| replica.primary != *primary) else {
         return place_or_forward(node, primary, place).await;
     };
     let mut retains = None;
-    // Another trust group is refused when the command is applied.
+    // A caller from another trust group is rejected when the command is applied.
     if state.permit(primary)?.trust_group == replica.trust_group {
         let holder = holder_figures(node, own, replica).await?;
         let here = state.cap().ok_or_else(no_quorum)?;
@@ -144,7 +143,7 @@ async fn take_over(node: &Node, own: Option<&Replicas>, primary: &Fqdn, place: P
     Ok(BrokerAnswer::Placed { at, passed_over: Vec::new() })
 }
 
-/// What the node that receives `replica` knows of it.
+/// Fetches the status of `replica` from the node that receives it.
 async fn holder_figures(node: &Node, own: Option<&Replicas>, replica: &Replica) -> Result<HolderFigures, Refusal> {
     let (vm, receiver) = (replica.vm.id, replica.receiver());
     let figures = match own.filter(|_| receiver == node.me) {
@@ -158,8 +157,8 @@ async fn holder_figures(node: &Node, own: Option<&Replicas>, replica: &Replica) 
     })
 }
 
-/// Has the owner place the replica. If the CAP has no owner, this agent waits, because it notices a new one
-/// immediately; a client could only poll.
+/// Places the replica if this node is the leader, and otherwise forwards the request. Waits if there is no leader,
+/// because an agent notices a new leader immediately whereas a client could only poll.
 async fn place_or_forward(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
     let patience = Instant::now() + OWNER_WAIT;
     let (mut status, mut tenure) = (node.consensus.watch_status(), node.owner.watch());
@@ -188,7 +187,7 @@ async fn place_or_forward(node: &Node, primary: &Fqdn, place: Place) -> Result<B
     }
 }
 
-/// The answer of `leader` to a Place; `None` if it is not the owner, or another leads by now.
+/// Forwards a placement to `leader`. Returns `None` if that node holds no lease or has been replaced.
 async fn forward(
     node: &Node,
     leader: MemberId,
@@ -200,7 +199,7 @@ async fn forward(
     let mut status = node.consensus.watch_status();
     let answered = tokio::select! {
         answered = question.ask(&node.calls, &target, FORWARD_DEADLINE) => answered,
-        // A dead owner never answers: its successor gets the same request.
+        // A dead leader never answers, so the caller resends the request to its successor.
         _ = status.wait_for(|status| status.leader != Some(leader)) => return Ok(None),
     };
     match answered {
@@ -216,7 +215,7 @@ async fn forward(
     }
 }
 
-/// Places what another agent has forwarded here. A leader that is about to own the CAP is waited for.
+/// Handles a placement forwarded by another agent. Waits briefly in case this node is still acquiring its lease.
 pub async fn place_forwarded(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
     let mut tenure = node.owner.watch();
     let owns = tenure.wait_for(Option::is_some);
@@ -224,7 +223,7 @@ pub async fn place_forwarded(node: &Node, primary: &Fqdn, place: Place) -> Resul
     self::place(node, primary, place).await
 }
 
-/// Refuses a first replica of a VM that runs at this site: every host would bar that VM.
+/// Rejects a new replica of a VM that is running at this site, since every host would then block that VM from starting.
 async fn refuse_own_vm(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Result<(), Refusal> {
     let state = node.state();
     if state.vm(vm.id).peer().is_some() || state.permit(primary).is_err() {
@@ -239,7 +238,7 @@ async fn refuse_own_vm(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Result<(), R
         .remedy("find out which of the two VMs is the old copy, and stop it or give it a new UUID"))
 }
 
-/// Places a replica as the owner: chooses, commits, and waits until the chosen node has registered it.
+/// Places a replica as the leader: chooses a node, commits the choice, and waits for the node to register the replica.
 pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
     refuse_own_vm(node, primary, &place.vm).await?;
     let mut except: Option<MemberId> = None;
@@ -249,13 +248,13 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         let term = node.owner.acting().ok_or_else(no_quorum)?;
         let state = node.state();
         let storage = state.permit(primary)?.storage;
-        // Checked here as well as on applying: a cluster with an older version applies the entry by the older rule.
+        // This is also checked when the entry is applied, but a cluster with older members applies the older rule.
         state.refuse_other_primary(place.vm.id, primary)?;
         let existing = state.replicas.get(&place.vm.id);
         except = except.or_else(|| existing.filter(|r| Some(r.epoch) == instead_of).map(Replica::receiver));
         let bytes = place.vm.disks.iter().fold(0u64, |sum, disk| sum.saturating_add(disk.bytes));
         let candidates = member_view::candidates(node, place.vm.id);
-        // The first holder may not have answered, and a repeated request may omit the size.
+        // A request that is repeated because the first host was unreachable may omit the size.
         let allocated = place.allocated.0.or(existing.and_then(|replica| replica.allocated.0));
         let largest_disk = placement::largest_disk(&place.vm.disks);
         existing.map_or(Ok(()), |replica| placement::check_growth(replica, largest_disk, &candidates))?;
@@ -279,7 +278,7 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
             lineage: place.lineage,
             allocated: place.allocated,
         };
-        // Only the first try is the client's request: a further one is a new decision of this owner.
+        // Only the first attempt uses the client's request id. Each retry is a new decision by the leader.
         let request = (attempt == 0).then_some(place.request);
         let (answer, position) = node.proposer.commit_here(request, term, command).await?;
         let Outcome::Placed { replica, created } = answer? else {
@@ -315,7 +314,7 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
     .remedy("run `landfall node list` at the replica site to check each host's VM service"))
 }
 
-/// Prefers the nodes that have memory left to start another VM.
+/// Chooses the replica host, preferring nodes with enough free memory to start another VM.
 fn choose(
     node: &Node,
     all: &[Candidate],
@@ -341,7 +340,7 @@ async fn registered(node: &Node, replica: &Replica, position: Position) -> Resul
     question.ask_member(node, receiver, REGISTER_DEADLINE, codes::NODE_UNREACHABLE).await
 }
 
-/// The draw of one try: the same request on the same cluster draws the same.
+/// Derives the random seed of a placement attempt. The same request on the same cluster always gets the same seed.
 fn seed(state: &State, place: &Place, attempt: u32) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key("landfall 2026 placement draw");
     hasher.update(&state.found.as_ref().map_or(0, |found| found.cluster_id).to_le_bytes());

@@ -1,4 +1,4 @@
-//! Serving `landfall-control/1`: the agents of this cluster, and a few verbs for paired clusters.
+//! Serves `landfall-control/1`: requests from this cluster's agents, and a few from paired clusters.
 
 use landfall_proto::id::{MemberId, RequestId, VmId};
 use landfall_proto::level::Form;
@@ -107,7 +107,7 @@ impl AgentContext {
             }
             ControlRequest::Probe => ControlAnswer::Alive { faults: self.replicas.faults() },
             ControlRequest::ProbeFor(member) => ControlAnswer::Reached(reach::probe(node, member).await),
-            // The caller would count on this node, which cannot vote for it.
+            // This node is excluded from consensus, so the caller must not count on its vote.
             ControlRequest::Hears if !node.gate.is_open() => ControlAnswer::Refused(rollback::takes_no_part()),
             ControlRequest::Hears => ControlAnswer::Hears(owner::hears(node)),
             ControlRequest::HandOver { to } => change_owner(node, to).await,
@@ -168,8 +168,8 @@ impl AgentContext {
         }
     }
 
-    /// Commits what `from` proposes, if it may. A request that is already committed gets its original answer, whatever
-    /// it has done to the proposer (R6).
+    /// Commits a command proposed by `from`, if that member is allowed to. An already committed request gets its
+    /// original answer, even if it has since changed the proposer's rights (R6).
     async fn propose(&self, from: &Member, request: Option<RequestId>, command: Command) -> ControlAnswer {
         let node = &self.node;
         readdressing::take_in(node, from, &command);
@@ -226,7 +226,7 @@ fn not_for_peers() -> Refusal {
 }
 
 async fn vms_after(node: &Node, after: Option<VmId>) -> ControlAnswer {
-    // An empty list would say that nothing runs here.
+    // Return an error, because an empty list would claim that no VM runs on this host.
     let Some(all) = node.vms.local_now().await else {
         return ControlAnswer::Refused(Refusal::new(
             Class::Failed,

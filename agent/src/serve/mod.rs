@@ -36,23 +36,23 @@ use crate::vms::context::AgentContext;
 /// How long a peer may take to send the request of a stream that it has opened.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The pause before an endpoint whose task died is started again: it must not spin on a socket that cannot be bound.
+/// The delay before restarting a failed endpoint, which avoids spinning on a socket that cannot be bound.
 const RESTART_PAUSE: Duration = Duration::from_millis(200);
 
-/// Everything that connections are handed to.
+/// The handlers for incoming connections.
 pub struct Services {
-    /// The node, and all that works on it.
+    /// The node and its subsystems.
     pub context: AgentContext,
-    /// Where gossip goes.
+    /// The queue for incoming gossip.
     pub gossip: GossipInbox,
-    /// Where replicas land.
+    /// The handler for incoming replication data.
     pub receiver: Receiver,
-    /// The CA, if this node may issue.
+    /// The node's identity files, which include the CA key if the node may issue certificates.
     pub identity_files: IdentityFiles,
 }
 
-/// Accepts the connections of one endpoint until the task is dropped. An endpoint whose socket failed is started
-/// again: consensus and the CAP do not depend on it.
+/// Accepts connections until `endpoint` shuts down. A failed endpoint is restarted, which does not affect the node's
+/// consensus state or its ownership of the CAP.
 pub async fn accept(endpoint: Endpoint, services: Arc<Services>) {
     loop {
         match endpoint.accept().await {
@@ -92,9 +92,10 @@ async fn serve(link: Link, services: Arc<Services>) {
     }
 }
 
-/// Whether the lists know the caller. If its certificate is valid but newer than the list, this node asks that cluster
-/// immediately, so that a new node works without waiting. A member of this cluster that this node does not know yet may
-/// speak consensus, through which this node learns of it.
+/// Returns false and closes `link` if the caller has a valid certificate but is not on its cluster's member list.
+///
+/// The caller's cluster is asked first, so that a new node works without waiting for a list update. An unlisted member
+/// of this cluster may use the consensus protocol, which is how this node learns about it.
 async fn is_known(link: &Link, services: &Services) -> bool {
     let node = &services.context.node;
     let caller = link.caller();
@@ -123,11 +124,11 @@ async fn streams(link: Link, services: Arc<Services>) {
             drop(slot);
         });
     }
-    // Begun requests are completed, even if their answers cannot be delivered.
+    // Finish the requests in progress, even if their answers cannot be delivered.
     while requests.join_next().await.is_some() {}
 }
 
-/// Reads one request and answers it. Who asks is looked up now: the lists may have changed since the connection began.
+/// Reads and answers one request. The caller is looked up each time, because the member lists may have changed.
 async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvStream) -> Result<(), FrameError> {
     let node = &services.context.node;
     let caller = link.caller();
@@ -145,7 +146,7 @@ async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvSt
         Alpn::Control => {
             let given_up = stream.send.stopped();
             let ask = async |request: ControlRequest| {
-                // It changes nothing, and may take hours.
+                // A file request is read-only and may take hours, so cancel it if the caller stops waiting.
                 let only_reads =
                     matches!(&request, ControlRequest::Job(_, asked) if matches!(**asked, MemberRequest::Files(_)));
                 tokio::select! {

@@ -13,22 +13,22 @@ use crate::send::transport::location::unless_moved;
 use crate::send::transport::session::{Session, SessionError};
 use crate::send::transport::transfer_slots::Turn;
 
-/// What has come of sending a change set.
+/// The result of sending a change set.
 struct Sent {
-    /// The holder's acknowledgement, and whether it confirmed its role. An older holder does not acknowledge parts.
+    /// The acknowledged point, and whether the replica host confirmed its role. Older hosts do not acknowledge parts.
     answer: Option<(Point, bool)>,
-    /// The part that was read meanwhile.
+    /// The next part (batch), if one was read during the transfer.
     next: Option<Part>,
 }
 
-/// What a try has brought to the holder.
+/// The kind of change set that an attempt has delivered.
 pub(super) enum Landed {
     Part,
     Point,
 }
 
 impl Sender {
-    /// One try to bring the point that is due to the holder, or the next part of it.
+    /// Makes one attempt to deliver the next recovery point, or its next part (batch), to the replica host.
     pub(super) async fn attempt(&mut self) -> Result<Landed, SessionError> {
         let (at, mut session) = self.transport.connect(&mut self.spool).await?;
         self.reconcile_flight(&session).await?;
@@ -63,13 +63,13 @@ impl Sender {
         Ok(if is_part { Landed::Part } else { Landed::Point })
     }
 
-    /// Sends the change set in flight. If that is a part, the next one is read meanwhile.
+    /// Sends the spooled change set. If it is a part (batch), reads the next part concurrently.
     async fn send_and_read_ahead(&self, session: &mut Session, mut turn: Turn) -> Result<Sent, SessionError> {
         let may_read = self.source.may_read_ahead(session);
         let sending = async move { self.transport.send_flight(&self.spool, session, &mut turn).await };
-        // A reading that fails is repeated in its own turn, which reports the cause.
+        // Ignore read-ahead errors. The next attempt repeats the read and reports the cause.
         let reading = async { if may_read { self.source.read_ahead(&self.spool).await.ok().flatten() } else { None } };
-        // The reader is awaited after a failure too, so that its spool can be removed.
+        // Wait for the reader even if sending fails, so that its spool file can be removed.
         let (answer, next) = tokio::join!(sending, reading);
         if answer.is_err() && next.is_some() {
             self.spool.sender_folder.run_locked(|folder| discard(&folder.next_spool())).await?;
@@ -77,7 +77,8 @@ impl Sender {
         Ok(Sent { answer: answer?, next })
     }
 
-    /// Decides what becomes of the change set in flight, by what the holder has.
+    /// Compares the spooled change set with the replica host's state, then keeps it, drops it or records it as
+    /// delivered.
     async fn reconcile_flight(&mut self, session: &Session) -> Result<(), SessionError> {
         let Some(flight) = &self.spool.flight else { return Ok(()) };
         match fate(flight, session.newest, session.staged, &self.primary.vm.disks) {
@@ -95,7 +96,7 @@ impl Sender {
                     root: flight.tip.root,
                     copies: self.transport.location().iter().map(|at| at.node.clone()).collect(),
                     state: PointState::Listed,
-                    // What the holder lists of it comes with the next welcome.
+                    // The replica host reports the actual values when the next session opens.
                     stays: false,
                     verified_at: None,
                 };
@@ -123,7 +124,7 @@ impl Sender {
         Ok(self.spool.drop_flight().await?)
     }
 
-    /// Records that the holder has stored the change set in flight as `point`, and whether it `confirmed` its role.
+    /// Records that the replica host has stored the spooled change set as `point`, and whether it `confirmed` its role.
     async fn point_landed(&mut self, point: Point, confirmed: bool) -> Result<(), SessionError> {
         self.transport.is_holder_unconfirmed = !confirmed;
         Ok(self.spool.acknowledged(point, confirmed).await?)

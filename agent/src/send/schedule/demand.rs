@@ -1,4 +1,7 @@
-//! A point that somebody waits for: its instant is taken after the request, and the next one waits until it is labelled.
+//! Creates recovery points on request.
+//!
+//! The disks are captured after the request arrives. The next cycle is delayed so that the requester can label the
+//! point.
 
 use std::time::Duration;
 
@@ -9,19 +12,19 @@ use tokio::time::timeout;
 use super::Sender;
 use crate::send::spool::record::PointContent;
 
-/// How many requests wait for a sender; others wait for a place.
+/// The capacity of a sender's request queue. Further requesters wait until there is space.
 pub(crate) const WAITING: usize = 4;
-/// How long the next cycle waits for whoever has got a point.
+/// The longest time that a requester can delay the next cycle.
 const HOLD: Duration = Duration::from_secs(30);
 
-/// A request for a point.
+/// A request for an immediate recovery point.
 pub struct Demand {
-    /// Whether the guest is to be frozen for it.
+    /// Whether to freeze the guest's file systems for an application-consistent point.
     pub(crate) application: bool,
     pub(crate) answer: oneshot::Sender<Taken>,
 }
 
-/// The newest point of a VM. It stays so until this is dropped.
+/// A requested recovery point. The next cycle waits until this value is dropped, or at most `HOLD_TIMEOUT`.
 pub(crate) struct Taken {
     pub(crate) point: Point,
     pub(crate) content: PointContent,
@@ -29,9 +32,9 @@ pub(crate) struct Taken {
 }
 
 impl Sender {
-    /// Does a cycle for `demand`.
+    /// Runs a cycle for `request`, and replies with the new recovery point.
     pub(super) async fn meet(&mut self, demand: Demand) {
-        // One that was left in flight has an earlier instant.
+        // An already spooled change set predates the request, so deliver it first.
         if self.spool.flight.is_some() {
             Box::pin(self.one_cycle()).await;
         }

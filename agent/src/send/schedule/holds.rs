@@ -10,10 +10,10 @@ use super::Sender;
 use crate::codes;
 use crate::send::transport::session::SessionError;
 
-/// How often a scheduled first copy checks the wall clock, which may be set meanwhile.
+/// How often a scheduled initial replication checks the wall clock, which may be adjusted during the wait.
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
 
-/// Whether sending waits for an operator, the window or a grown disk. None of these is a failure.
+/// Returns true if replication is waiting for an operator, the resync window or a disk resize. These are not failures.
 pub(crate) fn is_held(error: &SessionError) -> bool {
     match error {
         SessionError::Refused(refusal) => Code::of(refusal) == Some(Code::PausedAtReplica),
@@ -22,8 +22,8 @@ pub(crate) fn is_held(error: &SessionError) -> bool {
     }
 }
 
-/// Whether the VM is temporarily unreadable: another program works on it, a replaced sender or a seed still reads it,
-/// or it has left this node and another node is about to send it.
+/// Returns true if the VM is temporarily unreadable: it is in use by another program, a replaced sender or a seed
+/// export, is shutting down, or has migrated to another node.
 pub(crate) fn is_busy(error: &SessionError) -> bool {
     let SessionError::Here(refusal) = error else { return false };
     Code::of(refusal) == Some(Code::VmBusy)
@@ -32,7 +32,8 @@ pub(crate) fn is_busy(error: &SessionError) -> bool {
 }
 
 impl Sender {
-    /// Shows `error` as a wait, if it is no failure; whether it is one. A busy VM is waited for only while it `is_early`.
+    /// Reports `error` as a wait and returns true, unless it is a real failure. A busy VM counts as a wait only while
+    /// `in_grace_period` is set.
     pub(super) fn show_wait(&self, error: &SessionError, is_early: bool) -> bool {
         if error.refusal().code == codes::ZEROES_PENDING {
             self.reporter.activity(Activity::Queued);
@@ -46,8 +47,8 @@ impl Sender {
         waits
     }
 
-    /// Whether the VM is held over its shutdown, which has a deadline of its own. Then no fault is shown: a run gives up on
-    /// one that lasts.
+    /// Returns true if `error` is caused by the VM's shutdown, which has its own deadline. Also clears the reported
+    /// error, because a site run gives up on a VM whose error persists.
     fn waits_for_shutdown(&self, error: &SessionError) -> bool {
         let is = |code: &str| matches!(error, SessionError::Here(refusal) if refusal.code == code);
         let is_leaving = || self.node.state().awaits_last_point(self.primary.vm.id);
@@ -56,8 +57,8 @@ impl Sender {
         waits
     }
 
-    /// Waits while an operator holds the VM back. A pause waits forever, because resuming changes the instructions and
-    /// so restarts the sender.
+    /// Waits while replication is paused or scheduled to start later. If paused, this never returns: resuming changes
+    /// the VM's settings, which restarts the sender.
     pub(super) async fn hold_back(&self) {
         if self.primary.paused.is_some() {
             self.reporter.activity(Activity::Paused);

@@ -27,7 +27,7 @@ use crate::send::transport::Transport;
 pub(crate) struct Triggers {
     /// Starts the next cycle immediately.
     pub hurry: Arc<Notify>,
-    /// Requests for a recovery point that somebody waits for.
+    /// Requests for an immediate recovery point.
     pub demands: mpsc::Receiver<Demand>,
     /// Ends the wait before a retry, because the cause of the failure is gone.
     pub nudge: Arc<Notify>,
@@ -67,7 +67,7 @@ impl Sender {
         }
     }
 
-    /// Sends until the task is dropped.
+    /// Runs replication cycles until the task is aborted.
     pub(super) async fn run(mut self) {
         self.spool.load().await;
         self.reporter.load_counters().await;

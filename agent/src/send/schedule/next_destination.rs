@@ -7,11 +7,12 @@ use landfall_replica::image::IndexForm;
 use super::Sender;
 use crate::send::spool::folder::SenderFolder;
 
-/// After a point that has taken less, the VM's own sender has little to catch up on.
+/// If a point is delivered faster than this, the VM's regular sender has little left to catch up on.
 const SHORT: Duration = Duration::from_secs(60);
 
 impl Sender {
-    /// Sends the newest point again and again, until that is quick or gets no quicker. Then tells the VM's `own` folder.
+    /// Repeatedly sends the newest recovery point until a cycle is short or no faster than the previous one. Then
+    /// records the result in `main_folder`, the folder of the VM's regular sender.
     pub(crate) async fn run_ahead(mut self, own: SenderFolder) {
         *self.spool.sender_folder.form.lock() = IndexForm::Leaves;
         let empty =

@@ -13,11 +13,11 @@ use crate::decide::send::patience::lasting;
 use crate::send::source::disk::busy_wait;
 use crate::send::transport::session::SessionError;
 
-/// Redirects followed without a pause: more than a replica can really make in that time.
+/// The number of redirects to follow without backing off. A replica cannot really move more often in that time.
 const REDIRECTS: u32 = 4;
 
 impl Sender {
-    /// Brings one instant to the other side, however many tries it takes.
+    /// Delivers one recovery point to the replica host, retrying until it succeeds.
     pub(super) async fn one_cycle(&mut self) {
         let mut failures = 0;
         let mut redirects = 0;
@@ -72,7 +72,7 @@ impl Sender {
             let how = error.failure();
             self.transport.record_failure(how);
             let again = cycle::again(failures, how, jitter[0]);
-            // A node that reports a pause is the holder, so the CAP need not be asked.
+            // Only the replica host reports a pause, so there is no need to locate the replica again.
             if again.ask_cap && !held {
                 self.transport.forget_location();
             }
@@ -90,7 +90,7 @@ impl Sender {
         }
     }
 
-    /// Waits before the next try. A notice that the replica has moved, or is no longer paused, ends the wait.
+    /// Sleeps before the next attempt. Wakes early on a notice that the replica has moved or was resumed.
     async fn back_off(&mut self, pause: Duration) {
         tokio::select! {
             () = sleep(pause) => {}

@@ -1,7 +1,7 @@
-//! Writes a seed.
+//! Exports a VM's disks as a seed.
 //!
-//! The disks are copied while the VM runs. Rounds then copy what it has written meanwhile, until that is little enough to be
-//! read at one instant: an instant has a deadline, and the copy may have taken a day.
+//! The disks are first copied while the VM runs, which may take a day. An instant (point-in-time view) cannot be held
+//! that long. So further rounds copy the guest's new writes, until the rest is small enough to read from one instant.
 
 use std::fs;
 use std::fs::File;
@@ -39,14 +39,14 @@ use crate::send::spool::backlog::Backlog;
 use crate::send::spool::folder::SenderFolder;
 use crate::send::spool::record::Record;
 
-/// Where the hashes are until the seed is complete.
+/// The subfolder that holds the hash indexes during the export.
 const INDEXES: &str = "seed.indexes";
-/// What the last instant should have to read at most: seconds, even on a slow portable disk.
+/// The target size of the final round, which takes seconds even on a slow portable disk.
 const CLOSING_BYTES: u64 = 64 << 20;
-/// The zeroes for one write over a range that became zero.
+/// A buffer for overwriting ranges that have become zero.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
-/// What was written to each disk.
+/// The changed byte ranges of each disk.
 type Changes = Vec<Vec<Range<u64>>>;
 
 pub(super) async fn write(node: &Node, vm: VmId, folder: PathBuf, export: Arc<Export>) -> Result<Seed, Refusal> {
@@ -88,7 +88,7 @@ pub(super) async fn write(node: &Node, vm: VmId, folder: PathBuf, export: Arc<Ex
     on_disk(&writing, |writing| closed.and_then(|seed| writing.finish(seed)).inspect_err(|_| writing.clear())).await
 }
 
-/// The mark from which the sender whose files are in `folder` goes on. Blocks.
+/// Returns the mark (dirty bitmap) that the sender with its files in `folder` still needs. Performs blocking I/O.
 fn mark_of_sender(folder: PathBuf) -> Option<Mark> {
     let record = Record::read(&folder)?;
     let backlog = Backlog::load(&SenderFolder::new(folder), record.relationship);
@@ -103,7 +103,8 @@ async fn on_disk<T: Send + 'static>(
     blocking(move || work(&writing)).await
 }
 
-/// Copies what was written `since` a mark, in rounds for as long as they shrink. The mark `keep` stays.
+/// Copies the writes after the mark `since` in rounds, until they are few or stop shrinking, and returns the final
+/// point-in-time view. Preserves the mark `keep`.
 async fn last_instant(
     node: &Node,
     vm: VmId,
@@ -137,7 +138,7 @@ struct ImageSink<'a> {
     file: File,
     path: PathBuf,
     export: &'a Export,
-    /// The sizes of the disks before it.
+    /// The total size of the preceding disks, for progress reports.
     before: u64,
 }
 
@@ -151,7 +152,7 @@ impl ExtentSink for ImageSink<'_> {
     }
 }
 
-/// A seed that is being written.
+/// Writes the files of one seed.
 struct Writing {
     folder: PathBuf,
     disks: Vec<DiskSpec>,
@@ -165,12 +166,12 @@ impl Writing {
         IndexFolder::open(&self.folder.join(INDEXES))
     }
 
-    /// The name of an image until it is complete.
+    /// Returns the temporary path of an image that is still being written.
     fn unfinished(&self, target: &DiskTarget) -> PathBuf {
         durable::temporary(&image_path(&self.folder, target))
     }
 
-    /// Copies the disks as they are while the VM runs. Refuses to replace anything.
+    /// Makes the first, inconsistent copy of the disks while the VM runs. Fails rather than overwrite an existing seed.
     fn begin(&self) -> Result<(), Refusal> {
         fs::create_dir_all(&self.folder).map_err(|error| fault("create", &self.folder, &error))?;
         let files = self.disks.iter().map(|disk| image_path(&self.folder, &disk.target));
@@ -205,7 +206,8 @@ impl Writing {
         Ok(ImageSink { file, path, export: &self.export, before })
     }
 
-    /// A disk whose writes are not known counts as written whole, as the VM's definition always does.
+    /// Returns the changed ranges of each disk. An untracked disk, such as the VM's definition, counts as fully
+    /// changed.
     fn changes(&self, instant: &Instant) -> Result<Changes, Refusal> {
         let mut changes = Changes::new();
         for disk in &self.disks {
@@ -225,14 +227,14 @@ impl Writing {
             scan_ranges(&content, 0, ranges, &mut update, &mut self.sink(disk)?)?;
             content.close();
             let root = indexes.keep_update(&disk.target, update)?;
-            // It still describes no instant.
+            // The index is still inconsistent, so move it back to its provisional name.
             let updated = indexes.find(&disk.target, &root)?.ok_or_else(|| gone(index.path()))?;
             durable::rename(updated.path(), index.path())?;
         }
         Ok(())
     }
 
-    /// Brings the images to the instant at which the VM stands still.
+    /// Updates the images to match the point-in-time view `instant`, and returns their root hashes.
     fn bring_up(&self, instant: &Instant) -> Result<Vec<SeedDisk>, Refusal> {
         let indexes = self.indexes()?;
         let bring = |disk: &DiskSpec| {
@@ -255,7 +257,7 @@ impl Writing {
         self.disks.iter().map(bring).collect()
     }
 
-    /// Gives the images their names, and the folder its note.
+    /// Syncs the images, moves them to their final names and writes the manifest.
     fn finish(&self, seed: Seed) -> Result<Seed, Refusal> {
         for disk in &self.disks {
             let path = self.unfinished(&disk.target);
@@ -272,7 +274,8 @@ impl Writing {
         Ok(seed)
     }
 
-    /// Removes an incomplete seed. Whatever remains is replaced by the next export into this folder.
+    /// Removes the temporary files. Errors are ignored, because the next export to this folder overwrites any
+    /// leftovers.
     fn clear(&self) {
         let _ = fs::remove_dir_all(self.folder.join(INDEXES));
         for disk in &self.disks {
@@ -281,7 +284,7 @@ impl Writing {
     }
 }
 
-/// The hashes of what the image of `disk` has so far.
+/// Opens the hash index of the data copied so far for `disk`.
 fn index_of(indexes: &IndexFolder, disk: &DiskSpec) -> Result<HashIndex, Refusal> {
     let path = indexes.fuzzy_path(&disk.target);
     HashIndex::open(&path)?.ok_or_else(|| gone(&path))

@@ -1,11 +1,12 @@
-//! Seeds: the disks of a VM at one instant as files, to be carried to the node that receives its replica.
+//! Seeds: consistent copies of a VM's disks that are carried to the replica host instead of being sent over the
+//! network.
 //!
 //! ```text
-//!   DIR/vda.raw      the disk byte for byte, sparse where it is zero
-//!   DIR/seed         what they are: written last, so that a folder without it is no seed
+//!   DIR/vda.raw      a sparse raw image of the disk
+//!   DIR/seed         the manifest; written last, so a folder without it is incomplete
 //! ```
 //!
-//! What is imported is no recovery point: the first session compares it, and sends what differs.
+//! An imported seed is not yet a recovery point. The first session resyncs it with the VM's disks.
 
 mod export;
 
@@ -31,23 +32,23 @@ use crate::node::exports::Export;
 use crate::node::{Node, exports};
 use crate::replica_host::replicas::Replicas;
 
-/// The file that describes a seed.
+/// The file name of a seed's manifest.
 const NOTE: &str = "seed";
 const TITLE: &str = "landfall-seed 1 ";
-/// The longest note that is read: 128 disks take a tenth of it.
+/// The maximum size of a manifest. One with 128 disks needs a tenth of this.
 const NOTE_MAX: u64 = 1 << 20;
 
-/// The description of a seed.
+/// The manifest of a seed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Seed {
-    /// The VM.
+    /// The VM from which the seed was exported.
     pub vm: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: String,
-    /// The instant, by the clock of the node that wrote it.
+    /// When the disks were captured, by the exporting node's clock.
     pub taken_at: UnixMillis,
-    /// Its disks.
+    /// The exported disks.
     pub disks: Vec<SeedDisk>,
 }
 
@@ -55,16 +56,16 @@ pub struct Seed {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SeedDisk {
-    /// The disk.
+    /// The disk's target name, such as `vda`.
     pub target: DiskTarget,
-    /// Its size in bytes.
+    /// The size of the disk in bytes.
     pub bytes: u64,
     /// The BLAKE3 hash of the file.
     pub root: RootHex,
 }
 
 impl Seed {
-    /// The disks in the form that agents exchange.
+    /// Returns the name, size and root hash of each disk, in the form that agents exchange.
     pub fn files(&self) -> Vec<(String, u64, Root)> {
         self.disks.iter().map(|disk| (disk.target.to_string(), disk.bytes, disk.root.0)).collect()
     }
@@ -109,7 +110,7 @@ fn image_path(folder: &Path, target: &DiskTarget) -> PathBuf {
     folder.join(format!("{target}.raw"))
 }
 
-/// Writes a seed of a VM of this node, or takes one for a replica that this node receives.
+/// Exports a seed of a local VM or, if `import` is set, imports a seed into a local replica.
 pub async fn here(node: &Node, replicas: &Replicas, vm: VmId, folder: PathBuf, import: bool) -> Result<Seed, Refusal> {
     let to = folder.clone();
     let done = match import {
@@ -158,7 +159,7 @@ async fn take(
     .await
 }
 
-/// The images of a seed, if it belongs to `vm` and fits its disks.
+/// Returns the images of `seed`. Fails if the seed belongs to another VM or does not match the `expected` disks.
 fn checked(seed: &Seed, vm: VmId, wanted: &[DiskSpec], folder: &Path) -> Result<Vec<Image>, Refusal> {
     if seed.vm != vm {
         let message = format!("the seed is a copy of {} ({}), not of VM {vm}", quoted(&seed.name), seed.vm);

@@ -1,5 +1,5 @@
-//! Has the VM service stop tracking the writes of VMs that are not replicated, also if their replication ended while this
-//! node was away.
+//! Removes the dirty bitmaps of VMs that are no longer replicated, even if replication was disabled while this node was
+//! down.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use crate::node::Node;
 use crate::node::workers::Wake;
 
-/// How often the VMs are checked: an operator who has disabled replication waits for it.
+/// How often the VMs are checked. Kept short because an operator who disables replication waits for the cleanup.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest pause after a failure. Each try declares a checkpoint for a moment, which hinders other programs.
+/// The maximum retry delay. Each attempt briefly defines a libvirt checkpoint, which can disturb other programs.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// How the last try for one run of a VM has ended.
+/// The result of the last cleanup attempt for one run of a VM.
 #[derive(Clone, Copy)]
 enum Tried {
     Done,
@@ -38,11 +38,11 @@ async fn forget_unused(node: &Node, tries: &mut BTreeMap<(VmId, u64), Tried>) {
     let before = std::mem::take(tries);
     for report in vms.iter().filter(|report| report.role == VmRole::Primary) {
         let (state, vm) = (node.state(), report.vm.id);
-        // A node that has just joined does not know yet what is replicated.
+        // A node that has just joined does not yet know which VMs are replicated.
         if !state.members.contains(&node.me) || state.primaries.contains(&vm) {
             continue;
         }
-        // Its old images are being made a replica, and must not change meanwhile.
+        // The VM's old images are being converted into a replica and must not change.
         if state.replicas.contains(&vm) {
             continue;
         }

@@ -1,8 +1,9 @@
-//! Follows changes of a replicated VM's disks, adapters or command. The replica's cluster is notified first, then this
-//! cluster commits the change, and the sender continues with the new description.
+//! Propagates changes to a replicated VM's disks, network adapters or launch command.
 //!
-//! A grown disk grows the replica; an added one is copied before the next point; a removed one is not in later points.
-//! Older points keep the disks that they had. A disk that shrank changes nothing: its sender says what to do about it.
+//! The replica's cluster is notified first. Then this cluster commits the change, and the sender continues with the new
+//! specification. A grown disk is grown in the replica, an added disk is copied before the next recovery point, and a
+//! removed disk is omitted from later points. Older points keep their disks. A shrunk disk is not propagated; the
+//! sender reports it as an error with a remedy.
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
@@ -19,12 +20,12 @@ use crate::send::source::baseline::format_change;
 use crate::send::source::left_out;
 
 impl Senders {
-    /// Reports and commits what changed in VMs that this node sends, each in a task of its own.
+    /// Propagates layout changes of the VMs that this node replicates, in one task per VM.
     pub(super) fn reconcile_shapes(&self, state: &State) {
         let node = self.node();
         for primary in state.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
             let vm = primary.vm.id;
-            // Also while a planned failover prepares, which waits for this.
+            // A planned failover waits for layout changes, so keep propagating them while it prepares.
             let idle = primary.rivals.is_empty()
                 && primary.stopped.is_none()
                 && !state.vm(vm).is_released()
@@ -57,7 +58,7 @@ impl Senders {
         }
     }
 
-    /// Why a disk that `vm` has gained is not replicated.
+    /// Returns the reason why a newly added disk of `vm` is not replicated, if there is such a disk.
     pub(crate) fn left_out(&self, vm: VmId) -> Option<Refusal> {
         let (state, report) = (self.node().state(), self.node().vms.vm(vm)?);
         let primary = state.sending(vm)?;
@@ -69,7 +70,7 @@ impl Senders {
         left_out::reason(&primary, &report).or(too_large)
     }
 
-    /// A new disk that is too large is left out, and keeps no other change from being followed.
+    /// Commits the `current` layout without any new disks of unsupported size, so that they do not block other changes.
     async fn reshape_what_fits(&self, primary: &Primary, mut now: VmSpec) -> Result<(), Refusal> {
         let mut left_out = Ok(());
         while now != primary.vm && !now.disks.is_empty() {
@@ -98,7 +99,7 @@ impl Senders {
     }
 }
 
-/// Refuses a `vm` with a disk that is too large for this site or for the site `to`.
+/// Fails if the size of a disk of `vm` is not supported by this site or by the site `to`.
 pub(crate) fn check_limits(state: &State, vm: &VmSpec, to: &Fqdn) -> Result<(), Refusal> {
     state.cap().map_or(Ok(()), |here| disk_size::check_limits(&vm.disks, here, state.level))?;
     state.peers.get(to).map_or(Ok(()), |peer| disk_size::check_limits(&vm.disks, to, peer.list.level.0))
@@ -112,7 +113,7 @@ fn shrank(before: &VmSpec, now: &VmSpec) -> bool {
     now.disks.iter().any(|disk| bytes_of(before, &disk.target).is_some_and(|before| disk.bytes < before))
 }
 
-/// What happened to the disks, in words; `None` if nothing did.
+/// Describes the added, grown and removed disks, or returns `None` if there are none.
 fn changes(before: &VmSpec, now: &VmSpec) -> Option<String> {
     let mut phrases = Vec::new();
     for disk in &now.disks {

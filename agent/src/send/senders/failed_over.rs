@@ -1,6 +1,6 @@
-//! A failed-over VM has no other destination, so its host sends it into the replica that it has started from.
+//! Creates recovery points of a failed-over VM by replicating it into the local replica from which it was started.
 //!
-//! Its sender is an ordinary one, and so is its record ([`State::sending`]).
+//! Such a VM has no other destination. It uses an ordinary sender and an ordinary record ([`State::sending`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,16 +25,17 @@ use crate::send::spool::backlog::Backlog;
 /// A VM is not read while it boots, so being busy is expected for this long after a failover.
 const BOOT_GRACE_MS: u64 = 120_000;
 
-/// The pause after a description was refused. Each try is an entry of the log.
+/// The delay after a rejected layout commit. Every attempt adds an entry to the consensus log.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
-/// The record of `vm` with the disks that it has now, if it is failed over to this node. No other site must agree to them.
+/// Returns the replication record of `vm` with its current disks, if the VM is failed over to this node. No other site
+/// has to approve the disks.
 pub(super) fn instructions(node: &Node, state: &State, vm: VmId) -> Option<Primary> {
     let primary = state
         .sending(vm)
         .filter(|sending| sending.sender == Some(node.me) && !Destination::of(state, sending).is_peer())?;
     let report = node.vms.vm(vm).filter(|report| report.role == VmRole::FailedOver)?;
-    // A disk with a fault has no size. The sender then names that fault.
+    // A faulty disk has no known size, so keep the committed layout. The sender reports the error.
     if left_out::fault_of_others(&primary, &report).is_some() {
         return Some(primary);
     }
@@ -43,9 +44,9 @@ pub(super) fn instructions(node: &Node, state: &State, vm: VmId) -> Option<Prima
     Some(Primary { vm: report.vm.without(&unsent), ..primary })
 }
 
-/// The disks that the VM has gained and that are past a limit, each with its refusal.
+/// Returns the newly added disks that exceed a size limit, each with its error.
 pub(super) fn too_large(state: &State, primary: &Primary, report: &VmReport) -> BTreeMap<DiskTarget, Refusal> {
-    // A disk with a fault has no size.
+    // Check only large disks, because a faulty disk has no known size.
     let new =
         report.vm.disks.iter().filter(|disk| left_out::is_new(primary, &disk.target) && disk.bytes > ORDINARY_BYTES);
     let refusal = |disk| check_limits(std::slice::from_ref(disk), &primary.to, state.level).err();
@@ -53,7 +54,7 @@ pub(super) fn too_large(state: &State, primary: &Primary, report: &VmReport) -> 
 }
 
 impl Senders {
-    /// Commits what has changed in the failed-over VMs of this host.
+    /// Commits layout changes of the failed-over VMs on this host.
     pub(super) fn describe_own(&self, state: &State) {
         let node = self.node();
         let all = state.failovers().filter(|_| state.level >= feature::FAILED_OVER_RECORDS);
@@ -74,7 +75,7 @@ impl Senders {
         }
     }
 
-    /// Why the failed-over VMs of this host get no points, or points without a disk.
+    /// Returns a warning for each local failed-over VM whose recovery points have stopped or lack a disk.
     pub(super) fn notes_of_own(&self, state: &State) -> Vec<Note> {
         let note = |vm: VmId| {
             let figures = self.any_figures(vm).filter(|_| state.makes_own_points(vm))?;
@@ -98,7 +99,7 @@ impl Senders {
         state.failovers().filter_map(|vm| note(vm.id)).collect()
     }
 
-    /// Removes the indexes and the spool of a failed-over `vm` that this host no longer has.
+    /// Removes the indexes, backlog and spool that the sender of the failed-over `vm` has left on this host.
     pub(crate) async fn forget_own(&self, vm: VmId) {
         let sender_folder = self.sender_folder(vm);
         let forget = move || {

@@ -11,7 +11,7 @@ use crate::node::blocking::blocking;
 use crate::send::spool::record::Record;
 
 impl Senders {
-    /// Answers the node that sends `vm` now.
+    /// Answers an index request from the node that now replicates `vm`.
     pub async fn lend(&self, vm: VmId, asked: IndexRequest) -> ControlAnswer {
         let unknown = move || Refusal::not_found("index", &vm.to_string());
         let Some(relationship) = self.node().state().primaries.get(&vm).map(|primary| primary.created_at) else {

@@ -1,4 +1,4 @@
-//! Why a change of a VM's disks is not followed yet.
+//! Remembers why changes to a VM's disk layout could not be propagated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use parking_lot::Mutex;
 
 use crate::codes;
 
-/// For each VM that this node sends, why the last commit of its changed description failed.
+/// The error from the last failed layout commit of each VM that this node replicates.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unfollowed(Arc<Mutex<BTreeMap<VmId, Refusal>>>);
 
 impl Unfollowed {
-    /// Records how a try ended; returns whether this failure is new.
+    /// Records the result of a layout commit. Returns true if it failed with a different error code than before.
     pub(crate) fn record(&self, vm: VmId, ended: &Result<(), Refusal>) -> bool {
         let before = match ended {
             Ok(()) => self.0.lock().remove(&vm),
@@ -23,12 +23,13 @@ impl Unfollowed {
         ended.as_ref().is_err_and(|refusal| before.is_none_or(|before| before.code != refusal.code))
     }
 
-    /// Why a disk of `vm` is not followed, if it is too large.
+    /// Returns the last layout error of `vm` if it was caused by an unsupported disk size.
     pub(super) fn for_its_size(&self, vm: VmId) -> Option<Refusal> {
         self.0.lock().get(&vm).filter(|refusal| refusal.code == codes::DISK_SIZE).cloned()
     }
 
-    /// The real cause behind the sender's `fault`. A grown disk is a problem only if the change cannot be followed.
+    /// Replaces a sender's `DiskGrowing` error with the layout error that blocks the resize. Passes other errors
+    /// through.
     pub(super) fn behind(&self, vm: VmId, fault: Refusal) -> Refusal {
         let grown = Code::of(&fault) == Some(Code::DiskGrowing);
         self.0.lock().get(&vm).filter(|_| grown).cloned().unwrap_or(fault)

@@ -1,4 +1,6 @@
-//! Switches a failback to the VM's own disks if no recovery point fits, and opens their rounds. See `live_disks`.
+//! Serves a failback directly from the VM's disks when there is no disk space for a recovery point.
+//!
+//! This module switches the failback to that mode and opens its rounds. `source::live_disks` reads the disks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +28,7 @@ use crate::node::blocking::blocking;
 use crate::replica_host::receive::live::{LiveRounds, LockedSource};
 use crate::send::source::live_disks::{FOLDER, LiveDisks, SharedDisks};
 
-/// How long home waits for a round before it is told why.
+/// How long the home site waits for a round to open before it gets an error that explains the delay.
 const OPEN_DEADLINE: Duration = Duration::from_secs(60);
 
 fn moved_on() -> Refusal {
@@ -38,7 +40,7 @@ fn moved_on() -> Refusal {
 }
 
 impl Senders {
-    /// Whether the failed-over `vm` gets no recovery points for lack of disk space.
+    /// Returns true if the failed-over `vm` gets no recovery points for lack of disk space.
     pub(crate) fn lacks_space(&self, vm: VmId) -> bool {
         let is_full = |fault: Refusal| [codes::DISK_FULL, codes::NO_ROOM].contains(&fault.code.as_str());
         self.node().state().makes_own_points(vm)
@@ -50,14 +52,15 @@ impl Senders {
         let state = self.node().state();
         let (outbound, replica) = state.outbound(vm).zip(state.replicas.get(&vm)).ok_or_else(moved_on)?;
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
-        // This also frees the parts of a point that will never be complete.
+        // This also deletes the received parts of a recovery point that will never be completed.
         let newest =
             blocking(move || store.fork_number().map(|_| store.points().last().map_or(0, |point| point.sequence)))
                 .await?;
         self.node().proposer.commit(RecoveryStep::ServeDisks(outbound.token, newest).command(vm)).await.map(drop)
     }
 
-    /// The replicated disks of `vm`. They must be the images of its failover, because a rollback starts from those.
+    /// Returns the specification of `vm` without excluded disks, and its report. Fails unless the disks are still the
+    /// images created by the failover, because a rollback starts from those.
     fn live_report(&self, vm: VmId) -> Result<(VmSpec, VmReport), Refusal> {
         let state = self.node().state();
         let report = self.node().vms.vm(vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
@@ -88,7 +91,7 @@ impl Senders {
         )
     }
 
-    /// It goes on if its caller stops waiting.
+    /// Captures a new point-in-time view of the disks. The work continues even if the caller is canceled.
     async fn refresh(
         &self,
         vm: VmId,
@@ -96,7 +99,7 @@ impl Senders {
     ) -> Result<OwnedMutexGuard<LiveDisks>, Refusal> {
         let (spec, report) = self.live_report(vm)?;
         if !live.folder.exists() {
-            // The sender has ended, and its spool and indexes take the space that is needed now.
+            // The sender has stopped, so reclaim the disk space of its spool and indexes.
             self.forget_own(vm).await;
         }
         let node = self.node().clone();
@@ -108,14 +111,15 @@ impl Senders {
         .await
     }
 
-    /// Takes a new instant of the disks of `vm`.
+    /// Captures a new point-in-time view of the disks of `vm`, switches the failback to them, and returns the view's
+    /// name.
     pub(crate) async fn read_live(&self, vm: VmId) -> Result<PointName, Refusal> {
         let live = self.refresh(vm, self.live_of(vm).lock_owned().await).await?;
         self.commit_live(vm).await?;
         live.offered.as_ref().map(|offered| offered.round.point).ok_or_else(moved_on)
     }
 
-    /// Removes the files of the failbacks that have ended, once nothing reads them.
+    /// Removes the temporary files of finished failbacks once they are no longer in use.
     pub(super) fn forget_live(&self, state: &State) {
         self.live.lock().retain(|vm, live| {
             let Some(mut live) = Arc::clone(live).try_lock_owned().ok().filter(|_| !serves_disks(state, *vm)) else {
@@ -153,7 +157,7 @@ impl LiveRounds for Senders {
     ) -> Result<OfferedPoint, Refusal> {
         let opening = async {
             let mut live = self.live_of(vm).lock_owned().await;
-            // No instant may meet the shutdown.
+            // Reuse the current view during the VM's shutdown, which a new capture must not overlap.
             let stays = live.is_new || self.node().state().stops_for_failback(vm).is_some();
             if !live.offered.as_ref().is_some_and(|offered| stays || wanted == Some(offered.round.point)) {
                 live = self.refresh(vm, live).await?;

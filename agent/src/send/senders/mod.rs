@@ -1,4 +1,4 @@
-//! The VMs that this node sends, and one sender for each.
+//! Runs one sender for each VM that this node replicates, and exposes the senders to the rest of the agent.
 
 mod bitmap_cleanup;
 pub(crate) mod disk_layout;
@@ -49,7 +49,7 @@ use crate::send::transport::bandwidth::{Limits, Pace};
 use crate::send::transport::session_slots::Places;
 use crate::send::transport::transfer_slots::Transfers;
 
-/// How often roles are checked although no change was reported.
+/// How often senders are reconciled in the absence of change notifications.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The senders of this node.
@@ -57,10 +57,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Senders {
     node: Node,
     replicas: Replicas,
-    /// The VMs whose failbacks read their own disks.
+    /// The disks of VMs whose failback reads them directly instead of from recovery points.
     live: Arc<Mutex<BTreeMap<VmId, SharedDisks>>>,
     running: Arc<Mutex<BTreeMap<VmId, Running>>>,
-    /// Those that send the points of failed-over VMs to their next destination.
+    /// The pre-copy senders, which send failed-over VMs' recovery points to their next destination.
     ahead: Arc<Mutex<BTreeMap<VmId, Running>>>,
     claiming: Arc<Mutex<BTreeSet<VmId>>>,
     passed_over: Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>,
@@ -70,7 +70,7 @@ pub struct Senders {
     copies: Transfers,
     reading_order: ReadingOrder,
     limits: Limits,
-    /// The folder of each VM that was sent from here: a new sender takes turns with work that the old one left running.
+    /// Each VM's sender folder. It outlives the sender, so that a successor waits for any I/O that is still running.
     folders: Arc<Mutex<BTreeMap<VmId, SenderFolder>>>,
     tallies: Tallies,
 }
@@ -92,7 +92,7 @@ impl Drop for Running {
 }
 
 impl Senders {
-    /// No sender yet; [`Senders::start_workers`] starts them.
+    /// Creates an empty set of senders. Call [`Senders::start_workers`] to start them.
     pub fn new(node: Node, replicas: Replicas) -> Self {
         let settings = node.state().resolved_settings();
         let transfers = Transfers::new(settings.maximum_active_transfers);
@@ -117,7 +117,7 @@ impl Senders {
         }
     }
 
-    /// Keeps roles and senders in step with the committed state and with what the VM service lists.
+    /// Starts the workers that reconcile roles and senders with the committed state and the VM service's list of VMs.
     pub fn start_workers(&self) {
         bitmap_cleanup::start(&self.node);
         self.node.start_worker("senders", Wake::on_change(CHECK_INTERVAL), self, |this, reported_before| {
@@ -147,24 +147,24 @@ impl Senders {
         *self.node.vms.own_points.lock() = self.notes_of_own(&state);
     }
 
-    /// A host that has just returned may have other disks of a VM that is off. A move must not be the first to find that.
+    /// Starts a cycle for each stopped VM. A host that has just come back may have different disks for such a VM, and
+    /// that should be detected before a move depends on it.
     fn hurry_stopped_vms(&self, state: &State) {
         let is_off =
             |vm: &VmId| self.node.vms.here(*vm).flatten().is_some_and(|here| here.is_definition && !here.running);
         state.primaries.keys().copied().filter(is_off).for_each(|vm| self.hurry(vm));
     }
 
-    /// This node.
     pub(crate) fn node(&self) -> &Node {
         &self.node
     }
 
-    /// Reserves a VM for one commit until [`Senders::end_step`]; `false` if a commit is under way.
+    /// Reserves `vm` for one commit, until [`Senders::end_step`]. Returns false if a commit is already in progress.
     fn begin_step(&self, vm: VmId) -> bool {
         self.claiming.lock().insert(vm)
     }
 
-    /// The bandwidth limits for what is sent of `primary`.
+    /// Returns the bandwidth throttle for the VM of `primary`.
     pub(crate) fn pace(&self, primary: &Primary) -> Pace {
         self.limits.pace(
             primary,
@@ -173,7 +173,6 @@ impl Senders {
         )
     }
 
-    /// The changes of VMs that could not be followed.
     fn unfollowed(&self) -> &Unfollowed {
         &self.unfollowed
     }
@@ -182,7 +181,7 @@ impl Senders {
         self.claiming.lock().remove(&vm);
     }
 
-    /// Starts the senders that this node should run, and ends the others.
+    /// Starts the senders that this node should run, and stops all others.
     fn reconcile_senders(&self, state: &State) {
         let is_mine = |primary: &&Primary| {
             let vm = primary.vm.id;
@@ -199,11 +198,11 @@ impl Senders {
         let wanted: BTreeMap<VmId, &Primary> =
             state.primaries.values().filter(is_mine).chain(&own).map(|primary| (primary.vm.id, primary)).collect();
         let mut running = self.running.lock();
-        // A sender's figures survive its restart if only its instructions have changed.
+        // Carry a sender's statistics over when it is restarted with new settings.
         let mut ended = BTreeMap::new();
         running.retain(|vm, sender| {
             let same = wanted.get(vm).is_some_and(|primary| {
-                // A limit is followed in the middle of a session.
+                // A new bandwidth limit applies to the running session, so it needs no restart.
                 let limit = sender.primary.limit.clone();
                 Primary { limit, ..(*primary).clone() } == sender.primary
             });
@@ -232,7 +231,7 @@ impl Senders {
         self.folders.lock().entry(vm).or_insert_with(|| SenderFolder::new(self.folder(vm))).clone()
     }
 
-    /// The folder of this node's sender of `vm`, even if this node no longer sends it.
+    /// Returns the path of the sender folder of `vm`, even if this node no longer replicates the VM.
     pub(crate) fn folder(&self, vm: VmId) -> PathBuf {
         self.node.config.data_dir.join(SENDERS_FOLDER).join(vm.to_string())
     }
@@ -257,19 +256,19 @@ impl Senders {
         }
     }
 
-    /// Whether no sender of this node is at work on `vm`.
+    /// Returns true if `vm` has no sender on this node, or its sender is paused.
     pub(crate) fn is_at_rest(&self, vm: VmId) -> bool {
         self.running.lock().get(&vm).is_none_or(|sender| sender.figures.borrow().activity == Activity::Paused.word())
     }
 
-    /// Lets the next change set of a VM be taken immediately.
+    /// Starts the next replication cycle of `vm` immediately.
     pub fn hurry(&self, vm: VmId) {
         if let Some(sender) = self.running.lock().get(&vm) {
             sender.hurry.notify_one();
         }
     }
 
-    /// Wakes the sender when a peer resumes a paused replica or has taken the old disks in, before its next try is due.
+    /// Makes the senders of `vm` retry now, because the site `from` has resumed the replica or imported its old disks.
     pub fn resumed(&self, from: &Fqdn, vm: VmId) {
         if let Some(sender) = self.ahead.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
             sender.nudge.notify_one();
@@ -281,21 +280,21 @@ impl Senders {
         }
     }
 
-    /// What this node knows of a VM that it sends to another site.
+    /// Returns the sender status of `vm`, if this node replicates it to another site.
     pub fn figures(&self, vm: VmId) -> Option<SenderFigures> {
         let destination = Destination::of(&self.node.state(), &self.running.lock().get(&vm)?.primary);
-        // The points of a failed-over VM must not pass for those of its reversal.
+        // A failed-over VM's local recovery points must not be mistaken for reverse replication.
         if destination.is_peer() { self.any_figures(vm) } else { None }
     }
 
-    /// The same, or of a failed-over VM that it sends into its own replica.
+    /// Returns the sender status of `vm`, whether the destination is another site or the local replica.
     pub(crate) fn any_figures(&self, vm: VmId) -> Option<SenderFigures> {
         let (mut figures, heard) = self
             .running
             .lock()
             .get(&vm)
             .map(|sender| (sender.figures.borrow().clone(), sender.heard.borrow().clone()))?;
-        // Its next session may be a quarter of an hour away.
+        // Show a reported move right away, since the sender may not connect again for 15 minutes.
         if let Some(heard) = heard.filter(|heard| figures.assignment.is_none_or(|known| known < heard.epoch)) {
             (figures.receiver, figures.assignment) = (Some(heard.node), Some(heard.epoch));
         }
@@ -309,7 +308,7 @@ impl Senders {
         Some(SenderFigures { statistics: self.tallies.statistics(vm), traffic, limited_to_kbit, ..figures })
     }
 
-    /// What this node has sent of a VM since its replication was enabled, whether or not it is its sender now.
+    /// Returns this node's traffic for `vm` since replication was enabled, even if another node is now the sender.
     pub async fn traffic(&self, vm: VmId) -> Traffic {
         match self.node.state().primaries.get(&vm) {
             Some(primary) => self.tallies.traffic(primary, self.folder(vm)).await,
@@ -317,7 +316,7 @@ impl Senders {
         }
     }
 
-    /// Counts the statistics of a VM that this node sends from zero.
+    /// Resets the statistics of `vm`. Fails if this node is not its sender.
     pub fn reset_statistics(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.running.lock().contains_key(&vm) {
             return Err(Refusal::new(Class::Failed, codes::NOT_THE_SENDER, "the VM is not replicated from this host")
@@ -328,7 +327,8 @@ impl Senders {
         Ok(())
     }
 
-    /// Why `vm` must not be shut down for its last changes now: it would be off until its sender has caught up.
+    /// Returns an error if the sender is so far behind that shutting `vm` down for a final sync would cause long
+    /// downtime.
     pub(crate) fn backlog(&self, vm: VmId) -> Option<Refusal> {
         let waits = self
             .any_figures(vm)

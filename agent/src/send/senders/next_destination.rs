@@ -1,7 +1,8 @@
-//! Sends the points of a failed-over VM to its next destination, before its replication is reversed (R21).
+//! Pre-copies a failed-over VM's recovery points to its next destination before replication is reversed (R21).
 //!
-//! That can take days. Meanwhile the VM's own sender keeps the marks, and goes on making points. This second sender only
-//! reads those points: it compares the newest with the destination, sends what differs in parts, and begins again.
+//! The pre-copy can take days. Meanwhile the VM's regular sender owns the dirty bitmaps and keeps creating local
+//! points. A second sender reads only those points: it compares the newest one with the destination, sends the
+//! differences in batches, and repeats.
 
 use landfall_proto::id::{SenderEpoch, VmId};
 use landfall_proto::message::control::SenderFigures;
@@ -14,33 +15,33 @@ use crate::decide::failover::own_points::next_destination;
 use crate::send::source::SourceKind;
 
 impl Senders {
-    /// How the points of `vm` are sent from this host, whatever the epoch.
+    /// Returns the settings for pre-copying `vm` from this host. The caller sets the sender epoch.
     fn instructions_ahead(&self, state: &State, vm: VmId) -> Option<Primary> {
         let to = next_destination(state, vm)?.clone();
         let sending = state.sending(vm).filter(|one| one.sender == Some(self.node().me) && one.paused.is_none())?;
         Some(Primary { to, resync: None, ..sending })
     }
 
-    /// Begins to send the points of `vm` to its next destination, which has agreed to keep a replica.
+    /// Starts pre-copying `vm` to its next destination, which must already have accepted a replica.
     pub(crate) async fn send_ahead(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node().state();
         let Some((primary, replica)) = self.instructions_ahead(&state, vm).zip(state.replicas.get(&vm)) else {
             return Ok(());
         };
-        // That site knows the VM as it was before the failover.
+        // The destination only knows the disk layout from before the failover.
         if primary.vm.disks != replica.vm.disks {
             disk_layout::check_limits(&state, &primary.vm, &primary.to)?;
             self.place(&primary.to, &primary.vm, primary.frequency, primary.recovery_points).await?;
         }
         *self.sender_folder(vm).sent_ahead.lock() = None;
-        // Above every earlier sender of this site, and below the one that follows.
+        // This epoch is higher than that of every earlier sender at this site, and lower than the next sender's.
         let primary = Primary { sender_epoch: SenderEpoch(state.applied), ..primary };
         let running = self.start(&state, &primary, None, SourceKind::Points)?;
         self.ahead.lock().insert(vm, running);
         Ok(())
     }
 
-    /// Ends those whose VM, host or destination has changed, and those that have broken off.
+    /// Removes the pre-copy senders whose VM, host or destination has changed, or whose task exited prematurely.
     pub(super) fn reconcile_ahead(&self, state: &State) {
         self.ahead.lock().retain(|vm, running| {
             let Primary { sender_epoch, limit, .. } = running.primary.clone();
@@ -50,7 +51,7 @@ impl Senders {
         });
     }
 
-    /// The figures of the sender of the points of `vm`, if it has one.
+    /// Returns the status of the pre-copy sender of `vm`, if there is one.
     pub(crate) fn figures_ahead(&self, vm: VmId) -> Option<SenderFigures> {
         let state = self.node().state();
         let all = self.ahead.lock();
@@ -58,10 +59,10 @@ impl Senders {
         Some(running.figures.borrow().clone())
     }
 
-    /// Whether the reversal of `vm` has nothing more to wait for.
+    /// Returns true if the reversal of `vm` no longer has to wait for the pre-copy.
     pub(crate) fn has_sent_ahead(&self, vm: VmId) -> bool {
         self.figures_ahead(vm).is_some_and(|figures| {
-            // That site has started the VM too. Only a primary can learn of such a branch.
+            // The destination has also started the VM. This site can only learn of that branch once it is the primary.
             let is_branched = figures.fault.is_some_and(|fault| Code::of(&fault) == Some(Code::FailedOver));
             is_branched || self.sender_folder(vm).sent_ahead.lock().is_some()
         })

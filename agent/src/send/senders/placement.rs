@@ -1,4 +1,4 @@
-//! What this node asks the CAP of another site about a replica: to place it, where it is, and to give it up.
+//! Asks another site's broker to place, locate or remove a replica.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use landfall_store::State;
 
 use super::Senders;
 
-/// How long a question to a CAP on a user's behalf may take.
+/// The timeout for a broker request made on behalf of a user.
 const BROKER_DEADLINE: Duration = Duration::from_secs(20);
 
 impl Senders {
-    /// A client of the broker at `to`, which must be a peer.
+    /// Returns a client for the broker of the site `to`. Fails if that site is not paired.
     pub(crate) fn broker(&self, state: &State, to: &Fqdn) -> Result<BrokerClient, Refusal> {
         let peer = state.peers.get(to).ok_or_else(|| {
             Refusal::new(Class::NotFound, Code::UnknownPeer.word(), format!("this site is not paired with {to}"))
@@ -30,12 +30,12 @@ impl Senders {
         Ok(BrokerClient::new(self.node().calls.clone(), to.clone(), agents))
     }
 
-    /// Why the other nodes were not taken when the VM was last placed from this node.
+    /// Returns the hosts that were not chosen when this node last placed the replica of `vm`, with the reasons.
     pub fn passed_over(&self, vm: VmId) -> Vec<PassedOver> {
         self.passed_over.lock().get(&vm).cloned().unwrap_or_default()
     }
 
-    /// Places the replica of a VM that is about to be enabled.
+    /// Asks the site `to` to place a replica of `vm`, and returns its location.
     pub async fn place(
         &self,
         to: &Fqdn,
@@ -46,7 +46,7 @@ impl Senders {
         self.placed(to, vm, (frequency, recovery_points), false).await
     }
 
-    /// As [`Senders::place`]; a replica that is another cluster's becomes this one's.
+    /// Like [`Senders::place`], but takes the replica over if it belongs to another primary site.
     pub async fn take_over(
         &self,
         to: &Fqdn,
@@ -54,7 +54,7 @@ impl Senders {
         frequency: Frequency,
         recovery_points: u8,
     ) -> Result<Location, Refusal> {
-        // In an older cluster every placement takes over.
+        // Older sites treat every placement as a takeover.
         let peer = self.node().state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
         self.placed(to, vm, (frequency, recovery_points), peer >= feature::FIXED_PRIMARY).await
     }
@@ -78,18 +78,19 @@ impl Senders {
         Ok(at)
     }
 
-    /// Asks the CAP `to` where a replica is. The first agent that knows decides, so a silent one hides no answer.
+    /// Asks the site `to` where the replica of `vm` is. Any agent may answer, so an unreachable one does not block
+    /// this.
     pub async fn locate(&self, to: &Fqdn, vm: VmId) -> Result<Location, Refusal> {
         let broker = self.broker(&self.node().state(), to)?;
         broker.locate(vm, broker.position(), BROKER_DEADLINE).await
     }
 
-    /// Asks the CAP `to` where a replica is, which it may have just made.
+    /// Asks the site `to` for the latest location of a replica, which may have just been created.
     pub(crate) async fn locate_newest(&self, to: &Fqdn, vm: VmId) -> Result<Location, Refusal> {
         self.broker(&self.node().state(), to)?.locate_newest(vm, BROKER_DEADLINE).await
     }
 
-    /// Notifies a primary's CAP that the relationship is over.
+    /// Tells the destination site of `primary` that replication has ended.
     pub async fn give_up(&self, primary: &Primary) -> Result<(), Refusal> {
         self.broker(&self.node().state(), &primary.to)?.remove(primary.vm.id, BROKER_DEADLINE).await.map(drop)
     }

@@ -16,18 +16,18 @@ use crate::decide::replica_host::dating::name_of;
 use crate::node::rewind;
 use crate::send::schedule::demand::{Demand, Taken};
 
-/// A sender that fails for so long ends the wait.
+/// A request for a recovery point fails if the sender reports errors for this long.
 const FAULT_PATIENCE: Duration = Duration::from_secs(10);
 
 impl Senders {
-    /// Refuses a VM whose replication is paused at either site, as far as its sender has learned that.
+    /// Fails if replication of `vm` is paused at this site or, as far as the sender knows, at the replica site.
     pub(crate) fn refuse_paused(&self, vm: VmId) -> Result<(), Refusal> {
         self.node().state().sending(vm).as_ref().and_then(paused).map_or(Ok(()), Err)?;
         let fault = self.figures(vm).and_then(|figures| figures.fault);
         fault.filter(|fault| Code::of(fault) == Some(Code::PausedAtReplica)).map_or(Ok(()), Err)
     }
 
-    /// Takes a point of `vm` now, and waits until it is acknowledged.
+    /// Creates a recovery point of `vm` now, and waits until it is acknowledged.
     pub(crate) async fn point_now(&self, vm: VmId, application: bool) -> Result<Taken, Refusal> {
         let not_sent = |why: &str| {
             Refusal::new(Class::Failed, codes::NOT_SENT, format!("cannot create a recovery point of the VM: {why}"))
@@ -58,7 +58,7 @@ impl Senders {
         }
     }
 
-    /// Has the other site keep the point that was `taken` for `millis`.
+    /// Labels the `requested` recovery point, so that the replica site retains it for `millis` milliseconds.
     pub(crate) async fn label(
         &self,
         primary: &Primary,
@@ -66,7 +66,7 @@ impl Senders {
         (text, undoes): (String, bool),
         millis: u64,
     ) -> Result<(), Refusal> {
-        // That site adds its own clock.
+        // `until` holds a duration here. The replica site adds its own current time.
         let label = Label { point: name_of(&taken.point), text, until: UnixMillis(millis), undoes };
         rewind::ask(self.node(), primary, RewindRequest::Label(label)).await.map(drop)
     }

@@ -11,21 +11,22 @@ use crate::decide::send::sender::Step;
 use crate::node::vm_locations;
 
 impl Senders {
-    /// Commits changes of this node's roles, each VM in its own task: a commit may take as long as a failover.
+    /// Commits changes to this node's sender roles. Each VM gets its own task, as a commit may take as long as a
+    /// failover.
     pub(super) fn reconcile_roles(&self, state: &State) {
         let now = self.node().outside.clock.now();
         let view = self.node().view.borrow().clone();
         for primary in state.primaries.values() {
             let vm = primary.vm.id;
             let Some(here) = self.node().vms.here(vm) else { continue };
-            // The host that writes its disks stays its sender, also while it replaces the definition.
+            // The host that writes the VM's disks in a failback remains the sender, even while it redefines the VM.
             if state.site.inbound.contains(&vm)
                 && primary.sender == Some(self.node().me)
                 && state.inbound_host(vm) == primary.sender
             {
                 continue;
             }
-            // Only a hint: the owner replaces it by its own judgement before it commits.
+            // This is only a hint. The leader decides for itself whether the sender is down before it commits.
             let silent = primary.sender.is_some_and(|sender| !view.get(&sender).is_some_and(|seen| seen.live));
             let Some(step) = sender::next(primary, self.node().me, here, silent, now) else { continue };
             if !self.begin_step(vm) {
@@ -41,8 +42,7 @@ impl Senders {
         }
     }
 
-    /// Commits this node's `step` in sending a VM, or `otherwise` if the owner does not consider the present sender
-    /// down.
+    /// Commits the role change `step`, or `fallback` if the leader does not consider the current sender down.
     async fn reconcile_role(&self, primary: &Primary, step: Step, otherwise: Option<Step>) {
         let (vm, name) = (primary.vm.id, &primary.vm.name);
         if step == Step::Release && self.keeps_role(primary).await {
@@ -80,8 +80,11 @@ impl Senders {
         }
     }
 
-    /// Whether this node goes on sending a VM of which it has only the definition. It gives way to a rival that runs the
-    /// VM. An agent of 0.3 is a rival for a mere definition, and what runs after a release is an old copy.
+    /// Returns true if this node should remain the sender of a VM that is defined here but not running.
+    ///
+    /// The node yields only to a rival host that runs the VM, because 0.3 agents become rivals just by having a
+    /// definition. It never yields after the VM was released to another site, since any instance running here is then
+    /// an old copy.
     async fn keeps_role(&self, primary: &Primary) -> bool {
         let vm = primary.vm.id;
         if primary.sender != Some(self.node().me) || self.node().vms.here(vm) == Some(None) {

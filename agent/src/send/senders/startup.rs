@@ -27,7 +27,7 @@ use crate::send::statistics::tally::Tally;
 use crate::send::transport::bandwidth::Pace;
 use crate::send::transport::{LinkLimits, Transport};
 
-/// How long another node may take to report what it has sent of a VM.
+/// The timeout for fetching another node's traffic counters.
 const FIGURES_DEADLINE: Duration = Duration::from_secs(3);
 
 impl Senders {
@@ -87,7 +87,7 @@ impl Senders {
         Ok(Running { primary: primary.clone(), task, figures: shown, heard, nudge, hurry, demands })
     }
 
-    /// Asks the other nodes, once, what they have sent of the VM of a sender that begins here.
+    /// Fetches the other nodes' traffic for `vm` into `counters`, once and in the background.
     fn ask_what_was_sent(&self, state: &State, vm: VmId, tally: &Tally) {
         let others = state.members.values().filter(|member| !member.witness && member.id != self.node.me);
         let targets: Vec<_> = others.filter_map(|member| control_target(state, member.id)).collect();

@@ -1,15 +1,18 @@
-//! Finds the backlog that leads from the holder's content to the VM's disks, in the cheapest reliable way for each disk.
+//! Builds the backlog between the replica and the VM's disks, in the cheapest reliable way for each disk.
 //!
-//! | the sender has | the holder has | what follows |
+//! To *align* an index is to compare it with the replica host's hashes and update it to match.
+//!
+//! | the sender has | the replica host has | action |
 //! |---|---|---|
-//! | an index | that content | nothing |
-//! | an index of a saved backlog | other content | the index is aligned; no disk is read |
-//! | none | nothing | every block is left |
-//! | none | some content | the disk is hashed, and its index aligned |
+//! | an index | the indexed content | none |
+//! | an index of a saved backlog | other content | align the index without reading the disk |
+//! | no index | nothing | send every block |
+//! | no index | some content | hash the disk, then align its index |
 //!
-//! A cached index is safe because it describes the replica, not the VM: it is named by its root hash, is used only while the
-//! holder reports that root, and the holder verifies the root of each change set. The dirty bitmap is requested under the same
-//! root, so it cannot belong to another point. Writes that no bitmap has recorded are found by the weekly `check`.
+//! A cached index is safe because it describes the replica, not the VM. It is named by its root hash and used only
+//! while the replica host reports that root, and the host verifies the root of each change set. The dirty bitmap is
+//! requested under the same root, so it cannot belong to another point. The weekly `tracking_check` finds writes that
+//! no bitmap has recorded.
 
 use std::collections::BTreeMap;
 
@@ -34,16 +37,17 @@ use crate::send::spool::backlog::{Backlog, DiskBacklog};
 use crate::send::spool::{Spool, disk_space};
 use crate::send::transport::session::{Session, SessionError};
 
-/// For each disk that the sender knows, whether it has replaced that of the holder's point. It outlasts the disk's growth.
+/// For each known disk, whether it replaces the same-named disk in the replica. The flag survives a resize.
 type Replaced = BTreeMap<DiskTarget, bool>;
 
-/// Whether the holder's `newest` content is what the sender `knows`. After a fork it has a higher number.
+/// Returns true if the replica's `newest` content matches `known`. A fork raises the sequence number but keeps the
+/// root.
 fn is_same(knows: Option<Tip>, newest: Option<Tip>) -> bool {
     knows.zip(newest).is_some_and(|(knows, newest)| knows.root == newest.root && knows.sequence <= newest.sequence)
 }
 
 impl SourceReader {
-    /// The backlog against what the holder of `session` has. It has an index for each disk.
+    /// Returns the backlog relative to the replica host of `session`, with an index for each disk.
     pub(super) async fn prepare(&mut self, spool: &mut Spool, session: &mut Session) -> Result<Backlog, SessionError> {
         self.refuse_unsendable()?;
         self.follow_ahead(session)?;
@@ -95,8 +99,8 @@ impl SourceReader {
         self.node.vms.vm(vm.id).and_then(|now| format_change(vm, &now.vm)).map_or(Ok(()), Err)
     }
 
-    /// The empty backlog of an ordinary cycle, if the holder's `newest` content is the point that was acknowledged.
-    /// If it is one that was sent ahead of a reversal, the indexes only have to be aligned.
+    /// Returns the empty backlog of an ordinary cycle if `newest` is the last acknowledged point. If `newest` was
+    /// pre-copied before a reversal, returns a backlog whose indexes only need aligning. Otherwise returns `None`.
     fn of_last_point(&self, spool: &Spool, newest: Option<Tip>) -> Option<Backlog> {
         let point = spool.record.acknowledged.as_ref()?;
         let is_aligned = is_same(Some(point.tip), newest);
@@ -118,12 +122,12 @@ impl SourceReader {
         Some(backlog)
     }
 
-    /// Retains the disks of `backlog` that the VM still has and whose indexes fit, in the VM's order.
+    /// Keeps only the disks of `backlog` that the VM still has and whose indexes are usable, in the VM's disk order.
     async fn with_usable_indexes(&self, mut backlog: Backlog) -> Result<(Backlog, Indexes), Refusal> {
         let specs = self.primary.vm.disks.clone();
         let state = self.node.state();
         let vm = self.primary.vm.id;
-        // The VM is off then, or is about to be.
+        // The VM is stopped or about to stop, so converting an index would add to its downtime.
         let is_urgent = state.awaits_last_point(vm);
         self.sender_folder
             .run_locked(move |folder| {
@@ -153,7 +157,7 @@ impl SourceReader {
             .await
     }
 
-    /// The disk `spec` with an index of zeroes.
+    /// Creates an all-zero index for the disk `spec`, and returns an empty backlog based on it.
     pub(super) async fn without_data(&self, spec: &DiskSpec) -> Result<DiskBacklog, Refusal> {
         let spec = spec.clone();
         self.sender_folder
@@ -165,7 +169,7 @@ impl SourceReader {
             .await
     }
 
-    /// Gives each disk that `backlog` lacks an index of zeroes, and saves it. Their old indexes go, so none is there twice.
+    /// Adds each missing disk to `backlog` with an all-zero index. Saves the backlog, which deletes their old indexes.
     async fn with_all_disks(
         &self,
         mut backlog: Backlog,
@@ -186,19 +190,19 @@ impl SourceReader {
             } else {
                 disk.is_aligned = false;
                 disk.unread_from = Some(0);
-                // Nothing tells what another sender's parts have replaced.
+                // Parts from another sender may have replaced the disk. There is no way to tell, so assume they did.
                 let has_parts = session.lists_points() && session.newest.is_some_and(|top| top.is_part());
                 disk.is_replaced = replaced.get(&spec.target).copied().unwrap_or(has_parts);
             }
             backlog.disks.insert(place, disk);
             backlog.needs_mark = reads_by_instants;
         }
-        // Without a point to protect, nothing is gained by holding the VM for the differences.
+        // Without an existing recovery point, send the differences in parts rather than hold a view of the VM open.
         backlog.in_round |= !session.lists_points();
         Ok(self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await?)
     }
 
-    /// Records why both sides are about to be compared. Refuses while the comparison waits for its window.
+    /// Records the reason for an upcoming resync. Fails if the resync must wait for the `auto_resync` window.
     fn record_comparison(&self, session: &Session, indexes: Indexes) -> Result<(), Refusal> {
         let (acknowledged, new_home) = {
             let figures = self.reporter.figures.borrow();
@@ -230,7 +234,7 @@ impl SourceReader {
         Ok(())
     }
 
-    /// Has the first sender after a reversal show the comparison and the traffic of the points that went ahead.
+    /// Adds the pre-copy's traffic and resync to the statistics of the first sender after a reversal.
     fn follow_ahead(&self, session: &Session) -> Result<(), Refusal> {
         let Some(traffic) = self.sender_folder.traffic_ahead.lock().take_if(|_| self.destination.is_peer()) else {
             return Ok(());
@@ -240,7 +244,7 @@ impl SourceReader {
     }
 }
 
-/// Whether the holder has only zeroes of `disk`, because it does not know that disk.
+/// Returns true if the replica host does not know `disk`, and therefore treats it as all zeroes.
 pub(super) async fn is_new_there(session: &mut Session, disk: &DiskSpec) -> Result<bool, SessionError> {
     if session.newest.is_none() && !session.comparable {
         return Ok(true);
@@ -249,9 +253,10 @@ pub(super) async fn is_new_there(session: &mut Session, disk: &DiskSpec) -> Resu
     Ok(session.lacks_only_zeroes() && session.compare(&disk.target, &[first_block]).await?.iter().all(Vec::is_empty))
 }
 
-/// Refuses to follow a VM whose raw image is now reported in another format under the same name. After a migration the
-/// new node may have probed the image's format, and a guest controls what a probe finds. The VM service of the old node
-/// does not probe.
+/// Returns an error if an image that was raw is now reported in another format at the same path.
+///
+/// After a migration, the new node may have probed the format, and the guest controls what a probe finds. The old
+/// node's VM service does not probe.
 pub(crate) fn format_change(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
     let was_raw = |image: &&LaunchImage| {
         let is_same = |old: &LaunchImage| old.raw && old.target == image.target && old.path == image.path;

@@ -1,7 +1,8 @@
-//! The indexes of a VM follow it when it migrates: the new node fetches them from the one that sent it before.
+//! Fetches a migrated VM's hash indexes from the node that replicated it before.
 //!
-//! They are a small part of what the disks hold, and stay within the site. Without them the disks would be read whole, with no
-//! recovery point meanwhile. They count only if they add up to the content root of the holder's newest point.
+//! Indexes are small compared with the disks, and the transfer stays within the site. Without them, the disks would
+//! have to be read in full, with no recovery points in the meantime. Fetched indexes are used only if they match the
+//! root hash of the replica's newest point.
 
 use std::time::Duration;
 
@@ -23,12 +24,12 @@ use crate::send::spool::folder::lost_index;
 use crate::send::spool::record::PointContent;
 use crate::send::spool::{Spool, disk_space};
 
-/// How long the other node may take for one answer.
+/// The timeout for one index request.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 impl SourceReader {
-    /// Fetches the indexes of the holder's `newest` point if another node has sent that. Only before the first cycle: a
-    /// later comparison is intended. Returns whether they have come.
+    /// Fetches the indexes of the replica's `newest` point if another node sent it, and returns true on success. This
+    /// is tried only before the first cycle, because a later resync is intentional.
     pub(super) async fn borrow_indexes(&mut self, spool: &mut Spool, newest: Option<Tip>) -> Result<bool, Refusal> {
         let own = spool.record.acknowledged.as_ref().map(|content| content.tip.root);
         let to_compare = self.primary.resync.is_some_and(|asked| self.reporter.tally.is_to_resync(asked));
@@ -85,7 +86,7 @@ impl SourceReader {
             let indexes = sender_folder.indexes()?;
             Ok((indexes.begin(&spec.target, spec.bytes)?, indexes, turn))
         });
-        // The writer and its turn stay together, also if this sender is ended meanwhile.
+        // Keep the writer and the folder lock together, so that the lock is held even if this sender is aborted.
         let (mut open, mut next) = (begun.await.map_err(|refusal| refusal.message)?, Some(0));
         while let Some(first) = next {
             let asked = IndexRequest::Regions { disk: disk.target.clone(), root, first };
@@ -109,7 +110,7 @@ impl SourceReader {
         reply.map_err(|error| error.to_string())?.map_err(|refusal| refusal.message)
     }
 
-    /// Takes the indexes of the newest point out of the replica's folder, which is on this host.
+    /// Copies the indexes of the newest recovery point from the local replica.
     pub(super) async fn take_indexes(&self, spool: &mut Spool) -> Result<(), Refusal> {
         let state = self.node.state();
         let Some(replica) = state.replicas.get(&self.primary.vm.id) else { return Ok(()) };

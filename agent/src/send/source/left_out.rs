@@ -1,4 +1,5 @@
-//! Disks that a replicated VM has gained, and that cannot be replicated. Its other disks are sent without them.
+//! Identifies newly added disks that cannot be replicated. They are skipped, so that the VM's other disks remain
+//! protected.
 
 use landfall_proto::id::DiskTarget;
 use landfall_proto::model::Primary;
@@ -8,15 +9,15 @@ use landfall_vm::service::VmReport;
 
 use crate::codes;
 
-/// Whether `disk` is neither sent nor excluded.
+/// Returns true if `disk` is neither replicated nor excluded.
 pub(crate) fn is_new(primary: &Primary, disk: &DiskTarget) -> bool {
     !primary.excluded.contains(disk) && primary.vm.disks.iter().all(|sent| sent.target != *disk)
 }
 
-/// The new disks of a VM that have a fault, and that fault.
+/// Returns the newly added disks that the VM's reported error concerns, together with that error.
 fn faulty_new_disks(primary: &Primary, report: &VmReport) -> Option<(Vec<DiskTarget>, Refusal)> {
     let fault = fault_of_sent(report.fault.clone(), &primary.excluded, &primary.vm)?;
-    // A disk that is still being measured is waited for.
+    // Wait for a disk that is still being measured instead of skipping it.
     if Code::of(&fault) == Some(Code::NotMeasured) {
         return None;
     }
@@ -26,23 +27,23 @@ fn faulty_new_disks(primary: &Primary, report: &VmReport) -> Option<(Vec<DiskTar
     (!disks.is_empty()).then_some((disks, fault))
 }
 
-/// Why a new disk is left out, if one is. Points go on without it, which must not pass for healthy.
+/// Returns the reason why a new disk is skipped. Replication continues, but the VM must not be shown as healthy.
 pub(crate) fn reason(primary: &Primary, report: &VmReport) -> Option<Refusal> {
     faulty_new_disks(primary, report).map(|(_, fault)| fault)
 }
 
-/// The disks that are not sent: those that are excluded, and those that are left out.
+/// Returns the disks that are excluded or skipped.
 pub(crate) fn unsent(primary: &Primary, report: &VmReport) -> Vec<DiskTarget> {
     let left_out = faulty_new_disks(primary, report).map(|(disks, _)| disks).unwrap_or_default();
     [primary.excluded.clone(), left_out].concat()
 }
 
-/// What keeps the other disks from being sent.
+/// Returns the error, if any, that blocks replication of the disks that are neither excluded nor skipped.
 pub(crate) fn fault_of_others(primary: &Primary, report: &VmReport) -> Option<Refusal> {
     fault_of_sent(report.fault.clone(), &unsent(primary, report), &primary.vm)
 }
 
-/// The obstacle to a move of a VM with a disk that is left out for this `reason`: the VM would arrive without it.
+/// Returns the error that blocks a move because the VM would arrive without a disk that is skipped for `reason`.
 pub(crate) fn obstacle(primary: &Primary, reason: &Refusal) -> Refusal {
     let vm = primary.vm.id;
     let message = format!(

@@ -1,8 +1,9 @@
-//! The disks of a failed-over VM as the source of a failback's rounds, at a site where no recovery point fits.
+//! Reads a failed-over VM's disks for a failback when there is no disk space for a recovery point.
 //!
-//! An index describes the disks at one instant, and dirty bitmaps move it to the next one. The leaves that were written between
-//! two instants are spooled, up to a bound. All others are read from the running VM, which may have overwritten them since.
-//! Home notices that by the root hash, and gets those leaves in the next round.
+//! An index describes the disks at one instant (point-in-time view), and dirty bitmaps advance it to the next. The
+//! leaves (64 KiB units) written between two instants are spooled, up to a limit. All other leaves are read from the
+//! running VM, which may have overwritten them since. The home site detects that from the root hash, and fetches them
+//! again in the next round.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -34,42 +35,42 @@ use crate::codes;
 use crate::node::{Node, zeroes};
 use crate::send::spool::folder::lost_index;
 
-/// Its folder, within that of the VM's sender.
+/// The subfolder of the VM's sender folder that holds these indexes and the spool.
 pub(crate) const FOLDER: &str = "live";
-/// The most that is spooled, and that is usually read in one instant.
+/// The maximum size of the spool, and normally of the data read from a single view.
 const SPOOL_BYTES: u64 = 1 << 30;
-/// How often more than that is read in short slices, before one instant takes all that is left.
+/// The maximum number of catch-up passes in slices. After that, all remaining data is read from a single view.
 const PASSES: u32 = 3;
 
 pub(crate) type SharedDisks = Arc<tokio::sync::Mutex<LiveDisks>>;
 
 struct LiveDisk {
     spec: DiskSpec,
-    /// What its index describes.
+    /// The root hash of the disk's index.
     root: Root,
     origin: Origin,
-    /// What may differ from the index, apart from the writes since the mark.
+    /// The blocks that may differ from the index, not counting those in the current dirty bitmap.
     unread: Blocks,
-    /// The place of each spooled leaf, by its offset.
+    /// Maps the disk offset of each spooled leaf to its offset in the spool file.
     spooled: BTreeMap<u64, u64>,
 }
 
-/// The disks of one VM. After a restart of the agent they are read again.
+/// The indexed disks of one VM. This state is not saved, so the disks are read again after an agent restart.
 #[derive(Default)]
 pub(crate) struct LiveDisks {
     pub(crate) folder: PathBuf,
     disks: Vec<LiveDisk>,
     mark: Option<Mark>,
     spool: Option<File>,
-    /// The disk that was read last.
+    /// The number and open reader of the most recently read disk.
     open: Option<(u16, Box<Slices>)>,
-    /// The instant that the indexes describe, if they do.
+    /// The point in time that the indexes describe, or `None` while they are inconsistent.
     pub(crate) offered: Option<OfferedPoint>,
-    /// Whether no round has had that instant yet.
+    /// Whether `offered` has not yet been served in any round.
     pub(crate) is_new: bool,
 }
 
-/// Ends a reading when its failback ends.
+/// An extent sink that discards its data, and aborts the scan once the VM's failback has ended.
 struct UntilEnded(Node, VmId);
 
 impl ExtentSink for UntilEnded {
@@ -91,7 +92,7 @@ impl LiveDisk {
         indexes.find_to_update(&self.spec.target, &self.root)?.ok_or_else(|| lost_index(&self.spec.target))
     }
 
-    /// Updates the index with the unread leaves of `content`. Blocks.
+    /// Updates the index with the unread leaves of `content`. Performs blocking I/O.
     fn hash_unread(
         &mut self,
         indexes: &IndexFolder,
@@ -121,12 +122,12 @@ impl LiveDisks {
         Ok(IndexFolder::open(&self.folder.join("index"))?.with_form(IndexForm::Leaves))
     }
 
-    /// Releases the VM, so that another instant can be taken. Blocks.
+    /// Closes the open reader, so that another point-in-time view can be taken. Performs blocking I/O.
     pub(crate) fn release(&mut self) {
         self.open.take().into_iter().for_each(|(_, reading)| reading.close());
     }
 
-    /// Takes a new instant of the disks of `vm`. Blocks, the first time for as long as reading them takes.
+    /// Advances the indexes to a new point-in-time view. Performs blocking I/O; the first call reads the disks in full.
     pub(crate) fn refresh(&mut self, node: &Node, vm: VmSpec, report: &VmReport) -> Result<OfferedPoint, Refusal> {
         self.release();
         self.offered = None;
@@ -154,14 +155,15 @@ impl LiveDisks {
         let disks: Vec<_> = self.disks.iter().map(|disk| (disk.spec.clone(), disk.root)).collect();
         let round = Round { point: PointName { sequence: UNSTORED, root: content_root_of(&disks) }, taken_at };
         self.is_new = true;
-        // No second copy can catch up, so waiting for one would never end.
+        // Claim all copies: there is no second copy to catch up, so waiting for one would never end.
         Ok(self
             .offered
             .insert(OfferedPoint { round, disks, vm, was_off, has_all_copies: true, may_tear: false })
             .clone())
     }
 
-    /// Brings the indexes to one instant. Returns its time, and whether the VM was off. Blocks.
+    /// Updates the indexes until they are consistent with one view. Returns the view's time and whether the VM was off.
+    /// Performs blocking I/O.
     fn catch_up(&mut self, node: &Node, vm: &VmSpec, indexes: &IndexFolder) -> Result<(UnixMillis, bool), Refusal> {
         let mut sink = UntilEnded(node.clone(), vm.id);
         let service = node.vms.service()?;
@@ -181,7 +183,7 @@ impl LiveDisks {
             if is_closing {
                 self.read_instant(indexes, &instant, &mut sink)?;
             }
-            // The old mark stays, in case the answer is lost.
+            // Keep the old mark in case the VM service's reply is lost.
             self.mark = Some(wait(end_marked(node, standstill, self.mark))?);
             for disk in &mut self.disks {
                 if !is_closing {
@@ -198,7 +200,7 @@ impl LiveDisks {
         }
     }
 
-    /// Hashes the unread leaves at `instant`, and spools as many of them as fit. Blocks.
+    /// Hashes the unread leaves at `instant`, and spools as many as fit. Performs blocking I/O.
     fn read_instant(&mut self, indexes: &IndexFolder, instant: &Instant, sink: &mut UntilEnded) -> Result<(), Refusal> {
         let path = self.folder.join("spool");
         let failed = |error| fault("write", &path, &error);
@@ -212,7 +214,7 @@ impl LiveDisks {
                 .open(&path)
                 .map_err(failed)?,
         );
-        // The guest may write to the same file system. A VM that is off changes no leaf.
+        // Leave space for the guest, which may use the same file system. A stopped VM needs no spool.
         let most = if instant.frozen.method == FreezeMethod::Off {
             0
         } else {

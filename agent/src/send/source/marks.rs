@@ -1,4 +1,4 @@
-//! Sets marks: the named moments from which the VM service tracks a VM's writes.
+//! Sets marks. A mark names the moment from which the VM service records a VM's writes in a dirty bitmap.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Root, VmId};
@@ -9,8 +9,8 @@ use landfall_vm::standstill::Standstill;
 
 use crate::node::Node;
 
-/// Has the VM service of `node` set a mark before the disks of `vm` are read; does nothing if images are read.
-/// The mark `keep` stays.
+/// Starts a dirty bitmap for `vm` and returns its mark, preserving the mark `keep`. Returns `None` if the VM service
+/// does not track writes.
 pub(crate) async fn set_mark(node: &Node, vm: VmId, keep: Option<Mark>) -> Result<Option<Mark>, Refusal> {
     if !node.vms.abilities().await?.reads_by_instants {
         return Ok(None);
@@ -19,7 +19,7 @@ pub(crate) async fn set_mark(node: &Node, vm: VmId, keep: Option<Mark>) -> Resul
     end_marked(node, standstill, keep).await.map(Some)
 }
 
-/// Ends an instant that makes no point, and returns its mark.
+/// Releases a point-in-time view that yields no recovery point, and starts a dirty bitmap under a new random mark.
 pub(crate) async fn end_marked(node: &Node, standstill: Standstill, keep: Option<Mark>) -> Result<Mark, Refusal> {
     let mut number = Root([0; 32]);
     node.outside.random.fill(&mut number.0);
@@ -27,12 +27,12 @@ pub(crate) async fn end_marked(node: &Node, standstill: Standstill, keep: Option
     Ok(Mark(number))
 }
 
-/// Has the VM service record the writes of `vm` from its start on, so that the first cycle reads nothing else.
+/// Starts change tracking before `vm` boots, so that its first cycle reads only what the guest has written.
 pub(crate) async fn track_from_start(node: &Node, vm: VmId, run: &RunFolder) -> Result<(), Refusal> {
     track_as(node, vm, run.point().tip().root, || run.is_unwritten()).await
 }
 
-/// The same for a VM whose disks hold the content `root`, as long as they `are_unwritten`.
+/// Starts change tracking from the content `root`, provided that the VM is off and its disks `are_unwritten`.
 pub(crate) async fn track_as(
     node: &Node,
     vm: VmId,
@@ -43,7 +43,7 @@ pub(crate) async fn track_as(
         return Ok(());
     }
     let (standstill, instant) = Standstill::slice(node.vms.service()?, vm).await?;
-    // Somebody may have started it since the look above.
+    // Check again, because the VM may have been started in the meantime.
     let is_its_point = instant.frozen.method == FreezeMethod::Off && are_unwritten();
     match is_its_point {
         true => standstill.end_as(Mark(root), None).await.map(drop),

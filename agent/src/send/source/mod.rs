@@ -1,7 +1,8 @@
-//! The source stage: finds the blocks that the holder lacks, and reads them into the spool.
+//! The source stage: finds the blocks that the replica host lacks, and reads them into the spool.
 //!
-//! `rounds` drives the stage. It gets a backlog from `baseline`, has `resync` find the changes that no dirty bitmap reports, and
-//! reads a large backlog in parts through `disk`. Finally, `instant` reads the rest from a point-in-time view of the VM.
+//! `rounds` drives the stage. It gets a backlog from `baseline`, uses `resync` to find the changes that no dirty bitmap
+//! reports, and reads a large backlog in parts (batches) through `disk`. Finally, `instant` reads the rest from a
+//! point-in-time view of the VM.
 
 pub(super) mod baseline;
 pub(super) mod disk;
@@ -42,12 +43,12 @@ use crate::send::transport::frames::Packaging;
 use crate::send::transport::session::SessionError;
 use crate::send::transport::transfer_slots::Transfers;
 
-/// What a sender reads.
+/// The data that a sender reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SourceKind {
     /// The VM's disks.
     Vm,
-    /// Its points on this host.
+    /// The VM's recovery points on this host.
     Points,
 }
 
@@ -55,7 +56,7 @@ pub(crate) enum SourceKind {
 pub(crate) struct ReadQueues {
     /// The slots for initial replications.
     pub copies: Transfers,
-    /// The order of resyncs.
+    /// The queue of resyncs.
     pub reading_order: ReadingOrder,
 }
 
@@ -74,9 +75,9 @@ pub(crate) struct SourceReader {
     reporter: Reporter,
     /// Whether a requested point needs the guest to be frozen in this cycle.
     pub is_freeze_asked: bool,
-    /// Whether the one chance to fetch indexes from elsewhere has passed.
+    /// Whether the single opportunity to fetch indexes from another host or the local replica has passed.
     borrowed: bool,
-    /// The root hash of the last instant, if the VM service had tracked the writes before it.
+    /// The root hash of the last captured point, if change tracking was active for it.
     tracked: Option<Root>,
     /// Set if this host's disks were found to be older than the replica.
     outdated: Option<Outdated>,
@@ -84,15 +85,15 @@ pub(crate) struct SourceReader {
     announcement: Option<Announcement>,
     /// The recent attempts at application-consistent points.
     application: History,
-    /// Decides how long an instant may be held.
+    /// Decides how long a point-in-time view may be held.
     patience: Patience,
     /// Decides when a backlog is small enough for one last change set.
     rounds: Rounds,
-    /// How extents are spooled for the current holder.
+    /// How extents are hashed and compressed for the current replica host.
     packaging: Packaging,
     /// This VM's slot among the host's initial replications.
     first_copy: Option<OwnedSemaphorePermit>,
-    /// The state of the VM when this sender set the mark of its backlog.
+    /// The state of the VM when this sender started the backlog's dirty bitmap.
     marked: Option<Frozen>,
     /// The disks that can be read directly.
     offered: Option<Offered>,
@@ -143,7 +144,7 @@ impl SourceReader {
         self.first_copy = None;
     }
 
-    /// Gives up what a try has held that ended in `error`.
+    /// Releases the resources of an attempt that failed with `error`.
     pub(super) fn failed(&mut self, error: &SessionError) {
         self.first_copy = None;
         if matches!(error, SessionError::Here(_)) {
@@ -151,7 +152,7 @@ impl SourceReader {
         }
     }
 
-    /// Forgets how the disks were read, so that the next try asks the VM anew.
+    /// Clears the cached details of how to read the disks, so that the next attempt queries the VM service again.
     fn end_reading(&mut self) {
         self.marked = None;
         self.offered = None;

@@ -24,7 +24,7 @@ fn not_yet(why: &str) -> Refusal {
 }
 
 impl SourceReader {
-    /// Spools the next part of the point that is being sent, or the change set that lists it.
+    /// Spools the next part (batch) of the pinned recovery point, or the final change set that completes the point.
     pub(super) async fn take_flight_of_point(
         &mut self,
         spool: &mut Spool,
@@ -47,7 +47,7 @@ impl SourceReader {
         }
     }
 
-    /// Pins the newest point, and returns the backlog of a destination that may have anything.
+    /// Pins the newest recovery point, and returns a backlog that assumes nothing about the destination's content.
     async fn begin_point(&mut self, spool: &mut Spool, session: &mut Session) -> Result<Backlog, SessionError> {
         spool.drop_backlog().await?;
         self.point = None;
@@ -80,7 +80,7 @@ impl SourceReader {
         Ok(self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await?)
     }
 
-    /// Spools the empty change set that makes a point of the parts, if those add up to `point`.
+    /// Spools the empty change set that turns the sent parts into a recovery point. Fails if they do not match `point`.
     async fn close_point(&mut self, spool: &mut Spool, backlog: &Backlog, point: &PinnedPoint) -> Result<(), Refusal> {
         let entry = point.entry();
         spool.progress = None;

@@ -1,6 +1,6 @@
-//! Finds the blocks of a backlog that no bitmap names: by reading a disk while its VM runs, and by asking the holder.
+//! Finds changed blocks without a dirty bitmap, by scanning the disks and comparing hashes with the replica host.
 //!
-//! Each step is saved, so a cut line or a restart costs one of them.
+//! Progress is saved after each step, so a lost connection or a restart repeats at most one step.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -24,11 +24,12 @@ use crate::send::spool::{Spool, disk_space};
 use crate::send::statistics::progress::Progress;
 use crate::send::transport::session::{Session, SessionError};
 
-/// How much of a disk is searched between two looks at the clock.
+/// The number of bytes scanned between two checks of whether a save is due.
 const SEARCH_STEP: u64 = 1 << 30;
-/// How often a search is saved.
+/// How often a scan saves its progress.
 const SAVE_EVERY: Duration = Duration::from_secs(10);
-/// Hashes take a 128th of their data, once in the log and once in the index.
+/// Bytes that can be hashed per byte of disk space. Hashes take 1/128 of the data, in both the update log and the
+/// index.
 const HASHED_FOR_A_BYTE: u64 = 64;
 
 fn ended() -> Refusal {
@@ -36,7 +37,7 @@ fn ended() -> Refusal {
 }
 
 impl SourceReader {
-    /// Brings `backlog` to where each index describes the holder's content, and `left` is all that differs.
+    /// Resyncs `backlog`, so that each index matches the replica and `left` holds every block that differs.
     pub(super) async fn survey(
         &mut self,
         spool: &mut Spool,
@@ -63,7 +64,7 @@ impl SourceReader {
         while let Some(place) = backlog.disks.iter().position(|disk| disk.unread_from.is_some()) {
             let mut source = self.disk_source(&pass, &backlog.disks[place].spec).await?;
             if backlog.disks[place].is_aligned {
-                // The VM has had points until now, and gets none until this ends.
+                // The VM gets no new recovery points until this scan ends, so do not throttle it.
                 source.origin = source.origin.at_full_speed();
             }
             let clock = Arc::clone(&self.node.outside.clock);
@@ -82,7 +83,7 @@ impl SourceReader {
         Ok(backlog)
     }
 
-    /// Aligns the index of the disk at `place`. The thread that works on it asks through `session`.
+    /// Aligns the index of the disk at `position` on a blocking thread, relaying its hash queries through `session`.
     async fn align(
         &self,
         spool: &Spool,
@@ -113,12 +114,12 @@ impl SourceReader {
     }
 }
 
-/// Reads the unread rest of one disk. Everything blocks.
+/// Scans the unread remainder of one disk. Performs blocking I/O.
 struct Reader<'a> {
     folder: &'a SenderFolder,
     content: &'a dyn Readable,
     clock: &'a dyn Clock,
-    /// Gone with its sender, which ends the reading.
+    /// The sender's progress. The scan is canceled when the sender drops it.
     progress: Weak<Progress>,
 }
 
@@ -140,7 +141,7 @@ impl Reader<'_> {
         self.progress.upgrade().map(|progress| progress.sent(bytes)).ok_or_else(ended)
     }
 
-    /// Adds the next blocks that differ from the index to those that are left. Returns how far it has got.
+    /// Adds blocks that differ from the index to the backlog, until the next save is due. Returns the offset reached.
     fn search(&self, disk: &mut DiskBacklog, mut at: u64) -> Result<u64, Refusal> {
         let index = self.folder.index_of(disk)?;
         let until = self.clock.now().after(SAVE_EVERY);
@@ -157,7 +158,7 @@ impl Reader<'_> {
         Ok(at)
     }
 
-    /// Brings the next stretch of the index to what the disk has. Returns how far it has got.
+    /// Hashes the next range of the disk into its index. Returns the offset reached.
     fn hash(&self, disk: &mut DiskBacklog, from: u64) -> Result<u64, Refusal> {
         let room = disk_space::reserve_part(&self.folder.folder, disk.spec.bytes)?;
         let most = CYCLE_MOST.min(room.bytes() * HASHED_FOR_A_BYTE);
@@ -178,7 +179,7 @@ impl Reader<'_> {
     }
 }
 
-/// The holder, for a thread that blocks.
+/// Lets a blocking thread query the replica host's hashes through channels.
 struct Remote {
     ask: mpsc::Sender<Vec<Question>>,
     answers: mpsc::Receiver<Vec<Vec<Hash>>>,
@@ -213,7 +214,7 @@ fn align(
         disk.differs |= !alignment.differing.is_empty();
         disk.left.join(&std::mem::take(&mut alignment.differing));
         if disk.is_aligned && backlog.base.is_some() {
-            // This step changes the index only in blocks that are left.
+            // The old index is still valid for this check, because the step changed only blocks in `left`.
             disk.is_replaced |= !index.keeps_data_outside(&disk.left)?;
         }
         disk.root = indexes.keep_update(&disk.spec.target, update)?;

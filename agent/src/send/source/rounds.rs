@@ -1,6 +1,8 @@
-//! Works a backlog off. Its blocks go in parts; then an instant either closes it, or names the blocks of the next round.
+//! Sends a backlog that is too large for one spool.
 //!
-//! A part is read into the spool at the disk's speed, and sent once the VM is released. So no job waits for the line.
+//! As in live migration, each round sends what the guest wrote during the previous round, until the rest fits into one
+//! change set. A round is split into batches called *parts*. Each part is spooled at disk speed and sent after the VM
+//! is released, so a slow link never keeps a QEMU job open.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -32,10 +34,10 @@ use crate::send::transport::frames::Packaging;
 use crate::send::transport::session::{Session, SessionError};
 
 impl SourceReader {
-    /// Spools the next part, or the change set of a point.
+    /// Spools the next part (batch), or the change set that completes a recovery point.
     pub(crate) async fn take_flight(&mut self, spool: &mut Spool, session: &mut Session) -> Result<(), SessionError> {
         self.packaging = session.packaging(&self.node.state(), &self.destination);
-        // An older holder takes the pieces of a first copy, too.
+        // Even an older replica host accepts an initial replication in batches.
         let has_rounds = session.takes_parts(&self.node.state(), &self.destination) || !session.lists_points();
         if !has_rounds {
             let now = self.node.outside.clock.now();
@@ -44,7 +46,7 @@ impl SourceReader {
         }
         self.refuse_known_older_disks()?;
         if !session.lists_points() && self.first_copy.is_none() {
-            // First copies queue, so that they take no bandwidth from those that are nearer to their first point.
+            // Queue initial replications, so that new ones do not take bandwidth from those that are nearly done.
             self.reporter.activity(Activity::Queued);
             self.first_copy = self.queues.copies.enter().await;
         }
@@ -52,7 +54,7 @@ impl SourceReader {
             return Box::pin(self.take_flight_of_point(spool, session)).await;
         }
         let mut backlog = self.prepare(spool, session).await?;
-        // If the mark is lost, reading on would be in vain.
+        // Check the dirty bitmap first: without it, everything read from here on would have to be read again.
         let is_resumed = self.marked.is_none() && backlog.unread_bytes() > 0;
         if backlog.needs_mark || (is_resumed && self.node.vms.abilities().await?.reads_by_instants) {
             backlog = self.renew_mark(spool, backlog).await?;
@@ -76,7 +78,7 @@ impl SourceReader {
         Ok(())
     }
 
-    /// Reads the next part. It is in flight afterwards, unless none of its blocks differ.
+    /// Spools the next part (batch) and makes it the change set in flight, unless none of its blocks differ.
     pub(super) async fn take_part(&mut self, spool: &mut Spool, backlog: Backlog) -> Result<Backlog, Refusal> {
         if spool.progress.is_none() {
             spool.progress = Some(self.round_progress(&backlog).await?);
@@ -116,8 +118,10 @@ impl SourceReader {
         session.is_prepared && session.takes_parts(&self.node.state(), &self.destination)
     }
 
-    /// Reads the part after the one in flight, if there is room for both. The saved backlog then counts on the one in flight:
-    /// if that never lands, the indexes are aligned, which puts its blocks back.
+    /// Spools the part that follows the one in flight, if there is disk space for both.
+    ///
+    /// The saved backlog then assumes that the part in flight will arrive. If it does not, aligning the indexes returns
+    /// its blocks to the backlog.
     pub(crate) async fn read_ahead(&self, spool: &Spool) -> Result<Option<Part>, Refusal> {
         let Some((flight, portion)) =
             spool.flight.clone().filter(|flight| flight.tip.is_part()).zip(spool.portion.clone())
@@ -139,7 +143,7 @@ impl SourceReader {
         Ok(self.read_part(spool, backlog, self.sender_folder.next_spool()).await?.1)
     }
 
-    /// Puts the part that was read ahead in the place of the one that has landed.
+    /// Replaces the acknowledged part with `next`, the part that was read ahead.
     pub(crate) async fn take_next(&mut self, spool: &mut Spool, next: Part) -> Result<(), Refusal> {
         spool.flight = None;
         self.sender_folder.run_locked(|folder| durable::rename(&folder.next_spool(), &folder.spool())).await?;
@@ -153,10 +157,10 @@ impl SourceReader {
         Ok(())
     }
 
-    /// Starts to show the progress of the round of `backlog`. No more is sent than the images hold.
+    /// Creates the progress tracker for the current round. The total is capped at the allocated size of the images.
     async fn round_progress(&self, backlog: &Backlog) -> Result<Progress, Refusal> {
         let Ok(mut images) = self.report().map(|report| report.images) else {
-            // The points of a VM that was migrated away are sent without it.
+            // A VM that has migrated away has no report, but its recovery points are still sent.
             return Ok(
                 Progress::of(&self.reporter, backlog.sent_bytes + backlog.left_bytes()).starting_at(backlog.sent_bytes)
             );
@@ -170,7 +174,7 @@ impl SourceReader {
         Ok(Progress::of(&self.reporter, total_bytes.min(held.values().sum())).starting_at(backlog.sent_bytes))
     }
 
-    /// Records that the holder has the part in flight, and reports whether the rounds are catching up.
+    /// Records that the replica host has stored the part in flight, and reports whether the rounds are converging.
     pub(crate) async fn part_landed(&self, spool: &mut Spool, top: Option<Tip>) -> Result<(), Refusal> {
         if spool.flight.is_none() {
             return Ok(());
@@ -179,7 +183,7 @@ impl SourceReader {
         self.show_rounds(spool).await
     }
 
-    /// Counts a `part` whose reading `began` then. There is none if no block has differed.
+    /// Makes `part` the change set in flight, and counts it towards the round. `part` is `None` if no block differed.
     fn put_in_flight(&mut self, spool: &mut Spool, part: Option<Part>, began: Time) {
         self.rounds.count(part.as_ref().map_or(0, |part| part.portion.bytes), began);
         (spool.flight, spool.portion) = part.map(|part| (part.change_set, part.portion)).unzip();
@@ -187,13 +191,13 @@ impl SourceReader {
     }
 }
 
-/// A part in its spool.
+/// One spooled batch of a backlog.
 pub(crate) struct Part {
     change_set: ChangeSet,
     portion: Portion,
 }
 
-/// Reads one part. Everything blocks.
+/// Reads one part (batch) into a spool file. Performs blocking I/O.
 struct PartReader<'a> {
     folder: &'a SenderFolder,
     path: &'a Path,

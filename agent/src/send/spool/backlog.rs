@@ -1,8 +1,10 @@
-//! What lies between a VM's disks and the holder's content. A first copy, an added disk, a comparison and a busy night
-//! differ only in how their backlog begins; that of an ordinary cycle is empty, and is never saved.
+//! The backlog: the differences between a VM's disks and its replica that remain to be found or sent.
 //!
-//! One rule holds at every save: a disk differs from its index only in the blocks that are `left`, behind `unread_from`,
-//! and where it was written `since` the mark. Losing the file costs a comparison.
+//! An initial replication, an added disk, a resync and a burst of writes differ only in their starting backlog. The
+//! backlog of an ordinary cycle is empty and is never saved.
+//!
+//! Invariant at every save: a disk differs from its index only in the blocks in `left`, from `unread_from` onwards, and
+//! where the dirty bitmap `since` has recorded writes. Losing the file causes a resync.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -19,23 +21,25 @@ use super::folder::SenderFolder;
 use crate::decide::send::rounds::CYCLE_MOST;
 
 const FILE: &str = "backlog";
-/// How the file begins. BLAKE3 of the rest follows, then the number of disks, the blocks of each, and the other fields.
+/// The file's magic bytes. They are followed by a BLAKE3 hash of the rest, the number of disks, each disk's remaining
+/// blocks, and the other fields.
 const TITLE: &[u8] = b"LFBL2\n";
 
 /// The backlog of one VM.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Backlog {
     relationship: UnixMillis,
-    /// The last request for a comparison before it began.
+    /// The log position of the latest resync request when this backlog was created.
     pub resync: Option<Position>,
-    /// The holder's content. `None` if that has no name, and so counts only within one session.
+    /// The replica's current content. `None` if that content has no tip yet, so that it is known only within one
+    /// session.
     pub base: Option<Tip>,
     pub since: Option<Mark>,
-    /// Whether a disk has come that the mark does not cover.
+    /// Whether a disk was added that the current dirty bitmap does not cover.
     pub needs_mark: bool,
-    /// Whether what is left goes in parts, before the next instant is taken.
+    /// Whether the remaining blocks are sent in parts (batches) before the next point-in-time view is taken.
     pub in_round: bool,
-    /// The content that this round has sent.
+    /// The bytes of disk data sent in the current round.
     pub sent_bytes: u64,
     pub disks: Vec<DiskBacklog>,
     #[serde(skip)]
@@ -46,35 +50,35 @@ pub(crate) struct Backlog {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct DiskBacklog {
     pub spec: DiskSpec,
-    /// The name of its index.
+    /// The root hash that identifies the disk's index.
     pub root: Root,
-    /// Whether that index describes what the holder has.
+    /// Whether the index matches the replica's content.
     pub is_aligned: bool,
-    /// From where on the disk has still to be read to find its changes.
+    /// The offset from which the disk must still be scanned for changes.
     pub unread_from: Option<u64>,
     #[serde(skip)]
     pub left: Blocks,
-    /// Whether reading or comparing has found a difference.
+    /// Whether a scan or a hash comparison has found a difference.
     pub differs: bool,
-    /// Whether it has next to nothing of what the holder's point has under its name.
+    /// Whether the disk shares almost no data with the same-named disk in the replica.
     pub is_replaced: bool,
-    /// The disk's file before it was last read whole.
+    /// The image file's metadata from just before its last full scan.
     pub scan: Option<LastScan>,
 }
 
-/// What a part takes off its backlog. If a restart has lost this, the part's blocks are read once more.
+/// The share of the backlog that a part (batch) covers. It is not saved, so the blocks are read again after a restart.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Portion {
-    /// For each disk, the offset before which nothing is left.
+    /// For each disk, the offset up to which the part covers all remaining blocks.
     pub ends: Vec<u64>,
     /// For each disk, its [`DiskBacklog::scan`].
     pub scans: Vec<Option<LastScan>>,
-    /// Its content.
+    /// The bytes of disk data in the part.
     pub bytes: u64,
 }
 
 impl DiskBacklog {
-    /// A disk that was as its index of `root` says, which describes the holder's content.
+    /// Creates an empty backlog for a disk whose index `root` matches the replica.
     pub fn sent(spec: DiskSpec, root: Root) -> Self {
         Self {
             spec,
@@ -88,14 +92,14 @@ impl DiskBacklog {
         }
     }
 
-    /// Whether every block is left.
+    /// Returns true if every block of the disk remains to be sent.
     pub fn is_all_left(&self) -> bool {
         self.left.bytes() >= self.spec.bytes
     }
 }
 
 impl Backlog {
-    /// One without disks, for a holder that has `base`.
+    /// Creates a backlog without disks for a replica whose content is `base`.
     pub fn new(primary: &Primary, base: Option<Tip>) -> Self {
         Self {
             relationship: primary.created_at,
@@ -110,12 +114,12 @@ impl Backlog {
         }
     }
 
-    /// The names of its indexes.
+    /// Returns the root hash that identifies each disk's index.
     pub fn roots(&self) -> Vec<(DiskTarget, Root)> {
         self.disks.iter().map(|disk| (disk.spec.target.clone(), disk.root)).collect()
     }
 
-    /// The sizes of its disks together.
+    /// Returns the total size of all disks.
     pub fn vm_bytes(&self) -> u64 {
         self.disks.iter().map(|disk| disk.spec.bytes).sum()
     }
@@ -124,17 +128,17 @@ impl Backlog {
         self.disks.iter().map(|disk| disk.left.bytes()).sum()
     }
 
-    /// The bytes that have to be read to find changes.
+    /// Returns the number of bytes that must still be scanned for changes.
     pub fn unread_bytes(&self) -> u64 {
         self.disks.iter().filter_map(|disk| Some(disk.spec.bytes - disk.unread_from?)).sum()
     }
 
-    /// The mark that must outlast the setting of the next one.
+    /// Returns the mark (dirty bitmap) that must be preserved when the next mark is set.
     pub fn kept_mark(&self) -> Option<Mark> {
         self.since.or(self.base.map(|base| Mark(base.root)))
     }
 
-    /// Takes in what was `written` to each disk up to the new `mark`. If that is not known, the disk has to be read.
+    /// Adds the blocks `written` to each disk before the new `mark`. A disk with unknown writes gets a full scan.
     pub fn absorb(&mut self, written: &[Option<Blocks>], mark: Mark) {
         for (disk, written) in self.disks.iter_mut().zip(written) {
             match written {
@@ -147,7 +151,7 @@ impl Backlog {
         self.needs_mark = false;
     }
 
-    /// Takes in a `part` that the holder has.
+    /// Removes the blocks covered by `part` from the backlog, and adopts the part's root hashes.
     pub fn advance(&mut self, part: &ChangeSet, portion: &Portion) {
         for (disk, (_, root)) in self.disks.iter_mut().zip(&part.disks) {
             disk.root = *root;
@@ -159,13 +163,13 @@ impl Backlog {
         self.sent_bytes += portion.bytes;
     }
 
-    /// The one that is saved for the relationship that began at `relationship`. Blocks.
+    /// Loads the saved backlog, if it belongs to the replication enabled at `relationship`. Performs blocking I/O.
     pub fn load(folder: &SenderFolder, relationship: UnixMillis) -> Option<Self> {
         let saved = Self::decode(&std::fs::read(folder.folder.join(FILE)).ok()?)?;
         (saved.relationship == relationship).then_some(saved).inspect(|saved| saved.show(folder))
     }
 
-    /// Saves it durably, and then removes the indexes that it does not name. Blocks.
+    /// Saves the backlog durably, then deletes the indexes that it does not reference. Performs blocking I/O.
     pub fn save(&mut self, folder: &SenderFolder) -> Result<(), Refusal> {
         let path = folder.folder.join(FILE);
         let bytes = self.encode().map_err(|error| durable::fault("write", &path, &error))?;
@@ -175,7 +179,7 @@ impl Backlog {
         folder.indexes()?.retain(&self.roots())
     }
 
-    /// Removes the saved one, if there is one. Blocks.
+    /// Deletes the saved backlog, if any. Performs blocking I/O.
     pub fn remove(folder: &SenderFolder) -> Result<(), Refusal> {
         let path = folder.folder.join(FILE);
         folder.is_behind.store(false, Ordering::Relaxed);

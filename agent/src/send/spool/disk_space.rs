@@ -16,18 +16,18 @@ use parking_lot::Mutex;
 use super::folder::SenderFolder;
 use crate::decide::send::rounds::part_bytes;
 
-/// An estimate that takes less than this share of the available room need not be exact.
+/// A worst-case estimate is good enough if the available disk space is at least this many times larger.
 const PLENTY: u64 = 8;
 
-/// How long a lack of room is assumed to last without a new scan. Each scan may stop the VM, but the changes may have
-/// shrunk meanwhile.
+/// How long a space shortage is remembered. A new scan may pause the VM, but may also find that the changes have
+/// shrunk.
 const LACK_LASTS: Duration = Duration::from_secs(15 * 60);
 
-/// The name of a spool in the folder of its sender.
+/// The name of the spool file in a sender's folder.
 pub const SPOOL: &str = "spool";
 pub(super) const NEXT_SPOOL: &str = "spool.next";
 
-/// The data that one byte of an index of blocks describes.
+/// The bytes of disk data described by one byte of a block index.
 pub(crate) const DATA_FOR_A_BYTE: u64 = 128;
 
 #[derive(Clone, Copy, Debug)]
@@ -36,19 +36,20 @@ struct Lack {
     since: Time,
 }
 
-/// The room that the senders of one VM are known to need for a holder that takes no parts. Clones share it.
+/// Remembers the size of a VM's last change set that did not fit on disk. Used if the replica host cannot accept parts
+/// (batches). Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct Room {
     lack: Arc<Mutex<Option<Lack>>>,
 }
 
 impl Room {
-    /// Remembers that a change set needed that many bytes, which were not there.
+    /// Records that a change set of `needed` bytes did not fit.
     pub fn lacks(&self, needed: u64, since: Time) {
         *self.lack.lock() = Some(Lack { needed, since });
     }
 
-    /// Refuses if there is still less room in `folder` than a change set needed.
+    /// Fails if `folder` still lacks the disk space that a recent change set needed.
     pub fn check(&self, folder: &Path, now: Time) -> Result<(), Refusal> {
         let mut lack = self.lack.lock();
         let Some(Lack { needed, .. }) = lack.filter(|lack| now.since(lack.since) < LACK_LASTS) else { return Ok(()) };
@@ -58,7 +59,7 @@ impl Room {
     }
 }
 
-/// Adds to a lack of room that an upgrade of the site `holder` would end it.
+/// Gives a disk-full error a remedy that suggests upgrading the site `holder`. Passes other errors through.
 pub(crate) fn with_upgrade(refusal: Refusal, holder: &Fqdn) -> Refusal {
     if Code::of(&refusal) != Some(Code::DiskFull) {
         return refusal;
@@ -69,25 +70,27 @@ pub(crate) fn with_upgrade(refusal: Refusal, holder: &Fqdn) -> Refusal {
     ))
 }
 
-/// Reserves the room of one part of a VM whose disks have `vm_bytes`. Blocks.
+/// Reserves disk space for one part (batch) of a VM whose disks total `vm_bytes`. Performs blocking I/O.
 pub(crate) fn reserve_part(folder: &Path, vm_bytes: u64) -> Result<Reservation, Refusal> {
     room::reserve(folder, "a change set", part_bytes(room::available(folder)?, vm_bytes))
 }
 
-/// The form of the indexes at a site of `level`.
+/// Returns the index format for a site at protocol `level`.
 pub(crate) fn index_form(level: Level) -> IndexForm {
     if level >= feature::LEAF_INDEXES { IndexForm::Leaves } else { IndexForm::Blocks }
 }
 
 impl SenderFolder {
-    /// Reserves the room for another index of `content`. Only its data counts, but finding that out takes time. Blocks.
+    /// Reserves disk space for a new index of `content`. Only allocated data needs hashes, but measuring it is slow, so
+    /// that is done only if space is tight. Performs blocking I/O.
     pub(crate) fn reserve_index_of(&self, target: &DiskTarget, content: &dyn Readable) -> Result<Reservation, Refusal> {
         let bytes = content.bytes();
         let is_plenty = self.form().bytes(bytes, bytes) <= room::available(&self.folder)? / PLENTY;
         reserve(&self.folder, target, self.form().bytes(bytes, if is_plenty { bytes } else { data_bytes(content)? }))
     }
 
-    /// Refuses to begin a copy of `content` if its `index` could not grow to describe it. The caller has `reserved` some room.
+    /// Fails if there is not enough disk space for `index` to grow until it covers `content`. The bytes that the caller
+    /// has already `reserved` count as available.
     pub(crate) fn check_growth_of(
         &self,
         target: &DiskTarget,
@@ -110,12 +113,12 @@ impl SenderFolder {
         }
     }
 
-    /// Reserves the room for the index of `disk` while that is all zeroes.
+    /// Reserves disk space for an all-zero index of `disk`.
     pub(crate) fn reserve_empty_index(&self, disk: &DiskSpec) -> Result<Reservation, Refusal> {
         reserve(&self.folder, &disk.target, self.form().bytes(disk.bytes, 0))
     }
 
-    /// Reserves the room for the hashes of so many `bytes` of the disk `target`.
+    /// Reserves disk space for the hashes of `bytes` bytes of the disk `target`.
     pub(crate) fn reserve_index(&self, target: &DiskTarget, bytes: u64) -> Result<Reservation, Refusal> {
         reserve(&self.folder, target, self.form().bytes(bytes, bytes))
     }
@@ -129,8 +132,8 @@ fn index_name(target: &DiskTarget) -> String {
     format!("the index of disk '{target}'")
 }
 
-/// Removes the spools below `senders` that were never completed: they describe no instant. If there is still too little
-/// room, the complete ones go too, and another instant is taken. Blocks.
+/// Deletes the incomplete spools under `senders`. If disk space is still short, also deletes complete spools, whose
+/// changes are then captured again. Performs blocking I/O.
 pub fn clear_spools(senders: &Path) -> Result<(), Refusal> {
     let failed = |error| durable::fault("list", senders, &error);
     let entries = match std::fs::read_dir(senders) {

@@ -1,4 +1,4 @@
-//! Where the senders of one VM keep its indexes and its spool.
+//! The folder that stores a VM's indexes and spool, and the lock that protects it.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -22,32 +22,32 @@ use super::record::{PointContent, Record};
 use crate::codes;
 use crate::node::blocking::blocking;
 
-/// Where the senders of one VM keep its indexes and its spool.
+/// A handle to the folder with a VM's indexes and spool, shared by the VM's successive senders.
 #[derive(Clone, Debug)]
 pub struct SenderFolder {
-    /// The folder.
+    /// The folder's path.
     pub folder: PathBuf,
-    /// Whether it has the room that they need.
+    /// The most recent shortage of disk space in the folder.
     pub room: Room,
     turn: Arc<Mutex<()>>,
-    /// A run of the VM, and the disks that cannot be tracked in it.
+    /// The VM's run number, and the disks whose writes cannot be tracked during that run.
     untracked: Arc<parking_lot::Mutex<(u64, BTreeSet<DiskTarget>)>>,
-    /// If the VM was off at the last instant: its run, and the first point that was taken while it was off.
+    /// If the VM was off at the last capture: its run number, and the first point captured since it stopped.
     off: Arc<parking_lot::Mutex<Option<(u64, u64)>>>,
-    /// Whether long work comes before the next point: parts, a whole reading, or a conversion.
+    /// Whether the next recovery point is delayed by long work: a backlog, a full scan or an index conversion.
     pub(crate) is_behind: Arc<AtomicBool>,
-    /// The form of new indexes.
+    /// The format of new indexes.
     pub(crate) form: Arc<parking_lot::Mutex<IndexForm>>,
-    /// The turn of the folder in it from which points are sent ahead.
+    /// The lock of the pre-copy sender's subfolder.
     turn_ahead: Arc<Mutex<()>>,
-    /// The content of the last of those points, once no more are to be sent.
+    /// The root hash of the last pre-copied point, set when the pre-copy has finished.
     pub(crate) sent_ahead: Arc<parking_lot::Mutex<Option<Root>>>,
-    /// What those points have cost, until the next sender of the VM has counted it.
+    /// The pre-copy's traffic, held until the VM's next sender adds it to its counters.
     pub(crate) traffic_ahead: Arc<parking_lot::Mutex<Option<Traffic>>>,
 }
 
 impl SenderFolder {
-    /// The sender's files in `folder`. Only one value exists for each folder; its clones take turns.
+    /// Creates the handle for `folder`. Create only one per folder and clone it, so that all users share its lock.
     pub fn new(folder: PathBuf) -> Self {
         Self {
             folder,
@@ -63,12 +63,12 @@ impl SenderFolder {
         }
     }
 
-    /// The folder of the sender that sends the VM's points ahead of a reversal.
+    /// Returns the subfolder of the sender that pre-copies the VM's recovery points before a reversal.
     pub(crate) fn ahead(&self) -> Self {
         Self { turn: Arc::clone(&self.turn_ahead), ..Self::new(self.folder.join("ahead")) }
     }
 
-    /// Removes what that sender has left. Blocks.
+    /// Deletes the pre-copy sender's subfolder. Performs blocking I/O.
     pub(crate) fn remove_ahead(&self) {
         let ahead = self.ahead();
         let _turn = ahead.enter();
@@ -77,7 +77,7 @@ impl SenderFolder {
         }
     }
 
-    /// Removes the folder with all its files. Blocks.
+    /// Deletes the folder and all its files. Performs blocking I/O.
     pub(crate) fn remove(&self) -> Result<(), Refusal> {
         match std::fs::remove_dir_all(&self.folder) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(fault("remove", &self.folder, &error)),
@@ -85,24 +85,24 @@ impl SenderFolder {
         }
     }
 
-    /// Takes the indexes of the newest point out of `store`, and returns that point. Blocks.
+    /// Copies the indexes of the newest recovery point from `store`, and returns that point. Performs blocking I/O.
     pub(crate) fn take_indexes(&self, store: &mut ReplicaStore) -> Result<Option<PointEntry>, Refusal> {
         let reserved = Cell::new(None);
         let check_room = |disk: &_, bytes| {
-            // The index before it is written by now.
+            // The previous index has been written, so release its reservation.
             reserved.set(None);
             self.reserve_index(disk, bytes).map(|room| reserved.set(Some(room)))
         };
         store.lend_indexes(&self.indexes()?, &check_room)
     }
 
-    /// Waits for exclusive access to the files. The disk work of an ended sender continues for a while, and two writers
-    /// would corrupt a file. Blocks.
+    /// Blocks until the folder is locked exclusively. An aborted sender's I/O continues for a while, and two writers
+    /// would corrupt the files.
     pub fn enter(&self) -> OwnedMutexGuard<()> {
         Arc::clone(&self.turn).try_lock_owned().unwrap_or_else(|_| wait(Arc::clone(&self.turn).lock_owned()))
     }
 
-    /// The indexes.
+    /// Opens the folder of hash indexes.
     pub fn indexes(&self) -> Result<IndexFolder, Refusal> {
         Ok(IndexFolder::open(&self.folder.join("index"))?.with_form(self.form()))
     }
@@ -111,7 +111,8 @@ impl SenderFolder {
         *self.form.lock()
     }
 
-    /// The index of `disk`, if there is one. One of blocks is converted, as soon as there is room for that.
+    /// Returns the index of `disk`, if any. A block index is converted to the leaf format if the site and disk space
+    /// allow.
     pub(crate) fn find_converted(&self, disk: &DiskBacklog) -> Result<Option<HashIndex>, Refusal> {
         let indexes = self.indexes()?;
         let target = &disk.spec.target;
@@ -131,20 +132,20 @@ impl SenderFolder {
         Ok(Some(index))
     }
 
-    /// The index of `disk`, in a form that can be updated. No update may be open, because its log would be removed.
+    /// Opens the index of `disk` for updating. No other update may be in progress, because its log would be deleted.
     pub(crate) fn index_of(&self, disk: &DiskBacklog) -> Result<HashIndex, Refusal> {
         self.indexes()?.find_to_update(&disk.spec.target, &disk.root)?.ok_or_else(|| lost_index(&disk.spec.target))
     }
 
-    /// Removes the files of an abandoned capture, except the indexes of `disks`.
+    /// Deletes the spool files and all indexes except those of `disks`.
     pub(crate) fn give_up(&self, disks: &[(DiskTarget, Root)]) -> Result<(), Refusal> {
         discard(&self.spool())?;
         discard(&self.next_spool())?;
         self.indexes()?.retain(disks)
     }
 
-    /// Forgets all that an earlier sender has left. The next one goes on from `content`, whose indexes are here; without
-    /// that it compares. Blocks.
+    /// Discards the previous sender's state. The next sender continues from `content`, whose indexes must be in this
+    /// folder, or resyncs if `content` is `None`. Performs blocking I/O.
     pub(crate) fn begin_at(&self, relationship: UnixMillis, content: Option<PointContent>) -> Result<(), Refusal> {
         let _turn = self.enter();
         Backlog::remove(self)?;
@@ -152,35 +153,35 @@ impl SenderFolder {
         Record { relationship, acknowledged: content, ..Record::default() }.save(&self.folder)
     }
 
-    /// The spool of the change set in flight.
+    /// Returns the path of the spool file for the change set in flight.
     pub fn spool(&self) -> PathBuf {
         self.folder.join(SPOOL)
     }
 
-    /// The spool of the part that is read while another is sent.
+    /// Returns the path of the spool file for the part that is read ahead.
     pub(crate) fn next_spool(&self) -> PathBuf {
         self.folder.join(NEXT_SPOOL)
     }
 
-    /// Whether the VM service could not report the writes to `disk` since a mark that it had just set. Then it never
-    /// can in that `run` of the VM, and the disk is read whole each time.
+    /// Returns true if change tracking failed for `disk` right after a dirty bitmap was started. Tracking then cannot
+    /// work for the rest of this `run` of the VM, and every cycle reads the whole disk.
     pub(crate) fn is_untracked(&self, disk: &DiskTarget, run: u64) -> bool {
         let (of_run, disks) = &*self.untracked.lock();
         *of_run == run && disks.contains(disk)
     }
 
-    /// Records that the point `sequence` was taken while the VM was off in the run `off`, or while it ran.
+    /// Records the capture of point `sequence`. `off` is the VM's run number if the VM was off, otherwise `None`.
     pub(crate) fn record_instant(&self, sequence: u64, off: Option<u64>) {
         let mut known = self.off.lock();
         *known = off.map(|run| known.filter(|(before, _)| *before == run).unwrap_or((run, sequence)));
     }
 
-    /// The first point of the unbroken series that was taken while the VM was off in `run`.
+    /// Returns the first of the consecutive points that were captured while the VM was off in `run`.
     pub(crate) fn off_since(&self, run: u64) -> Option<u64> {
         self.off.lock().filter(|(off, _)| *off == run).map(|(_, first)| first)
     }
 
-    /// Records the disks whose changes are `unknown`, and whether the mark was just set.
+    /// Updates the set of untracked disks. Disks with `unknown` writes are added only if the mark was `just_set`.
     pub(crate) fn note_unknown(&self, unknown: BTreeSet<DiskTarget>, run: u64, just_set: bool) {
         let mut untracked = self.untracked.lock();
         match just_set {
@@ -189,7 +190,7 @@ impl SenderFolder {
         }
     }
 
-    /// Does `work` on the sender's files, once no other thread does.
+    /// Runs `work` on a blocking thread while holding the folder's lock.
     pub(crate) async fn run_locked<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, Refusal> + Send + 'static,
@@ -208,7 +209,7 @@ pub(crate) fn lost_index(target: &DiskTarget) -> Refusal {
         .remedy("Landfall rebuilds the index automatically with a resync")
 }
 
-/// Removes a spool that is no longer needed. Blocks.
+/// Deletes a spool file. Performs blocking I/O.
 pub(crate) fn discard(path: &Path) -> Result<(), Refusal> {
     landfall_replica::image::durable::remove(path)
 }

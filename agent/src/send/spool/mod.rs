@@ -26,7 +26,7 @@ use crate::send::context::SenderContext;
 use crate::send::statistics::Reporter;
 use crate::send::statistics::progress::Progress;
 
-/// One sender's change set in flight, and its record of what the holder has acknowledged.
+/// One sender's change set in flight, and its record of the points that the replica host has acknowledged.
 pub(crate) struct Spool {
     primary: Arc<Primary>,
     reporter: Reporter,
@@ -34,7 +34,7 @@ pub(crate) struct Spool {
     pub record: Record,
     /// The change set that is sealed in the spool file and not yet acknowledged.
     pub flight: Option<ChangeSet>,
-    /// What the part in flight takes off the backlog.
+    /// The share of the backlog that the part in flight covers.
     pub portion: Option<Portion>,
     /// Whether the extents in the spool file are already compressed.
     pub is_packed: bool,
@@ -71,7 +71,7 @@ impl Spool {
         });
     }
 
-    /// The number of the next point, if the holder's content is `top`.
+    /// Returns the sequence number of the next recovery point, given the replica's newest content.
     pub(super) fn next_point(&self, top: Option<Tip>) -> u64 {
         let there = top.map_or(1, |top| top.point_number().saturating_add(u64::from(!top.is_part())));
         there.max(self.record.last().saturating_add(1))
@@ -93,29 +93,29 @@ impl Spool {
 
     pub(super) async fn drop_flight(&mut self) -> Result<(), Refusal> {
         self.flight = None;
-        // They are of the instant that is dropped.
+        // The scan records belong to the dropped change set.
         self.record.scans.clear();
         self.sender_folder
             .run_locked(|folder| discard(&folder.next_spool()).and_then(|()| discard(&folder.spool())))
             .await
     }
 
-    /// Forgets what the holder has if an operator's request for a comparison is pending.
+    /// If an operator has requested a resync, discards the sender's knowledge of the replica's content.
     pub(super) async fn forget_if_asked(&mut self) {
         if !self.primary.resync.is_some_and(|asked| self.reporter.tally.is_to_resync(asked)) {
             return;
         }
         self.record.acknowledged = None;
         if self.saved_backlog().await.ok().flatten().is_some_and(|saved| saved.resync == self.primary.resync) {
-            // That comparison has begun.
+            // The requested resync is already in progress.
             return;
         }
         drop(self.drop_backlog().await);
-        // If it cannot be removed, the next capture replaces it.
+        // If the spool file cannot be removed, the next capture overwrites it.
         drop(self.drop_flight().await);
     }
 
-    /// Stores the holder's list of points durably: if the holder dies, only the sender knows them.
+    /// Durably records the points that the replica host lists. If that host dies, only the sender knows of them.
     pub(super) async fn learn(&mut self, listed: &[Point]) -> Result<(), Refusal> {
         if !self.record.learn(listed) {
             return Ok(());
@@ -126,12 +126,13 @@ impl Spool {
         Ok(())
     }
 
-    /// Whether a move would lose a point or a part. Days of a first copy must outlast a break in the line.
+    /// Returns true if any point or part has been delivered. Placing the replica elsewhere would then lose data, and a
+    /// link outage must not discard days of initial replication.
     pub(super) async fn has_landed_any(&self) -> Result<bool, Refusal> {
         Ok(!self.record.points.is_empty() || self.saved_backlog().await?.is_some_and(|saved| saved.base.is_some()))
     }
 
-    /// Records that the holder has the part in flight, and that its content is `top` now.
+    /// Records that the replica host has stored the part in flight, and that its content is now `replica_tip`.
     pub(super) async fn part_landed(&mut self, top: Option<Tip>) -> Result<(), Refusal> {
         let Some(part) = self.flight.take() else { return Ok(()) };
         let portion = self.portion.take().unwrap_or_default();
@@ -141,7 +142,7 @@ impl Spool {
                 let is_its = |saved: &Backlog| {
                     saved.disks.iter().map(|disk| &disk.spec).eq(part.disks.iter().map(|(spec, _)| spec))
                 };
-                // First, so that the index can grow into its room. After a crash here, the index is aligned.
+                // Delete the spools first to free space for the index. After a crash here, the index is realigned.
                 discard(&folder.spool())?;
                 discard(&folder.next_spool())?;
                 let Some(mut backlog) = Backlog::load(folder, relationship).filter(is_its) else { return Ok(()) };
@@ -156,8 +157,8 @@ impl Spool {
             .await
     }
 
-    /// Records that the change set in flight is durable at the other side. If the holder could not confirm that it
-    /// still is the holder, this is no acknowledgement.
+    /// Records that the replica host has durably stored the change set in flight. Unless the host has `confirmed` its
+    /// role, the point is marked unconfirmed and does not count as acknowledged.
     pub(super) async fn acknowledged(&mut self, mut point: Point, confirmed: bool) -> Result<(), Refusal> {
         let Some(flight) = self.flight.take() else { return Ok(()) };
         if !confirmed {
@@ -180,7 +181,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Shows the newest point that counts, and a newer one that does not yet.
+    /// Publishes the newest confirmed point, and any unconfirmed point after it.
     pub(super) fn show_points(&self) {
         let (newest, unconfirmed) = self.record.newest();
         self.reporter.figures.send_modify(|figures| {
@@ -189,7 +190,7 @@ impl Spool {
         });
     }
 
-    /// Shows the change set that is about to be sent, if it is an instant.
+    /// Publishes the change set that is about to be sent, unless it is only a part (batch).
     pub(super) async fn record_flight(&self) {
         let Some(flight) = self.flight.as_ref().filter(|flight| !flight.tip.is_part()) else {
             return self.reporter.figures.send_modify(|figures| figures.in_flight = None);
@@ -202,8 +203,9 @@ impl Spool {
     }
 }
 
-/// The record and the sealed change set of the relationship that began at `relationship`. A torn change set describes
-/// no instant, and one of an earlier relationship does not match the other side's content. Blocks.
+/// Reads the record and the sealed change set of the replication enabled at `relationship`. Performs blocking I/O.
+///
+/// An incomplete change set is ignored. One from an earlier relationship is deleted, as it does not match the replica.
 fn read_saved_state(
     sender_folder: &SenderFolder,
     relationship: UnixMillis,
@@ -221,7 +223,7 @@ fn read_saved_state(
         record.save(folder)?;
         return Ok((record, None));
     }
-    // A failover has to know of it before the holder is reached.
+    // Loading the backlog sets `is_behind`, which a failover needs even before the replica host is reached.
     Backlog::load(sender_folder, relationship);
     let sealed = spool.exists().then(|| inspect(&spool)).transpose();
     let sealed = sealed.unwrap_or_else(|refusal| {

@@ -1,5 +1,6 @@
-//! What a sender remembers across cycles and restarts: the points that were acknowledged, and how the disks looked at
-//! the last scan. Losing it costs a comparison of hashes, never a full copy.
+//! A sender's persistent record of acknowledged recovery points and of each disk's last scan.
+//!
+//! Losing the record causes a resync, never a full copy.
 
 use std::path::{Path, PathBuf};
 
@@ -12,39 +13,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::codes;
 
-/// How a file with a checksum begins. The first release's begin with the level of their encoding, a small number.
+/// The magic bytes of a checksummed record. Files from the first release start with a small encoding level instead.
 const CHECKED: &[u8] = b"LFSR2\n";
-/// The bytes of the checksum, BLAKE3 of what follows.
+/// The length of the BLAKE3 checksum, which covers the rest of the file.
 const CHECK_BYTES: usize = 32;
 
 /// The record of one VM's sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// When the relationship began whose points these are.
+    /// When replication was enabled. Identifies the relationship to which the points belong.
     pub relationship: UnixMillis,
     /// Points that were acknowledged to this sender, oldest first.
     pub points: Vec<Point>,
-    /// Points that a holder listed and an earlier sender sent, oldest first.
+    /// Points from earlier senders, as listed by the replica host, oldest first.
     pub told: Vec<Point>,
     /// The newest acknowledged content, with the root of each disk: the indexes are named after these roots.
     pub acknowledged: Option<PointContent>,
-    /// The last scan of each disk, for skipping.
+    /// The last scan of each disk, used to skip unchanged disks.
     pub scans: Vec<(DiskTarget, LastScan)>,
 }
 
-/// The content of one point.
+/// The root hashes that identify a recovery point's content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PointContent {
-    /// The point.
+    /// The point's sequence number and overall root hash.
     pub tip: Tip,
-    /// The root of each disk.
+    /// The root hash of each disk.
     pub disks: Vec<(DiskTarget, Root)>,
 }
 
 impl Record {
-    /// Reads the record in `folder`, and returns whether it begins anew. An unreadable record counts as none. A record
-    /// of an earlier relationship keeps only its description of the disks: nothing may wait or ask for that
-    /// relationship's points.
+    /// Loads the record in `folder`, and returns whether `relationship` is new. An unreadable record is treated as
+    /// empty.
+    ///
+    /// A record from an earlier relationship keeps only its description of the disks, so that nothing waits for or
+    /// requests that relationship's points.
     pub fn load(folder: &Path, relationship: UnixMillis) -> (Self, bool) {
         let mut record = Self::read(folder).unwrap_or_default();
         let is_new = record.relationship != relationship;
@@ -56,12 +59,12 @@ impl Record {
         (record, is_new)
     }
 
-    /// The record in `folder` as it was saved, if it can be read. Blocks.
+    /// Reads the record in `folder` unchanged, or returns `None` if it is unreadable. Performs blocking I/O.
     pub(crate) fn read(folder: &Path) -> Option<Self> {
         Self::decode(&std::fs::read(path(folder)).ok()?)
     }
 
-    /// The record whose file has these bytes; `None` if they are damaged. The first release wrote no checksum.
+    /// Decodes a record file, or returns `None` if it is damaged. Files from the first release have no checksum.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let Some(rest) = bytes.strip_prefix(CHECKED) else { return codec::decode(bytes).ok() };
         let (check, body) = rest.split_first_chunk::<CHECK_BYTES>()?;
@@ -72,7 +75,7 @@ impl Record {
         codec::decode(body).ok()
     }
 
-    /// Writes it durably. Blocks.
+    /// Saves the record durably. Performs blocking I/O.
     pub fn save(&self, folder: &Path) -> Result<(), Refusal> {
         let body = codec::encode(self).map_err(|error| {
             Refusal::new(
@@ -95,7 +98,7 @@ impl Record {
             }
         }
         if point.state != PointState::Unconfirmed {
-            // A point that does not stay is folded into this one, and can no longer be listed or requested.
+            // Points that are not retained are merged into the new point, and can no longer be listed or requested.
             self.points.retain(|earlier| earlier.stays);
             self.told.retain(|earlier| earlier.stays || earlier.sequence > point.sequence);
         }
@@ -104,9 +107,10 @@ impl Record {
         self.acknowledged = Some(known);
     }
 
-    /// Records the points that a holder lists; returns whether anything changed. A known point is never replaced by
-    /// other content under the same number. For the same content, the holder's location of the point wins, unless the
-    /// holder reports it as unreachable, which is only its own view.
+    /// Merges the points that the replica host lists into the record. Returns true if anything changed.
+    ///
+    /// A known point is never replaced by different content with the same number. For matching content, the host's list
+    /// of copies wins, unless the host reports the point as unreachable, which is only its local view.
     pub fn learn(&mut self, listed: &[Point]) -> bool {
         let before = (self.points.clone(), self.told.clone());
         for point in listed {
@@ -124,7 +128,7 @@ impl Record {
         before != (self.points.clone(), self.told.clone())
     }
 
-    /// The newest points that are known to have been acknowledged, oldest first.
+    /// Returns the most recent points known from any sender, oldest first.
     pub fn known(&self) -> Vec<Point> {
         let mut known: Vec<Point> = self.points.iter().chain(&self.told).cloned().collect();
         known.sort_by_key(|point| point.sequence);
@@ -132,30 +136,31 @@ impl Record {
         known
     }
 
-    /// When the point `sequence` was taken. If that is not known, an earlier time: a loss must not look smaller.
+    /// Returns when point `sequence` was captured. If unknown, returns an earlier time, so as not to understate data
+    /// loss.
     pub(crate) fn taken_at(&self, sequence: u64) -> UnixMillis {
         let known = self.known().into_iter().rfind(|point| point.sequence <= sequence);
         known.map_or(self.relationship, |point| point.taken_at)
     }
 
-    /// The newest point that counts, and the newest unconfirmed point after it.
+    /// Returns the newest confirmed point, and the newest unconfirmed point after it.
     pub fn newest(&self) -> (Option<&Point>, Option<&Point>) {
         let counts = |point: &&Point| point.state != PointState::Unconfirmed;
         (self.points.iter().rfind(counts), self.points.last().filter(|point| !counts(point)))
     }
 
-    /// The highest known point number, or 0.
+    /// Returns the highest known sequence number, or 0.
     pub fn last(&self) -> u64 {
         self.points.iter().chain(&self.told).map(|point| point.sequence).max().unwrap_or(0)
     }
 
-    /// The scan of `disk` that was remembered.
+    /// Returns the last recorded scan of `disk`.
     pub fn scan(&self, disk: &DiskTarget) -> Option<&LastScan> {
         self.scans.iter().find(|(target, _)| target == disk).map(|(_, scan)| scan)
     }
 }
 
-/// Keeps as many points as a replica can be asked to keep: no node lists older ones.
+/// Truncates `points` to the most that a replica can retain. No node lists older points.
 fn retain_newest(points: &mut Vec<Point>) {
     points.drain(..points.len().saturating_sub(POINTS_TOLD));
 }

@@ -35,7 +35,7 @@ pub(crate) struct Reporter {
     pub tally: Tally,
 }
 
-/// How a cycle began.
+/// A snapshot of the schedule and the counters at the start of a cycle.
 pub(crate) struct Begun {
     due: Time,
     missed: u64,
@@ -105,9 +105,10 @@ impl Reporter {
         Begun { due: pace.due(), missed: pace.missed(), sent_bytes, first: is_first }
     }
 
-    /// Counts a finished cycle. The first copy does not count as one: it may take any time.
+    /// Records a finished cycle. Initial replication is left out of the cycle statistics, as it may take arbitrarily
+    /// long.
     pub(super) async fn count(&self, begun: Begun, pace: &Cycle) {
-        // Nobody was promised the pace of a test or of the demo.
+        // The shortened interval of a test or the demo is not a target, so missing it does not count.
         let is_promised = self.node.config.testing.interval.is_none();
         let missed = if is_promised { pace.missed().saturating_sub(begun.missed) } else { 0 };
         let bytes = self.tally.traffic().sent_bytes.saturating_sub(begun.sent_bytes);

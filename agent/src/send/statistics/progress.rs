@@ -1,4 +1,4 @@
-//! The progress of a round of parts, of a comparison or of a reversal.
+//! Reports the progress of a backlog round, a resync or a reversal.
 
 use std::sync::Arc;
 
@@ -9,18 +9,18 @@ use tokio::sync::watch;
 
 use super::Reporter;
 
-/// Shows the progress in its sender's figures, as long as it lives.
+/// Publishes progress in the sender's status until it is dropped.
 pub(crate) struct Progress {
     figures: watch::Sender<SenderFigures>,
     clock: Arc<dyn Clock>,
     began: Time,
     total_bytes: u64,
-    /// What was done when it began.
+    /// The bytes that were already done when this tracker was created.
     earlier_bytes: u64,
 }
 
 impl Progress {
-    /// None of `total_bytes` is sent yet.
+    /// Creates a tracker with none of `total_bytes` done.
     pub(crate) fn of(reporter: &Reporter, total_bytes: u64) -> Self {
         let clock = Arc::clone(&reporter.node.outside.clock);
         Self { figures: reporter.figures.clone(), began: clock.now(), clock, total_bytes, earlier_bytes: 0 }
@@ -32,7 +32,7 @@ impl Progress {
         self
     }
 
-    /// `bytes` more were sent.
+    /// Adds `bytes` to the progress, and updates the transfer rate.
     pub(crate) fn sent(&self, bytes: u64) {
         let seconds = self.clock.now().since(self.began).as_secs_f64().max(1.0);
         self.figures.send_modify(|figures| {

@@ -1,7 +1,7 @@
-//! What each sender of this node counts in the monitoring window, kept beside its indexes.
+//! Per-VM replication counters for the monitoring window, stored next to each sender's indexes.
 //!
-//! Counting continues after a restart of the agent. The file is not synced, so a power cut may lose the last cycles. No
-//! decision depends on the statistics.
+//! The counters survive an agent restart. The file is not synced, so a power failure may lose the last cycles. Besides
+//! statistics, it records the last completed resync request; losing that only repeats the resync.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,24 +23,24 @@ use crate::decide::send::window::{Ended, Window};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 
-/// What is kept of one VM.
+/// The persistent counters of one VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Kept {
-    /// The relationship that was counted.
+    /// When replication was enabled. Identifies the relationship to which the counters belong.
     relationship: UnixMillis,
-    /// The sender that counted.
+    /// The epoch of the sender that collected `statistics`.
     sender: SenderEpoch,
-    /// What it counted; `None` until it has begun.
+    /// The counters of the current monitoring window, or `None` before the first window starts.
     statistics: Option<Statistics>,
     /// The last resync request that was carried out.
     resynced: Option<Position>,
-    /// What this node has sent in this relationship, whichever its sender's epoch.
+    /// This node's traffic in this relationship, across all sender epochs.
     traffic: Traffic,
-    /// What other nodes have sent, as far as they answered.
+    /// The traffic that other nodes have reported.
     elsewhere: Traffic,
 }
 
-/// What one sender counts. Clones count together.
+/// One sender's counters. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Tally {
     kept: Arc<Mutex<Kept>>,
@@ -53,7 +53,7 @@ impl Tally {
         Self { kept: Arc::new(Mutex::new(kept)), loaded: Arc::default() }
     }
 
-    /// Goes on with the traffic of an earlier epoch's tally.
+    /// Inherits the traffic and resync state from the counters of an `earlier` sender epoch.
     fn follow(&self, earlier: &Self) {
         let (was_loaded, before) = (*earlier.loaded.lock(), earlier.kept.lock().clone());
         let mut kept = self.kept.lock();
@@ -65,7 +65,7 @@ impl Tally {
         }
     }
 
-    /// Restores the counts from before the agent's restart, if they belong to the same sender.
+    /// Restores the saved counters of this relationship. Window statistics are restored only for the same sender epoch.
     pub async fn load(&self, folder: &Path) {
         if std::mem::replace(&mut *self.loaded.lock(), true) {
             return;
@@ -85,7 +85,7 @@ impl Tally {
         }
     }
 
-    /// Saves the counts for the agent's next start. A failure costs only statistics.
+    /// Saves the counters for the agent's next start. A failure is only logged.
     pub async fn save(&self, folder: &Path) {
         let (kept, path) = (self.kept.lock().clone(), folder.join(FILE));
         let saved = blocking(move || durable::replace_lightly(&path, &codec::encode(&kept).unwrap_or_default()));
@@ -94,14 +94,14 @@ impl Tally {
         }
     }
 
-    /// Counts a cycle that has ended.
+    /// Counts a completed cycle.
     pub fn ended(&self, cycle: &Ended) {
         if let Some(statistics) = &mut self.kept.lock().statistics {
             *statistics = window::counted(statistics, cycle);
         }
     }
 
-    /// Counts a try that has failed, perhaps because of the network.
+    /// Counts a failed attempt, and also a network failure if `network` is set.
     pub fn failed(&self, network: bool) {
         if let Some(statistics) = &mut self.kept.lock().statistics {
             statistics.failures = statistics.failures.saturating_add(1);
@@ -109,36 +109,36 @@ impl Tally {
         }
     }
 
-    /// Counts what goes over the line: bytes of a frame, and of the content in it.
+    /// Counts `frame` bytes on the wire that carry `content` bytes of disk data.
     pub fn count_traffic(&self, content: u64, frame: u64) {
         let mut kept = self.kept.lock();
         kept.traffic = kept.traffic.and(Traffic { sent_bytes: content, wire_bytes: frame });
     }
 
-    /// What was sent of the VM, by this node and by others before it.
+    /// Returns the VM's total traffic from this node and from earlier senders on other nodes.
     pub fn traffic(&self) -> Traffic {
         let kept = self.kept.lock();
         kept.traffic.and(kept.elsewhere)
     }
 
-    /// Records the traffic that other nodes report; a node that is silent now may have answered before.
+    /// Records other nodes' traffic. Keeps the maximum, because a node that answered earlier may be unreachable now.
     pub fn sent_elsewhere(&self, traffic: Traffic) {
         let mut kept = self.kept.lock();
         kept.elsewhere = most(kept.elsewhere, traffic);
     }
 
-    /// Whether an operator's resync request at `position` is still to be carried out.
+    /// Returns true if the resync requested at log `position` has not completed yet.
     pub fn is_to_resync(&self, position: Position) -> bool {
         self.kept.lock().resynced.is_none_or(|done| done < position)
     }
 
-    /// Records that the resync request at `position` is carried out.
+    /// Records that the resync requested at log `position` has completed.
     pub fn resynced(&self, position: Option<Position>) {
         let mut kept = self.kept.lock();
         kept.resynced = kept.resynced.max(position);
     }
 
-    /// Begins a new window if a boundary has passed, and returns the counts of the previous one.
+    /// Starts a new monitoring window if the current one has ended, and returns the ended window's statistics.
     fn roll(&self, now: UnixMillis, window: Window) -> Option<Statistics> {
         let mut kept = self.kept.lock();
         let Some(statistics) = kept.statistics else {
@@ -151,7 +151,7 @@ impl Tally {
             kept.statistics = Some(new);
             return Some(statistics);
         }
-        // The settings may have moved the end.
+        // A settings change may have moved the end of the window.
         kept.statistics = Some(Statistics { until: window.until, ..statistics });
         None
     }
@@ -163,19 +163,19 @@ fn most(one: Traffic, other: Traffic) -> Traffic {
     Traffic { sent_bytes: one.sent_bytes.max(other.sent_bytes), wire_bytes: one.wire_bytes.max(other.wire_bytes) }
 }
 
-/// The traffic since `relationship` began, as the agent saved it in `folder`. Blocks.
+/// Reads the traffic saved in `folder` for `relationship`. Performs blocking I/O.
 fn traffic_in(folder: &Path, relationship: UnixMillis) -> Traffic {
     let read = std::fs::read(folder.join(FILE)).unwrap_or_default();
     let kept = codec::decode::<Kept>(&read).ok().filter(|kept| kept.relationship == relationship);
     kept.map(|kept| kept.traffic).unwrap_or_default()
 }
 
-/// What the senders of this node count, by VM.
+/// The counters of all senders on this node, by VM.
 #[derive(Clone, Debug, Default)]
 pub struct Tallies(Arc<Mutex<BTreeMap<VmId, Tally>>>);
 
 impl Tallies {
-    /// The tally of the sender that `primary` names. Another sender's tally is not continued.
+    /// Returns the counters for the sender of `primary`. A new sender epoch starts with new window statistics.
     pub fn of(&self, primary: &Primary) -> Tally {
         let mut tallies = self.0.lock();
         let known = tallies.get(&primary.vm.id).filter(|tally| {
@@ -183,8 +183,7 @@ impl Tallies {
             kept.relationship == primary.created_at && kept.sender == primary.sender_epoch
         });
         let tally = known.cloned().unwrap_or_else(|| Tally::new(primary));
-        // An earlier epoch of the same relationship, perhaps not written yet: what it counts beyond its file goes on
-        // here.
+        // Inherit from the previous epoch's counters in memory, which may be ahead of the saved file.
         if let Some(earlier) = tallies.get(&primary.vm.id).filter(|earlier| !Arc::ptr_eq(&earlier.kept, &tally.kept)) {
             tally.follow(earlier);
         }
@@ -192,8 +191,7 @@ impl Tallies {
         tally
     }
 
-    /// What this node has sent of `primary`'s VM since its replication was enabled, as the counters or the file in
-    /// `folder` say.
+    /// Returns this node's traffic for the VM since replication was enabled, from memory or from the file in `folder`.
     pub async fn traffic(&self, primary: &Primary, folder: PathBuf) -> Traffic {
         let tally = self.0.lock().get(&primary.vm.id).cloned();
         if let Some(tally) = tally.filter(|tally| *tally.loaded.lock()) {
@@ -204,18 +202,18 @@ impl Tallies {
         blocking(move || Ok(traffic_in(&folder, relationship))).await.unwrap_or_default()
     }
 
-    /// What was sent of `vm`, as this node knows.
+    /// Returns the known traffic for `vm` from all nodes.
     pub fn sent(&self, vm: VmId) -> Traffic {
         self.0.lock().get(&vm).map(Tally::traffic).unwrap_or_default()
     }
 
-    /// What is counted of `vm`.
+    /// Returns the statistics of `vm` for the current monitoring window.
     pub fn statistics(&self, vm: VmId) -> Statistics {
         let tally = self.0.lock().get(&vm).cloned();
         tally.and_then(|tally| tally.kept.lock().statistics).unwrap_or_default()
     }
 
-    /// Counts `vm` from zero.
+    /// Resets the window statistics of `vm` to zero.
     pub fn reset(&self, vm: VmId, now: UnixMillis) {
         let Some(tally) = self.0.lock().get(&vm).cloned() else { return };
         let mut kept = tally.kept.lock();
@@ -223,7 +221,7 @@ impl Tallies {
         kept.statistics = Some(Statistics { since: now, until, ..Statistics::default() });
     }
 
-    /// Begins new windows if a boundary has passed. What was counted before survives as an event, as in Hyper-V.
+    /// Starts new monitoring windows where due. As in Hyper-V, each finished window is recorded as an event.
     pub fn roll(&self, node: &Node, state: &State) {
         let settings = state.resolved_settings();
         let now = node.outside.clock.wall();

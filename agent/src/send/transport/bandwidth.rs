@@ -1,7 +1,7 @@
-//! The bandwidth limits of this node's senders, and the waits that enforce them.
+//! Enforces the bandwidth limits of this node's senders.
 //!
-//! The limits are looked up twice a second, so that they follow the calendar and every change without a new session.
-//! What has to be decided is in [`pacing`].
+//! The limits are refreshed twice a second, so schedules and settings changes apply to running sessions. The
+//! calculations are in [`pacing`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,22 +17,22 @@ use parking_lot::Mutex;
 use crate::decide::send::pacing;
 use crate::decide::send::pacing::Bucket;
 
-/// A limit and its usage.
+/// A rate limit and its token bucket.
 #[derive(Debug, Default)]
 struct RateLimit {
-    /// Bytes a second.
+    /// Bytes per second, or `None` for no limit.
     rate: Option<u64>,
     bucket: Bucket,
 }
 
-/// The limits of this node's senders.
+/// The node-wide and per-VM bandwidth limits.
 #[derive(Clone, Debug, Default)]
 pub struct Limits {
     node: Arc<Mutex<RateLimit>>,
     vms: Arc<Mutex<BTreeMap<VmId, Arc<Mutex<RateLimit>>>>>,
 }
 
-/// One sender's limits.
+/// Applies the node-wide limit and one VM's limit to a sender.
 #[derive(Clone, Debug)]
 pub struct Pace {
     node: Arc<Mutex<RateLimit>>,
@@ -40,7 +40,7 @@ pub struct Pace {
 }
 
 impl Limits {
-    /// Looks the limits up.
+    /// Refreshes all limits from the settings and the time of day.
     pub fn update(&self, state: &State, clock: &dyn Clock) {
         let now = clock.wall();
 
@@ -55,7 +55,7 @@ impl Limits {
         });
     }
 
-    /// The pace of a sender that starts now for `primary`'s VM, in the cluster's time zone.
+    /// Returns the throttle for the VM of `primary`. Its schedule is evaluated in the cluster's time `zone`.
     pub fn pace(&self, primary: &Primary, zone: Zone, clock: &dyn Clock) -> Pace {
         let mut vms = self.vms.lock();
         let vm = Arc::clone(vms.entry(primary.vm.id).or_default());
@@ -63,7 +63,7 @@ impl Limits {
         Pace { node: Arc::clone(&self.node), vm }
     }
 
-    /// Bytes a second that the sender of `vm` may take now; `None` if nothing limits it.
+    /// Returns the current limit for `vm` in bytes per second, or `None` if there is no limit.
     pub fn now(&self, vm: VmId) -> Option<u64> {
         let own = self.vms.lock().get(&vm).and_then(|line| line.lock().rate);
         let node = self.node.lock().rate;
@@ -72,12 +72,12 @@ impl Limits {
 }
 
 impl Pace {
-    /// The pace of a sender that uses no line between sites.
+    /// Returns a throttle without limits, for a sender that does not use the link between sites.
     pub fn unlimited() -> Self {
         Self { node: Arc::default(), vm: Arc::default() }
     }
 
-    /// How many bytes may be written in one piece; unbounded without a limit.
+    /// Returns the maximum size of one write, or `usize::MAX` if there is no limit.
     pub fn piece(&self) -> usize {
         let (vm, node) = (self.vm.lock().rate, self.node.lock().rate);
         vm.into_iter().chain(node).min().map_or(usize::MAX, pacing::piece)

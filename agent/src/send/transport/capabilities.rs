@@ -1,4 +1,4 @@
-//! Which protocol features a sender may use with the holder of a session and its second copy.
+//! Determines which protocol features both the replica host and the host of its second copy support.
 
 use landfall_proto::feature;
 use landfall_proto::level::Level;
@@ -10,17 +10,17 @@ use super::session::Session;
 use crate::send::destination::Destination;
 
 impl Session {
-    /// Returns the protocol level that both the holder and its second copy support.
+    /// Returns the protocol level that both the replica host and its second copy support.
     fn common_level(&self, state: &State, destination: &Destination) -> Level {
         self.level().min(destination.level(state))
     }
 
-    /// Returns true if the holder and its second copy support transfers in parts.
+    /// Returns true if the replica host and its second copy support transfers in parts (batches).
     pub(crate) fn takes_parts(&self, state: &State, destination: &Destination) -> bool {
         self.common_level(state, destination) >= feature::PARTS || self.newest.is_some_and(|top| top.is_part())
     }
 
-    /// Returns how extents are hashed and compressed for the holder.
+    /// Returns how extents are hashed and compressed for the replica host.
     pub(crate) fn packaging(&self, state: &State, destination: &Destination) -> Packaging {
         let proves_blocks = self.common_level(state, destination) >= feature::PROOFS_BY_BLOCKS;
         Packaging {

@@ -1,4 +1,4 @@
-//! Measures the clock offset between the two sites by polling the replica's holder.
+//! Measures the clock offset between the two sites by polling the replica host.
 
 use std::time::Duration;
 
@@ -7,14 +7,15 @@ use landfall_proto::endpoint::Target;
 use super::Transport;
 use crate::node::question;
 
-/// How often the other side is asked: clocks drift by seconds in days, and are set wrong by people at any time.
+/// How often the remote clock is polled. Clocks drift slowly, but can be set wrong at any time.
 const ASK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// How long the answer may take: a slower one makes the offset too imprecise.
+/// The timeout for a clock query. A slower reply would make the offset too imprecise.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
 
 impl Transport {
-    /// Asks for the other side's clock if that is due. The answer was read about half-way between question and answer.
+    /// Measures the clock offset if a poll is due. Assumes that the remote clock was read halfway through the round
+    /// trip.
     pub(crate) async fn compare_clocks(&mut self) {
         let clock = &self.node.outside.clock;
         let asked = clock.now();

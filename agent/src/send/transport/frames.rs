@@ -1,4 +1,4 @@
-//! Extents as frames: packed and encoded where they are read, so that a session only has to write them.
+//! Compresses extents and encodes them as frames on the reader thread, so that the session only has to write them.
 
 use bytes::Bytes;
 use landfall_proto::alpn::Alpn;
@@ -11,19 +11,19 @@ use landfall_store::settings::Compression;
 
 use crate::codes;
 
-/// What a frame has beside the content of its extent, at most.
+/// The maximum size of a frame, excluding its extent's data.
 const HEAD_BYTES: usize = 128;
 
-/// What an extent is sent for.
+/// The kind of request in which an extent is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// To fill a replica that has no point.
+    /// Fills a replica that has no recovery point yet, on a host too old to accept parts.
     Fill,
-    /// As a part of a change set.
+    /// Belongs to a change set.
     ChangeSet,
 }
 
-/// The form in which extents travel to one holder.
+/// How extents are hashed and compressed for a replica host.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Packaging {
     pub proof: Proof,
@@ -36,28 +36,28 @@ impl Default for Packaging {
     }
 }
 
-/// One frame of content.
+/// An extent encoded as a frame.
 #[derive(Clone, Debug)]
 pub struct Parcel {
-    /// The frame.
+    /// The bytes to write to the stream.
     pub frame: Bytes,
-    /// Bytes of raw content in it; zeroes count for none.
+    /// The uncompressed size of the extent's data. A run of zeroes counts as 0.
     pub content: u64,
 }
 
-/// Makes parcels.
+/// Encodes spooled extents as frames.
 pub struct Wrapper {
     packer: Packer,
     purpose: Purpose,
 }
 
 impl Wrapper {
-    /// A wrapper for one pass over a disk or spool.
+    /// Creates an encoder for one pass over a spool.
     pub fn new(purpose: Purpose, compression: Compression) -> Self {
         Self { packer: Packer::new(compression), purpose }
     }
 
-    /// Makes the next extent of `spool` a frame. Blocks.
+    /// Reads and encodes the next extent of `spool`, or returns `None` at the end. Performs blocking I/O.
     pub fn wrap_next(&mut self, spool: &mut ChangeSetReader) -> Result<Option<Parcel>, Refusal> {
         let Some(extent) = spool.next_carried()? else { return Ok(None) };
         let (content, carried) = match extent {

@@ -1,4 +1,4 @@
-//! Which node a sender sends to: by notices, by redirects, and by asking the CAP.
+//! Tracks which host stores the replica, using move notices, redirects and queries to the destination's broker.
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ use crate::node::assignment;
 use crate::send::destination::Destination;
 use crate::send::spool::Spool;
 
-/// How long a question to the CAP may take, retries included.
+/// The timeout for a broker request, including retries.
 const BROKER_DEADLINE: Duration = Duration::from_secs(15);
 
 impl Transport {
-    /// Follows a new notice. An old one is not followed again: if it led nowhere, the CAP has the better answer.
+    /// Applies the latest move notice. Each notice is applied only once: if it led nowhere, the broker knows better.
     pub(crate) fn listen(&mut self) {
         let Some(heard) = self.notices.borrow().clone() else { return };
         if self.followed_epoch.is_some_and(|known| heard.epoch <= known) {
@@ -41,7 +41,7 @@ impl Transport {
         }
     }
 
-    /// The last known location of the replica, else the CAP's answer.
+    /// Returns the cached location of the replica, or looks it up.
     pub(crate) async fn locate(&mut self, spool: &Spool) -> Result<Location, SessionError> {
         if let Some(at) = &self.location {
             return Ok(at.clone());
@@ -62,7 +62,7 @@ impl Transport {
             false => self.broker.locate(vm, self.broker.position(), BROKER_DEADLINE).await,
         };
         let at = match located {
-            // If there is no other node, the silent one is tried again.
+            // Nothing was delivered yet, so ask for another host. If there is none, retry the unreachable one.
             Ok(at) if self.unreachable_epoch == Some(at.epoch) && !spool.has_landed_any().await? => {
                 self.place_again(Some(at.epoch)).await.unwrap_or(at)
             }
@@ -79,7 +79,7 @@ impl Transport {
         Ok(at)
     }
 
-    /// Places the replica anew, because the other side keeps none or its node does not answer.
+    /// Asks the broker to place the replica again, because it is missing or its host is unreachable.
     async fn place_again(&mut self, instead_of: Option<Epoch>) -> Result<Location, SessionError> {
         self.reporter.activity(Activity::Placing);
         let Primary { vm, frequency, recovery_points, .. } = &*self.primary;
@@ -104,7 +104,7 @@ impl Transport {
         self.location = None;
     }
 
-    /// Remembers whether the last attempt failed because the holder was unreachable.
+    /// Records whether the last attempt failed because the replica host was unreachable.
     pub(crate) fn record_failure(&mut self, failure: Failure) {
         self.unreachable_epoch = self.location.as_ref().map(|at| at.epoch).filter(|_| failure == Failure::NoNode);
     }
@@ -121,8 +121,8 @@ impl Transport {
     }
 }
 
-/// Does `work` with the node at `at`, and cancels it as soon as the replica is reported to have moved. Otherwise a dead
-/// node would block the work until its connection times out.
+/// Runs `work`, but cancels it as soon as the replica is reported to have moved from `location`. Otherwise a dead host
+/// would block the work until its connection times out.
 pub(crate) async fn unless_moved<T>(
     mut heard: watch::Receiver<Option<Location>>,
     at: &Location,

@@ -1,4 +1,4 @@
-//! The transport stage: finds the holder, keeps a session with it, and sends it the spooled change set.
+//! The transport stage: locates the replica host, maintains a session with it, and uploads the spooled change set.
 
 pub(crate) mod bandwidth;
 mod capabilities;
@@ -45,7 +45,7 @@ pub(crate) struct LinkLimits {
     pub pace: Pace,
 }
 
-/// One sender's connection to the holder of its replica.
+/// One sender's connection to its replica host.
 pub(crate) struct Transport {
     node: Node,
     primary: Arc<Primary>,
@@ -62,13 +62,14 @@ pub(crate) struct Transport {
     location: Option<Location>,
     /// The idle session between two attempts.
     session: Option<Session>,
-    /// The epoch whose holder was unreachable in the last attempt.
+    /// The placement epoch whose replica host was unreachable in the last attempt.
     unreachable_epoch: Option<Epoch>,
-    /// When the holder's clock was last queried.
+    /// When the replica host's clock was last queried.
     clock_asked: Option<Time>,
-    /// Whether the last attempt ended without a session.
+    /// Whether the last attempt failed to open a session.
     unadmitted: bool,
-    /// Whether the holder could not confirm its role when it accepted the last change set. If so, the replica is located again.
+    /// Whether the replica host accepted the last change set without confirming its role. If so, the replica is located
+    /// again.
     pub is_holder_unconfirmed: bool,
 }
 
@@ -98,7 +99,7 @@ impl Transport {
         }
     }
 
-    /// Returns the replica's location and a session with its holder, reusing the idle session if there is one.
+    /// Returns the replica's location and a session with its host, reusing the idle session if there is one.
     pub(super) async fn connect(&mut self, spool: &mut Spool) -> Result<(Location, Session), SessionError> {
         let was_unadmitted = std::mem::replace(&mut self.unadmitted, true);
         self.listen();
@@ -113,7 +114,7 @@ impl Transport {
         };
         self.unadmitted = false;
         if was_unadmitted {
-            // That fault is over, and the first copy or comparison that follows can take hours.
+            // Clear the connection error now, because an initial replication or a resync may take hours.
             self.reporter
                 .figures
                 .send_modify(|figures| drop(figures.fault.take_if(|fault| fault.code != codes::ZEROES_PENDING)));
@@ -121,7 +122,7 @@ impl Transport {
         Ok((at, session))
     }
 
-    /// Keeps `session` for the next attempt, unless its holder could not confirm its role.
+    /// Keeps `session` for the next attempt, unless the replica host could not confirm its role.
     pub(super) fn keep_session(&mut self, session: Session) {
         if self.is_holder_unconfirmed {
             self.location = None;
@@ -140,7 +141,7 @@ impl Transport {
         self.limits.transfers.turn(Arc::clone(&self.node.outside.clock)).await
     }
 
-    /// Ends an idle session if another VM waits for its slot.
+    /// Waits until another VM needs the idle session's slot, then closes the session. Never returns without a session.
     pub(super) async fn make_room(&mut self) {
         match &mut self.session {
             Some(session) => session.slot_wanted().await,

@@ -1,4 +1,4 @@
-//! One sending session over one VM: the sender's end of `landfall-data/1`.
+//! A replication session for one VM: the sender's end of `landfall-data/1`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,32 +31,32 @@ use crate::codes;
 use crate::decide::send::cycle::Failure;
 use crate::send::statistics::tally::Tally;
 
-/// How long the other side may take to answer, or to take one more frame, without reporting progress. One sync on a slow
-/// disk fits; a holder that is silent for longer counts as gone.
+/// How long the replica host may take to reply or to accept a frame without reporting progress. This allows for one
+/// sync on a slow disk. After that, the host counts as unreachable.
 const STALL: Duration = Duration::from_secs(60);
 
 /// How long a node may take to accept a session.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Answers that wait to be read.
+/// The capacity of the queue of unread replies.
 const ANSWERS: usize = 4;
 
 /// Why a session ended.
 #[derive(Debug)]
 pub enum SessionError {
-    /// The replica is received elsewhere.
+    /// The replica has moved to another host.
     Moved(Box<Location>),
-    /// This node does not receive the replica, and does not know the holder.
+    /// The contacted host does not store the replica and does not know which host does.
     NotHere,
-    /// The other side refused.
+    /// The destination rejected the request.
     Refused(Refusal),
-    /// The node does not answer: no session could be opened, or it has stalled.
+    /// The host is unreachable: the session could not be opened, or has stalled.
     NoNode(String),
-    /// The connection is gone.
+    /// The connection was lost.
     Lost(String),
-    /// What was to be sent cannot be read here.
+    /// The local spool file is unreadable.
     Spoilt(Refusal),
-    /// This side failed: the VM could not be frozen, an image not read.
+    /// A local failure, for example to freeze the VM or to read an image.
     Here(Refusal),
 }
 
@@ -67,12 +67,12 @@ impl From<Refusal> for SessionError {
 }
 
 impl SessionError {
-    /// Whether the other node did not answer, or the connection broke.
+    /// Returns true if the host was unreachable or the connection was lost.
     pub fn is_of_network(&self) -> bool {
         matches!(self, Self::NoNode(_) | Self::Lost(_))
     }
 
-    /// Where the try failed.
+    /// Classifies the error for the retry policy.
     pub(crate) fn failure(&self) -> Failure {
         match self {
             Self::NoNode(_) => Failure::NoNode,
@@ -81,7 +81,7 @@ impl SessionError {
         }
     }
 
-    /// The trouble as it is shown.
+    /// Converts the error to the form that is shown to users.
     pub fn refusal(&self) -> Refusal {
         match self {
             Self::Moved(to) => {
@@ -105,22 +105,22 @@ impl SessionError {
 pub struct Session {
     stream: SendStream,
     link: Link,
-    /// Changes whenever the holder reports progress.
+    /// Signals each progress report from the replica host.
     working: watch::Receiver<()>,
-    /// Given back with the session.
+    /// The session's slot at the replica host, released on drop.
     place: Place,
     answers: mpsc::Receiver<Result<DataAnswer, String>>,
-    /// The newest point there, or the last part above it.
+    /// The replica's newest recovery point, or the last part (batch) received after it.
     pub newest: Option<Tip>,
-    /// What an earlier session left staged there.
+    /// A partly received change set from an earlier session.
     pub staged: Option<Staged>,
-    /// Whether there is content to compare with.
+    /// Whether the replica has content to resync against.
     pub comparable: bool,
-    /// The points that the holder lists.
+    /// The recovery points that the replica host lists.
     pub points: Vec<Point>,
-    /// Whether the holder confirmed that it still is the holder.
+    /// Whether the host confirmed that it is still the replica host.
     pub confirmed: bool,
-    /// Whether the saved backlog was made to fit this holder.
+    /// Whether the saved backlog has been reconciled with this replica host.
     pub(crate) is_prepared: bool,
     meter: Meter,
 }
@@ -128,15 +128,15 @@ pub struct Session {
 /// A session's byte counter and rate limit.
 #[derive(Clone)]
 pub struct Meter {
-    /// Counts.
+    /// The counters to which the session's traffic is added.
     pub tally: Tally,
-    /// Limits.
+    /// The bandwidth limits.
     pub pace: Pace,
-    /// The clock of the limits.
+    /// The clock used for throttling.
     pub clock: Arc<dyn Clock>,
 }
 
-/// Reads one message, and counts its frame.
+/// Reads one message, and adds its size to the traffic counters.
 async fn receive<T: DeserializeOwned>(stream: &mut RecvStream, tally: &Tally) -> Result<T, String> {
     let received = frame::receive_sized(stream, Alpn::Data.frame_max()).await.map_err(|error| error.to_string())?;
     let (message, size) = received.ok_or("the connection to the replica host was closed")?;
@@ -145,12 +145,12 @@ async fn receive<T: DeserializeOwned>(stream: &mut RecvStream, tally: &Tally) ->
 }
 
 impl Session {
-    /// Whether the holder has points of its own, whatever it reports as its newest content.
+    /// Returns true if the replica host has any reachable recovery point, regardless of `newest`.
     pub fn lists_points(&self) -> bool {
         self.points.iter().any(|point| point.state != PointState::Unreachable)
     }
 
-    /// Opens a session at `target`, where it has `place`; every frame of it is counted and paced by `meter`.
+    /// Opens a session with `target` that occupies `slot`. `meter` counts and throttles its traffic.
     pub async fn open(
         calls: &Calls,
         target: &Target,
@@ -208,28 +208,28 @@ impl Session {
         })
     }
 
-    /// Whether the holder has zeroes wherever it has no hashes, as beyond the old end of a disk that has grown.
+    /// Returns true if the replica host treats ranges without hashes as zeroes, such as the new end of a grown disk.
     pub fn lacks_only_zeroes(&self) -> bool {
         self.link.level() >= feature::THIN_REPLICAS
     }
 
-    /// Completes when another VM waits for this session's slot at the other node.
+    /// Waits until another VM needs a session slot at the replica host.
     pub async fn slot_wanted(&mut self) {
         self.place.wanted().await;
     }
 
-    /// What both ends speak.
+    /// Returns the protocol level that both ends support.
     pub fn level(&self) -> Level {
         self.link.level()
     }
 
-    /// Asks for the hashes of some runs of nodes, in one round trip.
+    /// Fetches the hashes of several ranges of hash tree nodes in one round trip.
     pub async fn compare(&mut self, disk: &DiskTarget, questions: &[Question]) -> Result<Vec<Vec<Hash>>, SessionError> {
         let mut frames = Vec::new();
         for Question { node_bytes, first, count } in questions.iter().copied() {
             frames.extend(encode(&DataRequest::Compare { disk: disk.clone(), node_bytes, first, count })?);
         }
-        // In one piece, because an answer that comes between two pieces would count as a refusal.
+        // Write all requests at once, because a reply that arrives between two writes would be treated as an error.
         let wait = self.meter.pace.take(self.meter.clock.as_ref(), frames.len());
         self.meter.tally.count_traffic(0, frames.len() as u64);
         self.write_piece(frames.into(), wait).await?;
@@ -243,13 +243,12 @@ impl Session {
         Ok(answers)
     }
 
-    /// Sends one extent, either of a begun change set or to fill a replica that has no point yet. A change set yields
-    /// its transfer slot through `turn`.
+    /// Sends one extent. If `slot` is given, that transfer slot is periodically yielded to waiting senders.
     pub async fn carry(&mut self, parcel: Parcel, turn: Option<&mut Turn>) -> Result<(), SessionError> {
         self.write(parcel.frame, parcel.content, turn).await
     }
 
-    /// Begins a change set.
+    /// Starts a change set, and waits until the replica host is ready for its extents.
     pub async fn begin(&mut self, change_set: ChangeSet) -> Result<(), SessionError> {
         self.send(&DataRequest::Begin(change_set)).await?;
         match self.answer().await? {
@@ -258,7 +257,8 @@ impl Session {
         }
     }
 
-    /// Ends the change set. Returns the point, and whether the holder confirmed that it still is the holder.
+    /// Finishes the change set. Returns the stored point, and whether the host confirmed that it is still the replica
+    /// host.
     pub async fn end(&mut self, extents: u64) -> Result<(Point, bool), SessionError> {
         self.send(&DataRequest::End { extents }).await?;
         match self.answer().await? {
@@ -277,7 +277,7 @@ impl Session {
         self.write(encode(request)?.into(), 0, None).await
     }
 
-    /// Writes one frame, in pieces if a limit applies.
+    /// Writes one frame, in pieces if a bandwidth limit applies.
     async fn write(
         &mut self,
         mut frame: Bytes,
@@ -328,7 +328,7 @@ fn encode(request: &DataRequest) -> Result<Vec<u8>, SessionError> {
     frame::encode(request, Alpn::Data.frame_max()).map_err(|error| SessionError::Lost(error.to_string()))
 }
 
-/// Does `work`, unless the holder reports no progress for [`STALL`] meanwhile.
+/// Runs `work`, or returns `None` if the replica host reports no progress for [`STALL`].
 async fn unless_stalled<T>(working: &mut watch::Receiver<()>, work: impl Future<Output = T>) -> Option<T> {
     let mut work = pin!(work);
     loop {
@@ -341,7 +341,7 @@ async fn unless_stalled<T>(working: &mut watch::Receiver<()>, work: impl Future<
     }
 }
 
-/// Does `work` unless the other side answers first. During a change set, an answer is a refusal.
+/// Runs `work`, but fails if the replica host replies first. A reply in the middle of a change set is always an error.
 async fn unless_answered<T>(
     answers: &mut mpsc::Receiver<Result<DataAnswer, String>>,
     work: impl Future<Output = Result<T, SessionError>>,

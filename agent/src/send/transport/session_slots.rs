@@ -1,8 +1,8 @@
-//! Slots for sessions at other nodes.
+//! Limits the number of concurrent sessions with each remote node.
 //!
-//! A session takes a stream of the one data connection between two nodes, and agents of the first release allow 32 of
-//! them. A VM keeps its session between two cycles only while no other VM waits for a slot there. So any number of VMs
-//! can be replicated from one node to one other.
+//! Each session uses one stream of the single data connection between two nodes, and agents of the first release allow
+//! only 32 streams. A VM keeps its session between cycles only while no other VM is waiting for a slot, so any number
+//! of VMs can be replicated between two nodes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,28 +11,28 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-/// Sessions to one node at a time. The remaining streams serve a reversal's other direction and the repair of points.
+/// The maximum number of sessions with one node. The remaining streams are for reverse replication and point repair.
 const PLACES: usize = 28;
 
-/// The slots of this node's senders at every other node.
+/// The session slots at each remote node.
 #[derive(Clone, Debug, Default)]
 pub struct Places(Arc<Mutex<BTreeMap<SocketAddr, There>>>);
 
-/// The slots at one node.
+/// The session slots at one remote node.
 #[derive(Clone, Debug)]
 struct There {
     free: Arc<Semaphore>,
     waiting: watch::Sender<usize>,
 }
 
-/// A slot that is taken until this is dropped.
+/// An occupied session slot, released on drop.
 #[derive(Debug)]
 pub struct Place {
     _permit: Option<OwnedSemaphorePermit>,
     waiting: watch::Receiver<usize>,
 }
 
-/// Counts one sender that waits.
+/// Counts a sender as waiting until the guard is dropped.
 struct Waits<'a>(&'a watch::Sender<usize>);
 
 impl<'a> Waits<'a> {
@@ -67,7 +67,7 @@ impl Places {
 }
 
 impl Place {
-    /// Completes when another sender waits for a slot at that node.
+    /// Waits until another sender needs a slot at the same node.
     pub async fn wanted(&mut self) {
         if self.waiting.wait_for(|count| *count > 0).await.is_err() {
             std::future::pending().await

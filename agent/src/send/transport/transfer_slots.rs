@@ -1,10 +1,9 @@
-//! Limits this node's concurrent transfers to the current `maximum_active_transfers`.
+//! Limits this node's concurrent transfers to `maximum_active_transfers`.
 //!
-//! A change set may take long on a slow line or under a low limit. If such transfers held every slot, no other VM could
-//! finish a cycle. So a transfer yields its slot after a turn if others wait, and queues again.
+//! A change set can take a long time on a slow or throttled link. If such transfers held every slot, no other VM could
+//! finish a cycle. A transfer therefore yields its slot after each time slice, and queues again.
 //!
-//! Control traffic never waits for a transfer: it has a socket of its own. A session that waits for its turn stays
-//! open, because QUIC's keep-alive goes on.
+//! Control traffic has its own socket and never waits for a transfer. QUIC keep-alives hold a queued session open.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +12,11 @@ use landfall_proto::seam::{Clock, Time};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// How long a transfer keeps its slot while others wait: long enough to fill a line, and short enough to serve a dozen
-/// waiting senders well within an interval of 30 s.
+/// How long a transfer keeps its slot while others wait. Long enough to saturate a link, and short enough to serve a
+/// dozen senders well within a 30 s interval.
 const TURN: Duration = Duration::from_secs(2);
 
-/// The slots for transfers.
+/// A resizable pool of transfer slots.
 #[derive(Clone, Debug)]
 pub struct Transfers {
     places: Arc<Semaphore>,
@@ -25,7 +24,7 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    /// `limit` slots.
+    /// Creates a pool of `limit` slots.
     pub fn new(limit: usize) -> Self {
         Self { places: Arc::new(Semaphore::new(limit)), granted: Arc::new(Mutex::new(limit)) }
     }
@@ -48,14 +47,14 @@ impl Transfers {
         Arc::clone(&self.places).acquire_owned().await.ok()
     }
 
-    /// Waits for a slot that is yielded after each turn.
+    /// Waits for a slot that is yielded after each time slice.
     pub async fn turn(&self, clock: Arc<dyn Clock>) -> Turn {
         let place = self.enter().await;
         Turn { transfers: self.clone(), place, since: clock.now(), clock }
     }
 }
 
-/// A slot that is yielded after each turn.
+/// A transfer slot that is yielded after each time slice.
 #[derive(Debug)]
 pub struct Turn {
     transfers: Transfers,
@@ -65,12 +64,12 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// Yields the slot if this turn is over. If no sender waits, the transfer continues immediately.
+    /// Yields and reacquires the slot if its time slice has expired. Returns immediately if no other sender is waiting.
     pub async fn renew(&mut self) {
         if self.place.is_some() && self.clock.now().since(self.since) < TURN {
             return;
         }
-        // Slots are granted first come, first served.
+        // The semaphore is fair, so releasing and reacquiring lets waiting senders go first.
         self.place = None;
         self.place = self.transfers.enter().await;
         self.since = self.clock.now();

@@ -1,4 +1,4 @@
-//! Streams the spooled change set to the holder.
+//! Streams the spooled change set to the replica host.
 
 use std::path::PathBuf;
 
@@ -16,15 +16,16 @@ use super::transfer_slots::Turn;
 use crate::send::spool::Spool;
 use crate::send::statistics::progress::Progress;
 
-/// Extents between the reader of a spool or disk and its session, 2 MiB at most: the network has a window of its own.
+/// The number of extents (at most 2 MiB) buffered between the spool reader and the session. QUIC has its own window.
 const EXTENTS_AHEAD: usize = 4;
 
-/// After so many extents, 128 MiB at most, a large spool leaves the page cache again.
+/// The spool is evicted from the page cache after this many extents (at most 128 MiB).
 const UNCACHE_EVERY: u64 = 256;
 
 impl Transport {
-    /// Sends the change set in flight, from where the holder already has it. Returns the holder's answer; an older holder
-    /// takes a part of a first copy without one.
+    /// Sends the spooled change set, resuming after the extents that the replica host already has.
+    ///
+    /// Returns the acknowledgement, or `None` for a part of an initial replication that is sent to an older host.
     pub(crate) async fn send_flight(
         &self,
         spool: &Spool,
@@ -55,7 +56,7 @@ impl Transport {
             session.begin(change_set).await?;
         }
         let mut extents = first;
-        // After a reversal, this change set holds all that differs from the old disks.
+        // Show progress for the first change set after a reversal, which holds all differences from the old disks.
         let total = self.reporter.figures.borrow().in_flight.map_or(0, |flight| flight.bytes);
         let progress = (spool.progress.is_none() && spool.record.points.is_empty() && session.lists_points())
             .then(|| Progress::of(&self.reporter, total));
@@ -73,14 +74,13 @@ impl Transport {
     }
 }
 
-/// Reads and packs the spool's extents ahead, from number `first`. If the spool cannot be read, the last item is an
-/// error.
+/// Reads and encodes the spool's extents in the background, starting at extent `first`. A read error is the last item.
 fn read_spool(spool: PathBuf, first: u64, mut wrapper: Wrapper) -> mpsc::Receiver<Result<Parcel, Refusal>> {
     let (ahead, extents) = mpsc::channel(EXTENTS_AHEAD);
 
     drop(aside(move || {
         let mut read = || {
-            // The holder checks each extent's hash, and a refusal makes the sender take another instant.
+            // No need to verify here: the replica host checks each extent's hash, and a mismatch causes a new capture.
             let mut reader = ChangeSetReader::open(&spool)?;
             reader.skip_to(first)?;
             for number in 0_u64.. {

@@ -1,4 +1,4 @@
-//! Waits for a VM that another program works on, if failing would throw away what was read of its disks.
+//! Waits for a VM that another program is using, in cases where failing would discard data that was already read.
 
 use std::time::Duration;
 
@@ -12,26 +12,26 @@ use crate::send::source::SourceReader;
 
 /// The pause between two requests for a busy VM.
 pub(crate) const PAUSE: Duration = Duration::from_secs(2);
-/// How many requests are made: for an hour.
+/// The maximum number of retries, which add up to an hour.
 const TRIES: u32 = 1800;
 
-/// For how many intervals a VM that cannot be read is no failure.
+/// The number of replication intervals for which a busy VM is not reported as an error.
 const PATIENCE: u32 = 2;
 
-/// The same at the shortest intervals: a migration, a backup or the minute of a boot does not get quicker with them.
+/// The minimum grace period. Migrations, backups and boots take just as long at a short replication interval.
 const PATIENCE_LEAST: Duration = Duration::from_secs(90);
 
-/// Who learns of a long wait. By default nobody does.
+/// Retries requests while a VM is busy, and reports a long wait. The default value reports to nobody.
 #[derive(Clone, Default)]
 pub(crate) struct BusyWait {
-    /// The figures that show the wait as their fault.
+    /// The sender status in which a long wait appears as an error.
     pub figures: watch::Sender<SenderFigures>,
-    /// For how long they do not.
+    /// How long to wait before reporting an error.
     pub quiet: Duration,
 }
 
 impl BusyWait {
-    /// The first answer of `ask` that is not `vm_busy`.
+    /// Repeats `request` until its result is not `vm_busy`, for up to an hour.
     pub(crate) async fn until_free<T, F>(&self, ask: impl Fn() -> F) -> Result<T, Refusal>
     where
         F: Future<Output = Result<T, Refusal>>,
@@ -55,7 +55,7 @@ impl BusyWait {
 }
 
 impl SourceReader {
-    /// For how long a VM that cannot be read is no failure.
+    /// Returns how long the VM may be busy before that is reported as an error.
     pub(crate) fn quiet_while_busy(&self) -> Duration {
         let least = if self.node.config.testing.interval.is_some() { Duration::ZERO } else { PATIENCE_LEAST };
         (self.interval * PATIENCE).max(least)

@@ -1,7 +1,8 @@
-//! Raw disks of a running VM, read from their files and volumes without a job.
+//! Reads a running VM's raw disks directly from their files or volumes, without a QEMU job.
 //!
-//! What is read is torn. The mark that was set before makes it good: the next instant reports every write since.
-//! A task beside the readers asks how the guest fares. It slows them down, and ends them once the VM no longer runs here.
+//! The data is inconsistent, but a dirty bitmap is started beforehand, so the next point-in-time view reports every
+//! write made in the meantime. A background task monitors the guest's disk latency. It throttles the readers, and
+//! cancels them once the VM no longer runs on this host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,12 +27,12 @@ use crate::decide::send::yielding::{Speed, Yielding};
 use crate::node::Node;
 use crate::send::source::SourceReader;
 
-/// How often the guest is looked at.
+/// How often the guest's disk latency is polled.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// The longest pause after one read. The sender's folder is held meanwhile, and a failover would wait for that.
+/// The longest pause after a read. The sender folder remains locked during the pause, which would delay a failover.
 const PAUSE_MOST: Duration = Duration::from_secs(1);
 
-/// The disks that can be read directly from an instant on, and how the VM was then.
+/// The disks that can be read directly, with the VM's run number and images at the time they were offered.
 #[derive(Clone, Debug, Default)]
 pub struct Offered {
     run: u64,
@@ -40,7 +41,7 @@ pub struct Offered {
 }
 
 impl Offered {
-    /// What `instant` offers of the disks that are `sent`.
+    /// Collects the directly readable disks of `instant` for which `is_sent` returns true.
     pub(crate) fn at(instant: &Instant, sent: impl Fn(&DiskTarget) -> bool) -> Self {
         let views = instant.views.iter().filter(|view| sent(&view.target));
         let files: BTreeMap<_, _> =
@@ -49,12 +50,12 @@ impl Offered {
         Self { run: instant.frozen.run, images, files }
     }
 
-    /// Whether it has no disk.
+    /// Returns true if no disk can be read directly.
     pub(crate) fn is_empty(&self) -> bool {
         self.files.is_empty()
     }
 
-    /// A disk that is not among `images` may only be slow to answer.
+    /// Returns true if a disk has a different path in `images`. Missing disks are ignored, as they may just be slow.
     fn has_other_image(&self, images: &[Image]) -> bool {
         self.images.iter().any(|then| images.iter().any(|now| now.target == then.target && now.path != then.path))
     }
@@ -66,21 +67,22 @@ fn overtaken() -> Refusal {
         .remedy("no action is needed; Landfall reads the disks again")
 }
 
-/// What the readers are told.
+/// The monitor's current instruction to the readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
     Wait,
     Read(Speed),
 }
 
-/// The direct reading of one VM. Its readers fail once it is dropped.
+/// One pass of direct reads over a VM's disks. Dropping it makes all its readers fail.
 pub(crate) struct Pass {
     readers: BTreeMap<DiskTarget, Direct>,
     _watching: JoinSet<()>,
 }
 
 impl Pass {
-    /// A comparison `takes_turns` with those of other VMs. A first copy has its own queue, and the line limits it.
+    /// Starts a pass. A resync sets `takes_turns` to queue behind other VMs. Initial replication does not, because it
+    /// has its own queue and is limited by the link.
     pub(crate) fn begin(source: &SourceReader, offered: &Offered, takes_turns: bool) -> Self {
         let (node, vm) = (&source.node, source.primary.vm.id);
         let (orders, told) = watch::channel(Order::Wait);
@@ -105,7 +107,7 @@ impl Pass {
         Self { readers, _watching: watching }
     }
 
-    /// The reader of `disk`, if that is read directly.
+    /// Returns the reader for `disk`, or `None` if the disk cannot be read directly.
     pub(super) fn reader(&self, disk: &DiskTarget) -> Option<Direct> {
         self.readers.get(disk).cloned()
     }
@@ -121,8 +123,8 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Whether the VM's report shows that the mark is lost. Its run also changes with a restart of the VM service, so that
-    /// counts only for a reader that `has_begun` nothing.
+    /// Returns true if the VM's report shows that the dirty bitmap is lost. The run number also changes when the VM
+    /// service restarts, so it is ignored once reading `has_begun`.
     fn is_overtaken(&self, has_begun: bool) -> bool {
         self.node.vms.vm(self.vm).is_some_and(|report| {
             let has_restarted = report.run > self.offered.run && !has_begun;
@@ -131,16 +133,16 @@ impl Watcher {
         })
     }
 
-    /// Ends when the VM no longer runs from these files here.
+    /// Throttles the readers until the VM no longer runs from these files on this host.
     async fn run(self) {
         let (mut yielding, mut speed) = (None, Speed::Full);
         let Ok(service) = self.node.vms.service() else { return };
         while !self.is_overtaken(yielding.is_some()) {
             let (has_read, now) = (self.has_read.swap(false, Ordering::Relaxed), self.node.outside.clock.now());
-            // A VM that is about to leave waits for no other.
+            // A VM that is about to fail over skips the queue.
             let is_leaving = self.node.state().vm(self.vm).is_locked();
             let has_turn = self.ticket.as_ref().is_none_or(|ticket| ticket.has_turn(has_read, now)) || is_leaving;
-            // While libvirt does not answer, the VM runs on, and so does the reading.
+            // If libvirt does not respond, the VM is still running, so keep reading at the current speed.
             match if has_turn { service.disk_waits(self.vm).await.ok() } else { None } {
                 Some(Some(waits)) => speed = yielding.get_or_insert_with(|| Yielding::begin(waits)).look(waits),
                 Some(None) => return,
@@ -152,13 +154,13 @@ impl Watcher {
     }
 }
 
-/// One disk that is read directly. Everything blocks.
+/// A throttled reader for one raw disk. Performs blocking I/O.
 #[derive(Clone)]
 pub(crate) struct Direct {
     file: DirectFile,
     told: watch::Receiver<Order>,
     has_read: Arc<AtomicBool>,
-    /// Held by the one thread that may read while the guest is slow.
+    /// Serializes reads while the guest's I/O is slow.
     alone: Arc<Mutex<()>>,
     clock: Arc<dyn Clock>,
     runtime: Handle,
@@ -172,7 +174,7 @@ impl Direct {
             if let Order::Read(speed) = *told.borrow_and_update() {
                 return Ok(speed);
             }
-            // Threads that read ahead are outside the runtime.
+            // Read-ahead threads run outside the tokio runtime.
             let _within = self.runtime.enter();
             drop(wait(told.changed()));
         }

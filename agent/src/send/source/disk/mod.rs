@@ -1,5 +1,5 @@
-//! Reads large amounts of a disk while its VM runs. The data is not consistent until a later instant adds the writes made
-//! in the meantime.
+//! Reads large amounts of a disk while its VM runs. The data is inconsistent until the writes made in the meantime are
+//! added from a later instant (point-in-time view).
 
 pub(crate) mod busy_wait;
 pub(super) mod direct_reads;

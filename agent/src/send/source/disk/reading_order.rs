@@ -1,4 +1,4 @@
-//! The VMs of this host take turns when their disks are compared: the earliest boot order first, so that it has a point soon.
+//! Queues the resyncs on this host by boot order, so that the VMs that boot first get a recovery point first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 use parking_lot::Mutex;
 
-/// A VM that has read nothing for so long holds up no other: its storage may hang.
+/// A VM that has read nothing for this long no longer blocks the queue, because its storage may be hung.
 const STALLED: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,11 +18,11 @@ struct Rank {
     vm: VmId,
 }
 
-/// The VMs that are compared or wait for that, each with the last time at which it has read or waited.
+/// The VMs that are resyncing or waiting to, each with the time at which it last read or waited.
 #[derive(Clone, Debug, Default)]
 pub struct ReadingOrder(Arc<Mutex<BTreeMap<Rank, Time>>>);
 
-/// A VM's place in that order, until it is dropped.
+/// A VM's entry in the resync queue. Dropping it leaves the queue.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     order: ReadingOrder,
@@ -30,7 +30,7 @@ pub(crate) struct Ticket {
 }
 
 impl ReadingOrder {
-    /// `vm` comes after all that are there with the same `boot_order` or an earlier one.
+    /// Queues `vm` behind all VMs with the same or an earlier `boot_order`.
     pub(crate) fn join(&self, vm: VmId, boot_order: u8, now: Time) -> Ticket {
         let rank = Rank { boot_order, since: now, vm };
         self.0.lock().insert(rank, now);
@@ -39,7 +39,7 @@ impl ReadingOrder {
 }
 
 impl Ticket {
-    /// Whether the VM may read now. `has_read`: whether it has since it last asked.
+    /// Returns true if the VM may read now. `has_read` says whether it has made progress since the last call.
     pub(super) fn has_turn(&self, has_read: bool, now: Time) -> bool {
         let mut all = self.order.0.lock();
         let has_turn = all.range(..self.rank).all(|(_, seen)| now.since(*seen) > STALLED);

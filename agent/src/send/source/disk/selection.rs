@@ -1,4 +1,4 @@
-//! Chooses how a disk is read beside its VM: directly if that is offered, or else in slices or from its image.
+//! Chooses how to read a disk while its VM may be running: directly if possible, otherwise in slices or from its image.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::codes;
 use crate::send::source::instant::capture::nanos;
 use crate::send::source::{SourceKind, SourceReader};
 
-/// Where a disk is read, and how its VM was found.
+/// The read method for a disk, and the state of its VM when the method was chosen.
 pub(crate) struct DiskSource {
     pub origin: Origin,
     run: u64,
@@ -24,7 +24,8 @@ pub(crate) struct DiskSource {
 }
 
 impl DiskSource {
-    /// What to remember of a whole reading of `content` that is about to begin, if its file reveals changes.
+    /// Returns the record for a full scan of `content` that starts now, or `None` if file metadata cannot reveal
+    /// changes.
     pub fn last_scan(&self, content: &Reading, clock: &dyn Clock) -> Result<Option<LastScan>, Refusal> {
         let scan = |stamp| LastScan { stamp, run: self.run, stopped: self.stopped, began_nanos: nanos(clock) };
         Ok(content.stamp()?.map(scan))
@@ -32,7 +33,7 @@ impl DiskSource {
 }
 
 impl SourceReader {
-    /// The VM as its service has last reported it.
+    /// Returns the VM service's latest report on the VM.
     pub(crate) fn report(&self) -> Result<VmReport, Refusal> {
         let gone = || {
             Refusal::new(
@@ -44,7 +45,7 @@ impl SourceReader {
         self.node.vms.vm(self.primary.vm.id).ok_or_else(gone)
     }
 
-    /// The disks that can be read directly. Only an instant without a mark to start from offers all of them.
+    /// Returns the disks that can be read directly. Only a view that is requested without a mark lists all of them.
     pub(crate) async fn offered(&mut self) -> Result<Offered, Refusal> {
         if self.kind == SourceKind::Points {
             return Ok(Offered::default());
@@ -64,7 +65,7 @@ impl SourceReader {
     }
 
     pub(crate) async fn disk_source(&self, pass: &Pass, disk: &DiskSpec) -> Result<DiskSource, Refusal> {
-        // A point can be sent also if somebody has migrated its VM away.
+        // A recovery point needs no VM report, so it can be sent even after the VM has migrated away.
         if let Some(point) = &self.point {
             let origin = Origin::Point(Arc::clone(point), disk.target.clone());
             return Ok(DiskSource { origin, run: Default::default(), stopped: false });

@@ -1,9 +1,12 @@
-//! A disk of a VM that may run, read without one instant: as its image, or in short instants one after the other.
+//! Reads a disk whose VM may be running, either from its image or through a series of short point-in-time views.
 //!
-//! If the VM's process caches parts of an image, the file is unreliable, so the VM service shows the disk at an
-//! instant. One instant for a whole disk would block other work on the VM, above all a migration. So each slice has its
-//! own instant, with a pause after it. If reads are slow, the guest's writes wait for the same disk: then reading takes half of the time.
-//! The mark that was set beforehand finds what is written meanwhile.
+//! The image file is unreliable while the VM's process caches parts of it, so the VM service exports the disk as an
+//! instant (point-in-time view). Holding one instant for a whole disk would block other operations, above all
+//! migration. The disk is therefore read in *slices* of a few seconds, each with its own instant and followed by a
+//! pause.
+//!
+//! Slow reads compete with the guest's writes, so they are limited to half of the time. A dirty bitmap that was started
+//! beforehand records what the guest writes meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,16 +35,16 @@ use crate::decide::send::sharing::Sharing;
 use crate::node::Node;
 use crate::send::source::instant::capture::image_of;
 
-/// For how long a slice is read. It is held for two seconds more, so that a read that has begun can end.
+/// How long a slice is read. Its view is held two seconds longer, so that a read in progress can finish.
 const READ_FOR: Duration = Duration::from_secs(8);
-/// The pause between two slices, in which other programs can get the VM.
+/// The pause between two slices, during which other programs can operate on the VM.
 const BETWEEN: Duration = Duration::from_millis(300);
-/// How often a read is tried, each time in a new instant.
+/// The maximum number of attempts for a read. Each retry uses a new view.
 const TRIES: u32 = 4;
-/// A read that takes this long has waited for the disk, and so would a write of the guest.
+/// A read that takes this long indicates a busy disk, which would also delay the guest's writes.
 const SLOW_READ: Duration = Duration::from_millis(10);
 
-/// Opens `disk` as it was at an instant: from the server that shows it, else from its image.
+/// Opens `disk` from its exported point-in-time view, or from its image if `views` has none for it.
 pub(crate) fn open_at(images: &[Image], views: &[View], disk: &DiskSpec) -> Result<Source, Refusal> {
     let image = image_of(images, disk)?;
     let named = |source| name_disk(source, &disk.target);
@@ -52,7 +55,7 @@ pub(crate) fn open_at(images: &[Image], views: &[View], disk: &DiskSpec) -> Resu
     Source::view(&export, disk.bytes).map(named)
 }
 
-/// What was written to `disk` since the mark of the instant at which `source` was opened, if that is known.
+/// Returns the blocks of `disk` that the dirty bitmap reports as written, or `None` if they are unknown.
 pub(crate) fn changed(source: &Source, views: &[View], disk: &DiskSpec) -> Result<Option<Blocks>, Refusal> {
     match views.iter().any(|view| view.target == disk.target && view.unchanged) {
         true => Ok(Some(Blocks::default())),
@@ -60,20 +63,20 @@ pub(crate) fn changed(source: &Source, views: &[View], disk: &DiskSpec) -> Resul
     }
 }
 
-/// Where a disk is read while its VM may run.
+/// The method for reading a disk whose VM may be running.
 #[derive(Clone)]
 pub(crate) enum Origin {
-    /// Its image.
+    /// From the image file.
     Image(Image),
-    /// Its VM service.
+    /// In slices, through point-in-time views from the VM service.
     Instants(Instants),
-    /// Its raw file or volume, beside the VM.
+    /// Directly from the raw file or volume of the running VM.
     Direct(Direct),
-    /// A point of a failed-over VM.
+    /// From a recovery point of a failed-over VM.
     Point(Arc<PinnedPoint>, DiskTarget),
 }
 
-/// What it takes to ask for instants.
+/// The parameters for reading a disk in slices.
 #[derive(Clone)]
 pub(crate) struct Instants {
     pub service: Arc<dyn VmService>,
@@ -83,14 +86,14 @@ pub(crate) struct Instants {
     pub vm: VmId,
     pub disk: DiskSpec,
     pub busy: BusyWait,
-    /// Whether the guest gets its disk for as long as each slow read has taken.
+    /// Whether each slow read is followed by an equally long pause, to leave disk time to the guest.
     pub shares: bool,
-    /// The jobs that this reading has had so far.
+    /// The history of earlier slices, which determines the pause before the next one.
     pub sharing: Arc<Mutex<Sharing>>,
 }
 
 impl Origin {
-    /// Where `disk` of a VM of this node is read.
+    /// Chooses between the image file and slices for `disk`, depending on what the VM service supports.
     pub async fn of(node: &Node, report: &VmReport, disk: &DiskSpec, busy: BusyWait) -> Result<Self, Refusal> {
         let image = image_of(&report.images, disk)?;
         if !node.vms.abilities().await?.reads_by_instants {
@@ -112,12 +115,12 @@ impl Origin {
         }))
     }
 
-    /// The same, unless `pass` reads `disk` directly.
+    /// Switches to direct reads if `pass` has a reader for `disk`.
     pub fn or_direct(self, pass: &Pass, disk: &DiskSpec) -> Self {
         pass.reader(&disk.target).filter(|direct| direct.bytes() == disk.bytes).map_or(self, Self::Direct)
     }
 
-    /// The same as one step of a longer reading.
+    /// Uses the slice history `sharing`, so that pauses carry over between the steps of a longer read.
     pub fn within(self, sharing: &Arc<Mutex<Sharing>>) -> Self {
         match self {
             Self::Instants(instants) => Self::Instants(Instants { sharing: Arc::clone(sharing), ..instants }),
@@ -125,7 +128,7 @@ impl Origin {
         }
     }
 
-    /// The same without pauses for the guest.
+    /// Disables the pauses after slow reads.
     pub fn at_full_speed(self) -> Self {
         match self {
             Self::Instants(instants) => Self::Instants(Instants { shares: false, ..instants }),
@@ -133,7 +136,7 @@ impl Origin {
         }
     }
 
-    /// Opens the disk. Blocks.
+    /// Opens the disk. Performs blocking I/O.
     pub fn open(&self) -> Result<Reading, Refusal> {
         match self {
             Self::Image(image) => Source::open(image).map(|source| Reading::Image(name_disk(source, &image.target))),
@@ -146,7 +149,7 @@ impl Origin {
     }
 }
 
-/// A disk that is being read.
+/// A disk that is open for reading.
 pub(crate) enum Reading {
     Image(Source),
     Slices(Box<Slices>),
@@ -155,7 +158,7 @@ pub(crate) enum Reading {
 }
 
 impl Reading {
-    /// The image's stamp, if it has one that reveals changes.
+    /// Returns the image file's metadata stamp, if it can be used to detect changes.
     pub fn stamp(&self) -> Result<Option<FileStamp>, Refusal> {
         match self {
             Self::Image(source) => source.stamp(),
@@ -163,7 +166,7 @@ impl Reading {
         }
     }
 
-    /// Releases the VM, so that the next instant can be taken.
+    /// Closes the disk and releases its point-in-time view, so that another view can be taken.
     pub fn close(self) {
         if let Self::Slices(slices) = &self {
             slices.close();
@@ -204,7 +207,7 @@ impl Readable for Reading {
     }
 }
 
-/// A disk in slices.
+/// Reads a disk through a series of short point-in-time views.
 pub(crate) struct Slices {
     instants: Instants,
     now: Mutex<Option<Slice>>,
@@ -214,18 +217,18 @@ struct Slice {
     source: Source,
     standstill: Standstill,
     until: Time,
-    /// When its job was asked for; `None` if the VM is off, so that nobody gains by a pause.
+    /// When the view was requested. `None` if the VM is off, in which case no pause is needed.
     asked: Option<Time>,
 }
 
 impl Slices {
-    /// Threads that read ahead come here too, and they are outside the runtime.
+    /// Blocks on `future`. Enters the runtime first, because read-ahead threads run outside it.
     fn wait<F: Future>(&self, future: F) -> F::Output {
         let _within = self.instants.runtime.enter();
         wait(future)
     }
 
-    /// Releases the VM.
+    /// Releases the current point-in-time view.
     pub(crate) fn close(&self) {
         self.end(&mut self.now.lock());
     }
@@ -234,7 +237,7 @@ impl Slices {
         self.wait(async { sleep(pause).await });
     }
 
-    /// Reads in the present slice, or in a new one if that is over. One read at a time leaves the guest its share.
+    /// Runs `work` in the current slice, or in a new one if it has expired. Reads are serialized to spare the guest.
     pub(crate) fn read<T>(&self, work: &mut dyn FnMut(&Source) -> Result<T, Refusal>) -> Result<T, Refusal> {
         let (mut now, mut tries) = (self.now.lock(), 0);
         loop {
@@ -255,7 +258,7 @@ impl Slices {
                     }
                     return Ok(done);
                 }
-                // The VM service ends an instant that was held for too long, as on storage that stalls.
+                // Retry in a new view: the VM service closes one that is held too long, for example on stalled storage.
                 Err(refusal) => {
                     self.end(&mut now);
                     tries += 1;
@@ -274,7 +277,7 @@ impl Slices {
         self.pause(pause);
         let asked = Mutex::new(clock.now());
         let (standstill, instant) = self.wait(busy.until_free(|| async {
-            // This thread outlives its sender, and an operator pauses a VM to free it for another program.
+            // Check for a pause here, because this thread outlives its sender and a pause must free the VM.
             if states.borrow().paused_since(*vm).is_some() {
                 return Err(Refusal::new(Class::Refused, codes::PAUSED, "the VM's replication is paused")
                     .remedy(format!("run `landfall vm resume {vm}` first")));
@@ -292,7 +295,7 @@ impl Slices {
         }
     }
 
-    /// Ends the present slice. It need not have held: data from several slices is no single instant anyway.
+    /// Ends the current slice. An expired view is harmless, since data from several slices is inconsistent anyway.
     fn end(&self, now: &mut Option<Slice>) {
         let Some(Slice { source, standstill, asked, .. }) = now.take() else { return };
         drop(source);
@@ -307,7 +310,7 @@ impl Slices {
 
 impl Drop for Slices {
     fn drop(&mut self) {
-        // The VM is released even if a pass has failed.
+        // Release the view even after a failed read. Dropping it needs the runtime.
         let _within = self.instants.runtime.enter();
         drop(self.now.lock().take());
     }

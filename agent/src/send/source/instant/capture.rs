@@ -1,4 +1,4 @@
-//! Taking one instant of a VM: freeze, scan every disk against what the holder has, spool the differences, thaw.
+//! Turns an instant (point-in-time view) into a change set: scans the disks, releases the view and seals the spool.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,38 +24,38 @@ use crate::node::blocking::blocking;
 use crate::send::source::SourceReader;
 use crate::send::source::marks::end_marked;
 
-/// What has become of an instant.
+/// The result of capturing a point-in-time view.
 pub(super) enum Capture {
     Point(Captured),
-    /// Only a new `mark`, up to which this was `written` to each disk.
+    /// No change set was spooled. `written` lists each disk's dirty blocks up to the new `mark`.
     Deferred {
         written: Vec<Option<Blocks>>,
         mark: Mark,
     },
 }
 
-/// What was captured.
+/// A spooled recovery point, with statistics about its capture.
 #[derive(Clone, Debug)]
 pub struct Captured {
     /// The change set; its extents are in the spool.
     pub change_set: ChangeSet,
-    /// The bytes that it changes.
+    /// The number of bytes that the change set modifies.
     pub bytes: u64,
-    /// How the instant was held.
+    /// How the point-in-time view was obtained.
     pub method: FreezeMethod,
-    /// For how long the VM stood still.
+    /// How long the VM was paused.
     pub stood_still_micros: u64,
     /// Bytes that differ although change tracking did not report them, by disk.
     pub missed: Vec<(DiskTarget, u64)>,
     /// How each disk was read.
     pub readings: Vec<DiskReading>,
-    /// What to remember of the scans.
+    /// The file metadata at the time of each scan, used to skip unchanged disks later.
     pub scans: Vec<(DiskTarget, LastScan)>,
 }
 
 impl SourceReader {
-    /// Does `job`, and ends its instant. The change set of point `sequence` is in the spool then, unless it is deferred.
-    /// The other site gets the announcement of its disks first.
+    /// Runs `job` and releases its point-in-time view. Unless the changes are deferred, announces the disk identities
+    /// to the destination and seals the change set of point `sequence` in the spool.
     pub(super) async fn capture(
         &mut self,
         job: Job,
@@ -88,7 +88,7 @@ impl SourceReader {
                 return Err(refusal);
             }
         };
-        // Last of all, so that a VM that leaves this node next takes the mark along.
+        // Set the mark as the last operation on the VM, so that a following migration carries it along.
         let tip = Tip { sequence, root: content_root_of(&scanned.found.disks) };
         let thawed = standstill.end_as(Mark(tip.root), backlog.kept_mark()).await?;
         sender_folder.record_instant(sequence, (method == FreezeMethod::Off).then_some(run));
@@ -96,7 +96,8 @@ impl SourceReader {
             sender_folder.room.lacks(needed, node.outside.clock.now());
         }
         let Scanned { mut writer, turn, found: Found { disks, scans, missed, readings, replaced } } = scanned;
-        // Before the seal: after a crash a sealed change set is sent, and nothing would know what it has replaced.
+        // Announce before sealing. A sealed change set is sent after a crash, but the list of replaced disks would be
+        // lost.
         let announced = match announcement {
             Some(announcement) => announcement.make(node, primary, sequence, &replaced).await,
             None => Ok(()),
@@ -123,7 +124,7 @@ impl SourceReader {
     }
 }
 
-/// The image of a disk among those that were frozen.
+/// Finds the image of `disk` in `images`. Fails if the image is missing or its size has changed.
 pub fn image_of<'a>(images: &'a [Image], disk: &DiskSpec) -> Result<&'a Image, Refusal> {
     let image = images.iter().find(|image| image.target == disk.target).ok_or_else(|| {
         Refusal::new(Class::Failed, codes::DISK_MISSING, format!("the VM no longer has a disk '{}'", disk.target))
@@ -133,7 +134,7 @@ pub fn image_of<'a>(images: &'a [Image], disk: &DiskSpec) -> Result<&'a Image, R
     Ok(image)
 }
 
-/// The wall clock in nanoseconds since 1970, as the times of files are.
+/// Returns the wall clock time in nanoseconds since the Unix epoch, for comparison with file timestamps.
 pub(crate) fn nanos(clock: &dyn Clock) -> i128 {
     i128::from(clock.wall().0) * 1_000_000
 }

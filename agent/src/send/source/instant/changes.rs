@@ -1,5 +1,8 @@
-//! Takes an instant. The VM service is asked for the writes since the mark of the backlog. If they fit into the spool, the
-//! instant becomes a point; if they are too many or not known, they join the backlog.
+//! Takes an instant (point-in-time view), and asks the VM service for the writes since the backlog's mark (dirty
+//! bitmap).
+//!
+//! If the writes fit into the spool, they become a recovery point. If they are too large or unknown, they join the
+//! backlog.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,31 +31,32 @@ use crate::send::spool::{Spool, disk_space};
 use crate::send::transport::frames::Packaging;
 use crate::send::transport::session::SessionError;
 
-/// A disk that is read whole in less than a slice, on a worn hard disk: nothing is gained by reading it in several.
+/// Disks up to this size are read from a single view, since even a slow hard disk reads them within one slice.
 const SMALL_BYTES: u64 = 512 << 20;
 
-/// How old an answer of the other hosts may be before disks are read. They are asked anew afterwards.
+/// The maximum age of other hosts' VM reports before the disks are read. The hosts are queried again afterwards.
 pub(super) const RECENT: Duration = Duration::from_secs(2);
 
-/// Whether nothing has happened to the VM from `then` until `now` that explains the loss of a mark.
+/// Returns true if the VM is off, or if no restart or image change since `then` could explain a lost dirty bitmap.
 fn is_same_run(then: &Frozen, now: &Frozen) -> bool {
     let has_image = |image: &Image| then.images.iter().any(|old| old.target == image.target && old.path == image.path);
     let mut of_guest = now.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
     now.method == FreezeMethod::Off || (then.run == now.run && of_guest.all(has_image))
 }
 
-/// Refuses disks that are read as off while another host runs their VM. That host answered at most `age` ago.
+/// Fails if the VM is off on this host but running on another, which would make its disks inconsistent. Accepts host
+/// reports that are up to `age` old.
 pub(crate) async fn refuse_torn(node: &Node, vm: VmId, method: FreezeMethod, age: Duration) -> Result<(), Refusal> {
     if method != FreezeMethod::Off || !node.vms.defines_vms().await? || planted::is(Bug::OffReadWhileItRuns) {
         return Ok(());
     }
-    // It is busy only until the other host has become its sender.
+    // Report the VM as busy, since this lasts only until the other host becomes the sender.
     let busy = |why: Refusal| Refusal { code: Code::VmBusy.word().into(), ..why };
     vm_locations::refuse_running_elsewhere(node, vm, age).await.map_err(busy)
 }
 
 impl SourceReader {
-    /// Gives `backlog` a mark that covers all its disks, and takes in what was written until then.
+    /// Starts a new dirty bitmap that covers all disks, and adds the writes recorded so far to `backlog`.
     pub(crate) async fn renew_mark(&mut self, spool: &mut Spool, backlog: Backlog) -> Result<Backlog, SessionError> {
         let hold = self.patience.hold(&self.primary.vm.disks);
         let (standstill, instant) = self.begin(spool, Asked::since(backlog.since), hold, false).await?;
@@ -60,7 +64,7 @@ impl SourceReader {
         Ok(self.finish(spool, job, standstill, hold, 0).await?)
     }
 
-    /// Takes an instant. Either its change set is in flight then, or its writes have joined `backlog`.
+    /// Takes a point-in-time view, and either spools its change set or adds its dirty blocks to `backlog`.
     pub(crate) async fn take_instant(
         &mut self,
         spool: &mut Spool,
@@ -84,7 +88,7 @@ impl SourceReader {
         let unknown = instant.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
         self.sender_folder.note_unknown(unknown.collect(), instant.frozen.run, just_marked);
         let doubt = self.doubt(spool, &instant, &backlog).await?;
-        // What a search finds may well fit into one spool.
+        // A full scan may find few enough changes for one spool, so do not switch to parts yet.
         let searches = self.primary.vm.disks.iter().any(|disk| self.must_be_searched(&instant, disk));
         backlog.in_round = !searches;
         let mut job = self.job(instant.clone(), backlog, if searches { Closing::Never } else { closing });
@@ -117,7 +121,7 @@ impl SourceReader {
         }
     }
 
-    /// Does `job` within `hold`, and records what has come of it.
+    /// Runs `job` within the time limit `hold`, and records the outcome in the spool or the backlog.
     async fn finish(
         &mut self,
         spool: &mut Spool,
@@ -129,7 +133,7 @@ impl SourceReader {
         let backlog = Arc::clone(&job.backlog);
         let instant = job.instant.clone();
         let closing = job.closing;
-        // A VM that stands still must not wait for the compression.
+        // If the VM is paused for the capture, postpone compression until the upload.
         spool.is_packed = instant.frozen.method != FreezeMethod::Stopped;
         job.packaging =
             if spool.is_packed { self.packaging } else { Packaging { proof: self.packaging.proof, ..job.packaging } };
@@ -168,7 +172,7 @@ impl SourceReader {
         }
     }
 
-    /// Puts what was `captured` at `instant` in flight.
+    /// Makes `captured` the change set in flight, and publishes its statistics.
     fn record_point(&mut self, spool: &mut Spool, instant: &Instant, captured: Captured) {
         let is_tracked = instant.views.iter().any(|view| view.is_tracked());
         captured.missed.iter().for_each(|(disk, bytes)| self.reporter.record_missed(disk, *bytes));
@@ -193,8 +197,8 @@ impl SourceReader {
         self.end_reading();
     }
 
-    /// Whether this cycle needs nothing of a disk that was not written. The holder's point must be the one that this
-    /// sender has `tracked` last: then the disks have the sizes of their indexes.
+    /// Returns true if this cycle may skip the disks that are reported as unchanged. The replica must be at the point
+    /// that this sender `tracked` last, which guarantees that the disk sizes match their indexes.
     async fn may_skip_unchanged(&self, tracked: Option<Root>, backlog: &Backlog) -> Result<bool, Refusal> {
         let follows_tracked = !backlog.is_saved && backlog.base.is_some_and(|newest| Some(newest.root) == tracked);
         if !follows_tracked || self.node.state().vm(self.primary.vm.id).is_locked() {
@@ -204,7 +208,7 @@ impl SourceReader {
         Ok(!blocking(move || Cursor::load(&folder, now)).await?.is_due(now))
     }
 
-    /// Records why tracked disks are about to be read whole, if they are.
+    /// Reports a loss of change tracking if normally tracked disks are about to be read in full.
     fn record_lost_tracking(&self, instant: &Instant, just_marked: bool) {
         let was_tracked = |target: &DiskTarget| {
             let figures = self.reporter.figures.borrow();
@@ -227,7 +231,8 @@ impl SourceReader {
         }
     }
 
-    /// Takes an instant. If disks were already read for it, waits until other programs are done with the VM.
+    /// Opens a point-in-time view and checks it against the other hosts. Callers set `wait_if_busy` if failing on a
+    /// busy VM would waste earlier reads.
     async fn begin(
         &mut self,
         spool: &Spool,
@@ -251,7 +256,7 @@ impl SourceReader {
         }
     }
 
-    /// What this cycle reads for the weekly check. A failover never waits for that.
+    /// Returns the range that this cycle reads for the weekly tracking check. The check is skipped during a failover.
     async fn slice_to_check(&self, instant: &Instant) -> Result<Option<Slice>, Refusal> {
         let is_tracked =
             |disk: &&DiskSpec| instant.views.iter().any(|view| view.target == disk.target && view.is_tracked());
@@ -270,7 +275,7 @@ impl SourceReader {
         Ok(slice)
     }
 
-    /// Whether a normally tracked disk would have to be read whole at this instant.
+    /// Returns true if `disk` has lost its change tracking and is too large to read in full from this one view.
     fn must_be_searched(&self, instant: &Instant, disk: &DiskSpec) -> bool {
         let view = instant.views.iter().find(|view| view.target == disk.target);
         view.is_some_and(|view| !view.is_tracked())

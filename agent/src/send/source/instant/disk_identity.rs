@@ -1,4 +1,5 @@
-//! Tells the other site which images a point is read from, so that it knows which of its disks earlier points have.
+//! Tells the destination which image each disk of a recovery point was read from, so that it can match disks across
+//! points.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
@@ -13,18 +14,18 @@ use crate::node::{Node, rewind};
 use crate::send::destination::Destination;
 use crate::send::source::SourceReader;
 
-/// The disks of a point, as the other site is told them.
+/// The disk identities to report to the destination.
 #[derive(Clone, Debug)]
 pub(crate) struct Announcement {
-    /// Each counts as keeping its data, until a scan shows otherwise.
+    /// The guest's disks. Each is assumed to keep its data unless a scan shows that it was replaced.
     disks: Vec<SeenDisk>,
-    /// Whether a disk has come or gone since the last announcement.
+    /// Whether a disk was added or removed since the last announcement.
     has_other_names: bool,
     is_made: bool,
 }
 
 impl SourceReader {
-    /// Replaces the last announcement if `instant` has other disks. Returns it if it is still to be made.
+    /// Updates the announcement from the disks of `instant`, and returns it if it has not been sent yet.
     pub(super) fn announcement(&mut self, instant: &Instant) -> Option<&mut Announcement> {
         if !self.destination.records_disk_identities(&self.node.state()) {
             return None;
@@ -55,8 +56,8 @@ impl SourceReader {
 }
 
 impl Announcement {
-    /// Announces the point `sequence`. Refused only if that point must not be sent without it: if every disk goes on
-    /// from the point before, the next cycle may announce them.
+    /// Announces the disks of point `sequence`. A failure is returned only if a disk was added, removed or replaced.
+    /// Otherwise the point is safe to send, and the next cycle retries the announcement.
     pub(super) async fn make(
         &mut self,
         node: &Node,

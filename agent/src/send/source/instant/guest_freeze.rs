@@ -1,4 +1,4 @@
-//! Application-consistent points: asking for one when it is due, and reporting what came of it.
+//! Decides when to freeze the guest for an application-consistent recovery point, and reports the result.
 
 use std::time::Duration;
 
@@ -11,12 +11,13 @@ use crate::send::source::SourceReader;
 use crate::send::spool::Spool;
 
 impl SourceReader {
-    /// The interval of this VM's application-consistent points. Without older points the next cycle would replace each.
+    /// Returns the interval between application-consistent points. Returns `None` if they are disabled or the VM
+    /// retains no older points, since the next cycle would then replace each one.
     fn application_interval(&self) -> Option<Duration> {
         self.node.state().resolved_settings().application_points.filter(|_| self.primary.recovery_points > 0)
     }
 
-    /// Whether the guest is to be frozen for the next instant.
+    /// Returns true if the guest's file systems should be frozen for the next capture.
     pub(super) async fn wants_application(&mut self, spool: &Spool) -> bool {
         if self.is_freeze_asked {
             return self.node.vms.abilities().await.is_ok_and(|able| able.application_points);
@@ -46,7 +47,7 @@ impl SourceReader {
         level >= Consistency::APPLICATION_SINCE
     }
 
-    /// Records an instant for which the guest was to be frozen.
+    /// Records the outcome of a capture for which a guest freeze was requested.
     pub(super) fn record_application(&mut self, instant: &Instant) {
         if instant.frozen.method == FreezeMethod::Off {
             self.application.failed = None;

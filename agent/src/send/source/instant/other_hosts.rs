@@ -22,7 +22,7 @@ use crate::send::spool::Spool;
 /// The file in the sender's folder with the last [`Observation`].
 const OBSERVATION: &str = "observation.json";
 
-/// Whether the VM is off and has a raw volume, which records no writes of other hosts.
+/// Returns true if the VM is off and has a raw volume, on which writes by other hosts leave no trace.
 fn has_unwatched_volume(instant: &Instant) -> bool {
     let is_volume = |path: &Path| network_name(path).is_some() || stored_in(path).starts_with("/dev");
     instant.frozen.method == FreezeMethod::Off
@@ -30,8 +30,8 @@ fn has_unwatched_volume(instant: &Instant) -> bool {
 }
 
 impl SourceReader {
-    /// Returns `standstill` if the changes that `instant` reports can be trusted. Otherwise it ends the instant and deletes the
-    /// VM's marks, so that the next instant resyncs the disks.
+    /// Returns `standstill` if the changes that `instant` reports can be trusted. Otherwise releases the view, deletes
+    /// the VM's dirty bitmaps so that the next capture resyncs the disks, and returns `None`.
     pub(super) async fn check_other_hosts(
         &self,
         spool: &Spool,
@@ -67,7 +67,7 @@ impl SourceReader {
                 self.warn_of_local_front();
             }
         }
-        // Last, so that a crash cannot leave a new observation beside stale marks.
+        // Save the observation last, so that a crash cannot pair it with stale dirty bitmaps.
         if before != Some(now) {
             self.save_observation(now).await?;
         }
@@ -100,15 +100,15 @@ impl SourceReader {
         }
     }
 
-    /// Refuses to make a point of a VM that is off here if another host may have newer data. Such a point would look fresh, and
-    /// would displace the last trusted one.
+    /// Fails if the VM is off on this host and another host may have newer data. A recovery point of the local disks
+    /// would look fresh, and would displace the last trustworthy point.
     async fn refuse_possibly_stale(&self, spool: &Spool, instant: &Instant) -> Result<(), Refusal> {
         let vm = self.primary.vm.id;
         if instant.may_be_outdated {
             vm_locations::refuse_second_definition(&self.node, vm, RECENT).await?;
         }
         let state = self.node.state();
-        // An operator has asked for these very disks: by enabling replication, or by a failover or a restore.
+        // An operator has explicitly chosen these disks, by enabling replication or starting a failover or restore.
         let is_requested = state.is_locked(vm)
             || state.site.run_of(vm).is_some_and(|(run, _)| run.goal != Goal::Drill)
             || (spool.record.points.is_empty()

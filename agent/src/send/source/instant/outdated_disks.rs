@@ -1,5 +1,6 @@
-//! Keeps a host from replacing a replica with the disks of an old definition. Such a host becomes the sender of a VM that
-//! is off as soon as the host that ran it last has no definition any more.
+//! Prevents a host from overwriting a replica with the outdated disks of a leftover VM definition.
+//!
+//! Such a host becomes the sender of a stopped VM as soon as the VM is undefined on the host that last ran it.
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
@@ -15,31 +16,32 @@ use crate::send::spool::Spool;
 use crate::send::spool::backlog::Backlog;
 use crate::send::transport::session::SessionError;
 
-/// A refusal, which holds until its VM runs again. To find it once more would take another comparison.
+/// A cached error about outdated disks, valid until the VM runs again. Detecting it again would take another resync.
 pub(crate) struct Outdated {
     run: u64,
     refusal: Refusal,
 }
 
-/// Disks that nobody has written since another host took the newest point. They must equal that point.
+/// Local disks that were last written before another host created the newest recovery point. They are outdated unless
+/// they match that point.
 pub(crate) struct Doubt {
     run: u64,
-    /// When that point was taken.
+    /// When the other host's recovery point was created.
     taken_at: UnixMillis,
-    /// Whether a comparison with the holder has found differences already.
+    /// Whether a resync has already found differences.
     has_differences: bool,
-    /// Their roots at the holder.
+    /// The root hash of each disk in the replica.
     roots: Vec<(DiskTarget, Root)>,
 }
 
-/// Whether all `images` are files that nobody has written since `time`. Blocks.
+/// Returns true if all `images` are files last modified before `time`. Performs blocking I/O.
 fn are_older_than(images: &[Image], time: UnixMillis) -> bool {
     let stamp = |image: &Image| FileStamp::of(&image.path).ok().flatten();
     images.iter().all(|image| stamp(image).is_some_and(|stamp| stamp.mtime_nanos / 1_000_000 < i128::from(time.0)))
 }
 
 impl SourceReader {
-    /// Repeats the refusal of [`Self::refuse_older_disks`] while that holds.
+    /// Returns the cached error from [`Self::refuse_older_disks`], unless the VM has run since.
     pub(crate) fn refuse_known_older_disks(&self) -> Result<(), Refusal> {
         let run = self.node.vms.vm(self.primary.vm.id).map(|report| report.run);
         match &self.outdated {
@@ -48,7 +50,8 @@ impl SourceReader {
         }
     }
 
-    /// What must not have changed at `instant`. `None` unless another host has sent the point that `backlog` starts from.
+    /// Returns the disks that may be outdated: another host sent the base point of `backlog`, and the local images are
+    /// older than that point.
     pub(super) async fn doubt(
         &self,
         spool: &Spool,
@@ -75,7 +78,7 @@ impl SourceReader {
         Ok(Some(Doubt { run: instant.frozen.run, taken_at, has_differences, roots }))
     }
 
-    /// Drops the change set in flight and refuses, if it changes what is in `doubt`.
+    /// Drops the spooled change set and the backlog, and fails, if the `suspect` disks differ from the replica.
     pub(super) async fn refuse_older_disks(&mut self, spool: &mut Spool, doubt: Doubt) -> Result<(), SessionError> {
         let Doubt { run, taken_at, has_differences, roots } = doubt;
         let mut captured = spool.flight.iter().flat_map(|set| &set.disks);

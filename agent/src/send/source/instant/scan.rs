@@ -1,4 +1,6 @@
-//! Scans the disks of an instant against what the holder has, into a spool. Everything blocks.
+//! Compares the disks of an instant (point-in-time view) with their indexes, and spools the blocks that differ.
+//!
+//! Performs blocking I/O.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,29 +37,29 @@ pub(super) struct Job {
     pub(super) backlog: Arc<Backlog>,
     pub(super) closing: Closing,
     pub(super) packaging: Packaging,
-    /// What this cycle reads to check the tracking.
+    /// The range that this cycle reads for the weekly tracking check.
     pub(super) check: Option<Slice>,
     /// Whether a disk that is reported as unchanged keeps its root without being opened.
     pub(super) skips_unchanged: bool,
-    /// Whether [`Found::replaced`] is wanted.
+    /// Whether to detect replaced disks for [`Found::replaced`].
     pub(super) identifies: bool,
 }
 
-/// What a scan comes to.
+/// The result of a scan job.
 pub(super) enum Outcome {
     Spooled(Box<Scanned>),
-    /// It is too much for the spool. This was written to each disk, as far as that is known.
+    /// Nothing was spooled, so the changes go to the backlog. Holds each disk's dirty blocks, if known.
     Deferred(Vec<Option<Blocks>>),
 }
 
 pub(super) struct Scanned {
-    // Dropped in this order, so that the writer flushes its buffer before the next sender's turn.
+    // Field order matters: the writer must flush its buffer before the folder lock is released.
     pub(super) writer: ChangeSetWriter,
     pub(super) turn: OwnedMutexGuard<()>,
     pub(super) found: Found,
 }
 
-/// What was found of the disks.
+/// The per-disk results of a scan.
 #[derive(Default)]
 pub(super) struct Found {
     pub(super) readings: Vec<DiskReading>,
@@ -65,26 +67,27 @@ pub(super) struct Found {
     pub(super) scans: Vec<(DiskTarget, LastScan)>,
     /// The bytes that differ although the VM service did not report them.
     pub(super) missed: Vec<(DiskTarget, u64)>,
-    /// The disks that have next to nothing of what the holder has under their names.
+    /// The disks that share almost no data with the same-named disks in the replica.
     pub(super) replaced: Vec<DiskTarget>,
 }
 
-/// One disk at the instant.
+/// A disk that is ready to be scanned.
 struct Disk<'a> {
     backlog: &'a DiskBacklog,
-    /// `None` if nothing is to be read.
+    /// The open disk, or `None` if it is skipped as unchanged.
     source: Option<Source>,
     scan: Option<LastScan>,
-    /// What the VM service reports as written, if it knows.
+    /// The dirty blocks reported by the VM service, or `None` if the disk is untracked.
     reported: Option<Blocks>,
-    /// All that may differ from the index, if that is known.
+    /// The blocks that may differ from the index, or `None` if the whole disk must be read.
     to_read: Option<Blocks>,
 }
 
-/// Takes the extents that differ, while they fit.
+/// Appends changed extents to the spool until the reserved disk space is used up.
 struct SpoolWriter {
     writer: ChangeSetWriter,
-    /// Without it, the writer reserves as it grows, and counts what does not fit, so that its refusal has the figure.
+    /// The reserved disk space. If `None`, the writer reserves as it grows, and counts any excess for its error
+    /// message.
     room: Option<Reservation>,
     is_full: bool,
     packer: Packer,
@@ -118,14 +121,14 @@ impl Job {
             let SpoolWriter { writer, is_full, .. } = spool;
             let Err(refusal) = scanned else { return Ok(Outcome::Spooled(Box::new(Scanned { writer, turn, found }))) };
             drop(writer);
-            // An incomplete spool is useless and takes room.
+            // An incomplete spool only wastes disk space.
             let removed = self.sender_folder.give_up(&self.backlog.roots());
             if is_full { removed? } else { return Err(refusal) }
         }
         Ok(Outcome::Deferred(disks.into_iter().map(|disk| disk.to_read).collect()))
     }
 
-    /// Opens a disk, and finds out what has to be read of it.
+    /// Opens a disk and determines which of its blocks must be read.
     fn open<'a>(&self, backlog: &'a DiskBacklog) -> Result<Disk<'a>, Refusal> {
         let Instant { frozen, views, .. } = &self.instant;
         let spec = &backlog.spec;
@@ -157,7 +160,8 @@ impl Job {
         Ok(Disk { backlog, source: Some(source), scan, reported, to_read })
     }
 
-    /// Begins the spool, unless `disks` are known to have too much for it. Adds the slice that is checked.
+    /// Creates the spool file, and adds the tracking check's range to the blocks to read. Returns `None` if no change
+    /// set is wanted or the changes are known not to fit.
     fn spool_for(&self, disks: &mut [Disk<'_>]) -> Result<Option<SpoolWriter>, Refusal> {
         let known: u64 = disks.iter().filter_map(|disk| disk.to_read.as_ref()).map(Blocks::bytes).sum();
         let most = match self.closing {
@@ -172,7 +176,7 @@ impl Job {
             disk.to_read.iter_mut().for_each(|to_read| to_read.extend(checked.map(|slice| slice.range.clone())));
         }
         let possible: u64 = disks.iter().map(Disk::read_bytes).sum();
-        // Another VM may have taken the room meanwhile, and a part can do with less.
+        // Another VM may have used up the disk space. If so, fall back to parts, which need less.
         let room = most.map(|most| reserve(&self.sender_folder.folder, "a change set", most.min(possible))).transpose();
         let room = match room {
             Err(_) if known > 0 => return Ok(None),
@@ -187,7 +191,7 @@ impl Job {
         self.check.as_ref().filter(|slice| slice.disk == disk.backlog.spec.target)
     }
 
-    /// The changes of `disk` go into `spool`, and its index is kept under its root.
+    /// Appends the changes of `disk` to `spool`, and stores the updated index under its new root hash.
     fn scan(&self, number: u16, disk: &Disk<'_>, spool: &mut SpoolWriter, found: &mut Found) -> Result<(), Refusal> {
         let DiskBacklog { ref spec, mut root, mut is_replaced, .. } = *disk.backlog;
         let target = &spec.target;
@@ -241,7 +245,7 @@ impl Disk<'_> {
     }
 }
 
-/// The bytes that an extent covers.
+/// Returns the byte range that `extent` covers.
 fn extent_range(extent: &Extent) -> Range<u64> {
     extent.offset..extent.offset + extent::length(extent)
 }

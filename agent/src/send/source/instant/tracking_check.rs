@@ -1,6 +1,7 @@
-//! The weekly check of tracking: a bitmap that misses a write makes wrong points with right roots.
+//! The weekly check of change tracking.
 //!
-//! Each cycle reads one slice of the disks beside what was reported as written, so no cycle waits for the check.
+//! If a dirty bitmap misses a write, recovery points are wrong even though their root hashes verify. To detect this
+//! without delaying replication, each cycle reads one slice of the disks in addition to the dirty blocks.
 
 use std::ops::Range;
 use std::path::Path;
@@ -11,36 +12,37 @@ use landfall_proto::id::{DiskTarget, UnixMillis};
 use landfall_proto::model::DiskSpec;
 use landfall_replica::image::durable;
 
-/// The time from the beginning of one check to the next.
+/// The time between the starts of two checks.
 const EVERY_MS: u64 = 7 * 24 * 3600 * 1000;
-/// When the last check began, in milliseconds since 1970; while it goes on, also its disk and offset.
+/// The file that stores when the last check started (Unix milliseconds) and, during a check, its disk and offset.
 const FILE: &str = "tracking-checked";
-/// The pace of a check: 2 TiB in three days.
+/// The read rate of a check, about 2 TiB in three days.
 const BYTES_A_SECOND: u64 = 8 << 20;
-/// The bounds of a slice. A migration waits while it is read, for about ten seconds at most.
+/// The minimum and maximum size of a slice. Reading one delays a migration by at most about ten seconds.
 const SLICE_BYTES: Range<u64> = 64 << 20..2 << 30;
 
-/// How far the check is.
+/// The progress of the tracking check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Cursor {
     began: UnixMillis,
-    /// Where it goes on; `None` once it has ended.
+    /// The disk and offset to check next, or `None` between checks.
     at: Option<(DiskTarget, u64)>,
 }
 
-/// What one cycle checks.
+/// The disk range that one cycle checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slice {
-    /// The disk.
+    /// The disk to read.
     pub disk: DiskTarget,
-    /// Its bytes.
+    /// The byte range to read.
     pub range: Range<u64>,
-    /// The cursor behind it.
+    /// The cursor to save once this slice has been checked.
     pub(super) then: Cursor,
 }
 
 impl Cursor {
-    /// The cursor in a sender's folder. Without one, the first check is a week from `now`. Blocks.
+    /// Loads the cursor from `folder`. If there is none, schedules the first check a week from `now`. Performs blocking
+    /// I/O.
     pub(crate) fn load(folder: &Path, now: UnixMillis) -> Result<Self, Refusal> {
         let text = std::fs::read_to_string(folder.join(FILE)).unwrap_or_default();
         let mut words = text.split_whitespace();
@@ -52,23 +54,23 @@ impl Cursor {
         Ok(Self { began: UnixMillis(began), at })
     }
 
-    /// Blocks.
+    /// Saves the cursor durably in `folder`. Performs blocking I/O.
     pub(crate) fn save(&self, folder: &Path) -> Result<(), Refusal> {
         let at = self.at.as_ref().map(|(disk, offset)| format!(" {disk} {offset}")).unwrap_or_default();
         durable::replace(&folder.join(FILE), format!("{}{at}", self.began.0).as_bytes())
     }
 
-    /// Whether a check is under way.
     pub(super) fn is_open(&self) -> bool {
         self.at.is_some()
     }
 
-    /// Whether a check is under way, or is to begin.
+    /// Returns true if a check is in progress or should start.
     pub(super) fn is_due(&self, now: UnixMillis) -> bool {
         self.is_open() || now.0.saturating_sub(self.began.0) >= EVERY_MS
     }
 
-    /// The slice for a cycle of `interval`, if a check is due or under way. `disks` are the tracked ones, by target.
+    /// Returns the next slice, sized for one `interval`, if a check is due. `disks` are the tracked disks, sorted by
+    /// target.
     pub(crate) fn slice(&self, disks: &[&DiskSpec], interval: Duration, now: UnixMillis) -> Option<Slice> {
         let first = &disks.first()?.target;
         let (began, target, offset) = match &self.at {
@@ -78,7 +80,7 @@ impl Cursor {
         };
         let mut left = disks.iter().filter(|disk| disk.target >= *target);
         let Some(disk) = left.next() else {
-            // Its disk is gone, and was the last.
+            // The cursor's disk was removed and no other follows it, so finish the check.
             return Some(Slice { disk: first.clone(), range: 0..0, then: Self { began, at: None } });
         };
         let start = if disk.target == *target { offset.min(disk.bytes) } else { 0 };
