@@ -1,4 +1,4 @@
-//! The cluster itself: who belongs to it, and what its owner does.
+//! Cluster membership, and the duties of the cluster's leader (the *owner*).
 
 pub mod membership;
 pub mod owner;

@@ -1,8 +1,9 @@
-//! The side that keeps replicas: it receives them, stores them, copies them and transfers them between nodes.
+//! The receiving side of replication: receives and stores replicas, keeps second copies, and moves replicas between
+//! nodes.
 //!
-//! Points stay `point_interval` apart: the overlays between them are folded, and the oldest is merged into the base. Every byte
-//! is read back once a week, and repaired from another copy if it is damaged. A copy that lags five seconds behind leaves the
-//! in-sync set, by commit, before anything is acknowledged without it.
+//! Recovery points are kept `point_interval` apart: the overlays between them are merged, and the oldest point is
+//! merged into the base image. All data is verified once a week and repaired from another copy if damaged. A copy that
+//! lags by five seconds is removed from the in-sync set before anything is acknowledged without it.
 
 pub mod copies;
 pub mod receive;

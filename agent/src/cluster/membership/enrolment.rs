@@ -1,7 +1,8 @@
-//! What makes this node a member: its key, its certificate, what the cluster was founded with, and the CA's key.
+//! The files that make this node a cluster member: its private key, its certificate, the cluster's founding record and
+//! the CA keys.
 //!
-//! All of it lives in small files of the data folder, each written durably. The key is made once and never leaves the
-//! node; the CA's key is on the data nodes that may issue, never on a witness and never in the log.
+//! All are small files in the data directory, written durably. The node key is generated once and never leaves the
+//! node. CA keys are stored only on VM hosts, which issue certificates; never on a witness or in the consensus log.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,46 +25,46 @@ use crate::node::storage::Storage;
 
 /// The node's private key, PKCS #8.
 const KEY_FILE: &str = "node.key";
-/// What it was enrolled with.
+/// The file that stores the encoded `Enrolment`.
 const ENROLMENT_FILE: &str = "enrolment";
-/// The members as last applied.
+/// The file that caches the most recently applied member list.
 const MEMBERS_FILE: &str = "members";
-/// The CA's private key, PKCS #8, if this node may issue.
+/// The CA's private key, PKCS #8. Exists only on nodes that issue certificates.
 const CA_KEY_FILE: &str = "ca.key";
 
 /// The private key of the next CA, during a rotation.
 const NEXT_CA_KEY_FILE: &str = "ca.next.key";
 
-/// A member's files, in the order in which they are set aside. Without the first, the node is no member.
+/// The files to archive when a node leaves, in order. Moving the first one ends the membership.
 const MEMBERSHIP: [&str; 7] =
     [ENROLMENT_FILE, MEMBERS_FILE, CA_KEY_FILE, NEXT_CA_KEY_FILE, KEY_FILE, STORE_FOLDER, SENDERS_FOLDER];
 
-/// The folder of the consensus store in the data folder.
+/// The subdirectory of the data directory that contains the consensus store.
 pub const STORE_FOLDER: &str = "store";
 
-/// The folder of what senders keep, in the data folder.
+/// The subdirectory of the data directory that contains the replication senders' state.
 pub const SENDERS_FOLDER: &str = crate::node::work_dir::SENDERS;
 
-/// A node that belongs to a cluster.
+/// The persistent record of this node's membership in a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
-    /// Its name, so that a data folder is not used by another node's file.
+    /// The node's name. Detects a configuration file that points to another node's data directory.
     pub node: NodeName,
-    /// Its name in its certificate.
+    /// The domain name in the node's certificate.
     pub fqdn: Fqdn,
-    /// Its id.
+    /// The node's member id.
     pub member: MemberId,
-    /// Its certificate, DER.
+    /// The node's certificate, DER-encoded.
     pub certificate: Vec<u8>,
-    /// What `cluster init` recorded.
+    /// The cluster's founding record, written by `cluster init`.
     pub found: Found,
-    /// The members when it joined, which it asks first.
+    /// The member list at join time, used until the node has saved a newer list.
     pub members: MemberList,
-    /// The cluster's CAs as this node last knew them.
+    /// The cluster's succession of CAs, as last known to this node.
     pub line: CaLine,
 }
 
-/// The files of a node's identity.
+/// Reads and writes a node's keys, enrolment and cached member list.
 #[derive(Clone)]
 pub struct IdentityFiles {
     files: Arc<dyn Files>,
@@ -71,17 +72,17 @@ pub struct IdentityFiles {
 }
 
 impl IdentityFiles {
-    /// The identity kept in `files`.
+    /// Creates a handle to the identity stored in `files`.
     pub fn new(files: Arc<dyn Files>) -> Self {
         Self { files, rotating: Arc::default() }
     }
 
-    /// Held while this node makes a new CA.
+    /// Returns the lock that is held while this node creates a new CA.
     pub fn rotating(&self) -> &Mutex<()> {
         &self.rotating
     }
 
-    /// This node's key, made at the first call.
+    /// Loads this node's private key, or generates and saves a key on first use.
     pub fn key(&self, random: &dyn Random) -> Result<NodeKey, Refusal> {
         if let Some(bytes) = self.read(KEY_FILE)? {
             return NodeKey::from_pkcs8(&bytes).map_err(|error| unreadable(KEY_FILE, &error));
@@ -91,7 +92,7 @@ impl IdentityFiles {
         Ok(key)
     }
 
-    /// The enrolment, if there is one; refused if it belongs to another node.
+    /// Loads the enrolment, if any. Fails if the enrolment belongs to another node.
     pub fn enrolment(&self, node: &NodeName) -> Result<Option<Enrolment>, Refusal> {
         let read = self.read(ENROLMENT_FILE)?;
         let Some(bytes) = read else { return Ok(None) };
@@ -105,8 +106,10 @@ impl IdentityFiles {
         Ok(Some(enrolment))
     }
 
-    /// Stores an enrolment, with the keys of the valid CAs if this node may issue. Keys are written first: an enrolment
-    /// without them could never issue, while a key without an enrolment is ignored.
+    /// Saves an enrolment and the given CA keys.
+    ///
+    /// The keys are written first in case of a crash: a node enrolled without its keys could not issue certificates,
+    /// whereas keys without an enrolment are ignored.
     pub fn enrol(&self, enrolment: &Enrolment, ca_keys: &[CaKey]) -> Result<(), Refusal> {
         self.take_keys(ca_keys)?;
         let bytes = codec::encode(enrolment).map_err(|error| unreadable(ENROLMENT_FILE, &error))?;
@@ -123,8 +126,9 @@ impl IdentityFiles {
         self.write(NEXT_CA_KEY_FILE, &key.0)
     }
 
-    /// If the stored next key belongs to the CA `present` (DER), makes it the CA's key and drops the old one. Only then
-    /// may another next key be stored.
+    /// Replaces the CA key with the stored next key, if that key matches the certificate `current_ca` (DER).
+    ///
+    /// Call this before saving another next key, which could otherwise overwrite the current CA's key.
     pub fn promote_next(&self, present: &[u8]) -> Result<(), Refusal> {
         let Some(key) = self.read(NEXT_CA_KEY_FILE)?.filter(|key| Authority::from_parts(key, present).is_ok()) else {
             return Ok(());
@@ -133,7 +137,7 @@ impl IdentityFiles {
         self.files.remove(NEXT_CA_KEY_FILE).map(drop).map_err(|error| out_of_reach(NEXT_CA_KEY_FILE, &error))
     }
 
-    /// The CA with the certificate `ca`, DER, if this node has its key.
+    /// Returns the signing authority for the CA certificate `ca` (DER), if this node has its private key.
     pub fn authority(&self, ca: &[u8]) -> Result<Option<Authority>, Refusal> {
         for name in [CA_KEY_FILE, NEXT_CA_KEY_FILE] {
             let Some(key) = self.read(name)? else { continue };
@@ -145,31 +149,31 @@ impl IdentityFiles {
         Ok(None)
     }
 
-    /// The keys of the CAs of `line` that count, oldest first, as far as this node has them.
+    /// Returns the private keys that this node has for the trusted CAs in `cas`, oldest first.
     pub fn keys(&self, line: &CaLine) -> Result<Vec<CaKey>, Refusal> {
         let authorities = line.trusted().into_iter().map(|ca| self.authority(&ca)).collect::<Result<Vec<_>, _>>()?;
         Ok(authorities.into_iter().flatten().map(|authority| CaKey(authority.pkcs8().to_vec())).collect())
     }
 
-    /// The members as last applied. A restarted node asks them until the log gives the list again.
+    /// Loads the cached member list, which a restarted node uses until it has replayed the consensus log.
     pub fn members(&self) -> Result<Option<MemberList>, Refusal> {
         let read = self.read(MEMBERS_FILE)?;
         read.map(|bytes| codec::decode(&bytes).map_err(|error| unreadable(MEMBERS_FILE, &error))).transpose()
     }
 
-    /// Stores the members as they are now.
+    /// Saves the member list for the next start.
     pub fn remember(&self, members: &MemberList) -> Result<(), Refusal> {
         let bytes = codec::encode(members).map_err(|error| unreadable(MEMBERS_FILE, &error))?;
         self.write(MEMBERS_FILE, &bytes)
     }
 
-    /// Sets everything aside that the node of `folder` has as a member. A node that joins again makes a new key.
+    /// Moves all membership files in `folder` to the directory `archive`. A node that rejoins generates a new key.
     pub fn set_aside(storage: &dyn Storage, folder: &Path, aside: &str) -> Result<PathBuf, Refusal> {
         storage.set_aside(folder, &MEMBERSHIP, aside)
     }
 
-    /// Sets aside what an interrupted departure left in `folder`. A node without an enrolment is no member, whatever
-    /// other files it has.
+    /// Archives the files that an interrupted `cluster leave` left in `folder`. A node without an enrolment is not a
+    /// member, whatever other files it has.
     pub fn clear(storage: &dyn Storage, folder: &Path, aside: &str) -> Result<(), Refusal> {
         storage.set_aside(folder, &[MEMBERS_FILE, STORE_FOLDER, SENDERS_FOLDER], aside).map(drop)
     }
@@ -188,14 +192,15 @@ impl IdentityFiles {
 }
 
 impl Enrolment {
-    /// The enrolment that a [`Welcome`] makes.
+    /// Builds the enrolment from the [`Welcome`] that answered a join request.
     pub fn of(node: NodeName, fqdn: Fqdn, welcome: Welcome) -> Self {
         let Welcome { member, certificate, found, members, line, ca_keys: _ } = welcome;
         Self { node, fqdn, member, certificate, found, members, line }
     }
 }
 
-/// The remedy that ends the membership of `node`. It moves only two files, since VMs and replicas may lie beside them.
+/// Returns instructions for resetting and rejoining `node`. They move only two files, because the data directory may
+/// also contain VMs and replicas.
 fn start_over(data_dir: &str, node: &str) -> String {
     let [aside, enrolment, key] = ["aside", ENROLMENT_FILE, KEY_FILE].map(|name| format!("{data_dir}/{name}"));
     format!(
@@ -206,15 +211,15 @@ fn start_over(data_dir: &str, node: &str) -> String {
     )
 }
 
-/// `refusal` of the store in `folder`, with what to do if its own remedy does not help.
+/// Appends the rejoin instructions, as a fallback, to the remedy of an error from the store in `folder`.
 pub fn or_start_over(refusal: Refusal, folder: &Path, node: &NodeName) -> Refusal {
     let data_dir = folder.parent().unwrap_or(folder).to_string_lossy();
     let remedy = refusal.remedy.clone().unwrap_or_default();
     refusal.remedy(format!("{remedy}; otherwise {}", start_over(&data_dir, node.as_str())))
 }
 
-/// A member without its store: it has forgotten votes that it gave and all that it knew, and a founder would found a
-/// second cluster.
+/// Returns the error for a member whose consensus store is missing. Starting anyway is unsafe: the node has forgotten
+/// its votes and its log, and a founding node would create a second cluster.
 pub fn store_missing(folder: &Path, enrolment: &Enrolment) -> Refusal {
     let Enrolment { node, found, .. } = enrolment;
     let message = format!("{node} is a member of {}, but its database {} is missing", found.cluster, folder.display());
@@ -222,14 +227,14 @@ pub fn store_missing(folder: &Path, enrolment: &Enrolment) -> Refusal {
     or_start_over(refusal.remedy("mount the file system that holds the database"), folder, node)
 }
 
-/// The system denies this agent access to a file.
+/// Returns the error for a failure to read or remove an identity file.
 fn out_of_reach(name: &str, error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("cannot read {name} in the data directory: {error}"))
         .field("data_dir")
         .remedy("make the agent's user the owner of the files in data_dir (`chown`), or repair the file system")
 }
 
-/// A file has another content than what was written.
+/// Returns the error for a corrupt identity file.
 fn unreadable(name: &str, error: &dyn std::fmt::Display) -> Refusal {
     let remedy = match name {
         CA_KEY_FILE | NEXT_CA_KEY_FILE => {
@@ -245,16 +250,17 @@ fn unreadable(name: &str, error: &dyn std::fmt::Display) -> Refusal {
         .remedy(format!("nothing was changed; {remedy}"))
 }
 
-/// Whether a store has nothing of its cluster.
+/// Returns true if the store contains no cluster data.
 pub fn is_empty(kv: &dyn Kv) -> Result<bool, Refusal> {
-    // Keys that begin with `!` are the store's own.
+    // Skip keys that start with `!`, which are the store's internal metadata.
     let found = kv.scan(b"\"", b"\xff", 1);
     let found = found
         .map_err(|error| Refusal::new(Class::Failed, codes::STORE_DAMAGED, error.to_string()).field("data_dir"))?;
     Ok(found.is_empty())
 }
 
-/// A member whose store has nothing: a version without a journal has opened a damaged one as if it were new.
+/// Returns the error for a member whose store is empty. This happens after an older version without a journal has
+/// opened a damaged store as if it were new.
 pub fn emptied(folder: &Path, enrolment: &Enrolment) -> Refusal {
     let Enrolment { node, found, .. } = enrolment;
     let message = format!("{node} is a member of {}, but its database {} is empty", found.cluster, folder.display());

@@ -1,4 +1,4 @@
-//! This node's part in gossip: it publishes what this node is, and updates the view of the others.
+//! The gossip worker, which publishes this node's status and updates its view of the other members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,12 +18,12 @@ use super::own_facts::own_facts;
 use crate::gossip::{Gossip, GossipInbox, GossipLinks, Greeting, View};
 use crate::node::Node;
 
-/// The pause before gossip that has ended is started again.
+/// The delay before gossip is restarted after it stops.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// Takes part for as long as the task is not dropped.
+/// Runs gossip, restarting it as needed, until the task is dropped.
 pub async fn run(node: Node, inbox: GossipInbox, view: watch::Sender<Arc<View>>) {
-    // The later of two starts must win, even on a board whose clock begins in 1970 each time.
+    // The start time must increase across restarts, even on a machine whose clock resets to 1970 at boot.
     let started = node.trust.time(node.outside.clock.wall());
     loop {
         let state = node.state();
@@ -45,15 +45,15 @@ pub async fn run(node: Node, inbox: GossipInbox, view: watch::Sender<Arc<View>>)
             Err(refusal) => tracing::error!(%refusal, "gossip"),
         }
         sleep(RESTART_PAUSE).await;
-        // Older versions identify the sender by the address that the list had when the connection began.
+        // Reconnect, because older versions identify the sender by its listed address at connection time.
         let links = node.calls.endpoint(Alpn::Gossip).links();
         let own = |link: &&Link| link.alpn() == Alpn::Gossip && link.direction() == Direction::Outbound;
         links.iter().filter(own).for_each(|link| link.close(Close::Done, "gossip is restarting"));
     }
 }
 
-/// Takes part until gossip ends or this node's listed address differs from `address`: the others accept it only under
-/// the listed one.
+/// Exchanges status until gossip stops or this node's address in the member list differs from `address`. The other
+/// members accept gossip only from the listed address.
 async fn take_part(
     node: &Node,
     gossip: &Gossip,

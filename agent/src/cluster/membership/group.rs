@@ -1,4 +1,4 @@
-//! Keeping the consensus group in step with the members, as the owner: one change at a time.
+//! The leader's worker that keeps the Raft voters and learners in sync with the member list, one change at a time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,26 +12,26 @@ use crate::decide::cluster::voters::{self, Change, Group};
 use crate::node::workers::Wake;
 use crate::node::{Node, member_view};
 
-/// How often the owner compares.
+/// How often the leader compares the consensus group with the member list.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Entries that a member may lack and still count as caught up: a heartbeat's worth on a busy cluster.
+/// The most log entries that a caught-up member may lack: one heartbeat's worth on a busy cluster.
 const LAG_MAX: u64 = 100;
 
-/// How long a voter must have been considered dead before another one votes in its place, in multiples of
-/// `node_down_after`: a minute with the default, so that a restart changes nothing.
+/// How long a voter must be down before it is replaced, in multiples of `node_down_after`. This is one minute by
+/// default, so a restart does not change the voters.
 const VOTER_PATIENCE: u32 = 12;
 
-/// Voters of a cluster that tolerates a loss: up to this number, each member that has the log becomes one immediately.
+/// The number of voters needed to tolerate one failure. With fewer, any caught-up member is promoted immediately.
 const FOUNDING: usize = 3;
 
-/// How long a member must have answered without a break before it is made a voter.
+/// How long a member must be continuously reachable before it is promoted to voter.
 const STEADY_FOR: Duration = Duration::from_secs(3);
 
-/// How long one change may take before it is tried again.
+/// The timeout for one change of the consensus group, after which the change is retried.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Has the owner add, promote and drop members of the consensus group.
+/// Starts the leader's worker that adds, promotes and removes members of the consensus group.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).per_tenure();
     node.start_worker("consensus-group", wake, node, |node, steady| Box::pin(keep_in_step(node, steady)));
@@ -57,7 +57,8 @@ async fn carry_out(consensus: &Consensus, change: &Change) -> Result<(), landfal
     }
 }
 
-/// `steady` remembers from one check to the next since when each member answers.
+/// Returns the current state of the consensus group. `live_since` tracks, across calls, when each member became
+/// reachable.
 fn group_of(node: &Node, steady: &mut BTreeMap<MemberId, Time>) -> Group {
     let (state, status, now) = (node.state(), node.consensus.status(), node.outside.clock.now());
     let caught_up = status
@@ -75,7 +76,7 @@ fn group_of(node: &Node, steady: &mut BTreeMap<MemberId, Time>) -> Group {
     let patience = state.resolved_settings().node_down_after * VOTER_PATIENCE;
     let (down, quarantined) = (node.down.borrow(), node.quarantines.held());
     let long = |since: &Time, time: Duration| now.since(*since) >= time;
-    // A cluster that is being formed does not wait for those that have just joined.
+    // While the cluster has too few voters, new members skip the minimum uptime.
     let new = |member: &MemberId| !status.voters.contains(member) && status.voters.len() < FOUNDING;
     Group {
         members: state.members.keys().copied().collect(),

@@ -1,4 +1,6 @@
-//! Admitting nodes and pairing clusters: both sides of `landfall-join/1`.
+//! The client and server of `landfall-join/1`, the protocol for adding a node and for pairing two clusters.
+//!
+//! An *invitation* is the join token or pairing code that the operator passes on. A *ticket* is its committed record.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -30,10 +32,10 @@ use crate::node::propose::COMMIT_DEADLINE;
 use crate::node::targets::issuers;
 use landfall_api::events::Happening;
 
-/// How long one agent may take to answer a join: a commit and a failover of the owner fit.
+/// The timeout for one agent's answer to a join request. Allows for a commit and a leader election.
 const JOIN_DEADLINE: Duration = Duration::from_secs(20);
 
-/// Agents followed from one answer to the next before giving up: an invitation names three, each may name others.
+/// The maximum number of agents to try. An invitation lists three, and each may redirect to others.
 const HOPS_MAX: usize = 8;
 
 /// Answers one join request that came over `link`.
@@ -121,7 +123,7 @@ async fn admit(
     }
 }
 
-/// This cluster as a peer records it.
+/// Returns the record that a paired cluster stores about this cluster.
 pub fn own_record(node: &Node) -> Result<Peer, Refusal> {
     let state = node.state();
     let found = state.found.clone().ok_or_else(no_quorum)?;
@@ -130,7 +132,7 @@ pub fn own_record(node: &Node) -> Result<Peer, Refusal> {
     Ok(Peer { cluster: found.cluster, ca: found.ca, line, list, confirmed_at: node.outside.clock.wall() })
 }
 
-/// Makes a ticket and the invitation that carries its secret.
+/// Commits a new ticket, and returns it with the invitation that carries its secret.
 pub async fn invite(node: &Node, kind: TicketKind, ttl: Duration) -> Result<(Invitation, Ticket), Refusal> {
     let (random, is_pairing) = (&node.outside.random, kind.pairs());
     let mut secret = [0; 32];
@@ -161,8 +163,8 @@ pub async fn invite(node: &Node, kind: TicketKind, ttl: Duration) -> Result<(Inv
     Ok((invitation, ticket))
 }
 
-/// The agents that an invitation names: this one first, then the CAP's own addresses, which stay true when every node
-/// has gone, then data nodes before witnesses. For another site, those that it can reach from outside come first.
+/// Returns the agent addresses for an invitation: this node, then the CAP's addresses (which outlive any node), then VM
+/// hosts, then witnesses. For pairing, nodes with an external address sort first.
 fn invited_agents(node: &Node, is_pairing: bool) -> Vec<SocketAddr> {
     let state = node.state();
     let mut members: Vec<_> = state.members.values().collect();
@@ -176,12 +178,12 @@ fn invited_agents(node: &Node, is_pairing: bool) -> Vec<SocketAddr> {
     agents
 }
 
-/// Asks the agents of an invitation, one after the other, until one admits or all have refused.
+/// Sends a join request to the invitation's agents in turn, until one accepts it or returns a permanent error.
 pub async fn ask(endpoint: &Endpoint, invitation: &Invitation, ask: &Ask) -> Result<JoinAnswer, Refusal> {
     ask_which(endpoint, invitation, ask).await.map(|(answer, _)| answer)
 }
 
-/// As [`ask`], with the key of the agent that has answered.
+/// Like [`ask`], but also returns the key fingerprint of the agent that answered.
 pub async fn ask_which(
     endpoint: &Endpoint,
     invitation: &Invitation,
@@ -205,7 +207,7 @@ pub async fn ask_which(
             Ok((JoinAnswer::Refused(refusal), _)) if !refusal.is_retryable() => return Err(refusal),
             Ok((JoinAnswer::Refused(refusal), _)) => last = refusal,
             Ok(answer) => return Ok(answer),
-            // Another cluster at one of the addresses says more than silence at the others.
+            // Keep a "wrong cluster" error, which is more informative than a connection failure at another address.
             Err(_) if Code::of(&last) == Some(Code::OtherCluster) => {}
             Err(refusal) => last = refusal,
         }
@@ -213,7 +215,7 @@ pub async fn ask_which(
     Err(last)
 }
 
-/// Asks one agent, proving on this connection that the invitation's secret is known.
+/// Sends a join request to one agent, with a proof of the invitation's secret that is bound to the connection.
 async fn ask_one(
     endpoint: &Endpoint,
     agent: SocketAddr,
@@ -233,7 +235,7 @@ async fn ask_one(
     let answer = frame::exchange(&mut send, &mut receive, &request, most, JOIN_DEADLINE).await;
     link.close(Close::Done, "done");
     match answer.map_err(|error| lost(&error))? {
-        // Older versions take that number for an unknown ticket.
+        // Older versions treat `BY_KEY` as an unknown ticket id.
         JoinAnswer::Refused(refusal) if invitation.ticket == BY_KEY && refusal.code == codes::UNKNOWN_TOKEN => {
             let message = format!("{agent} runs an older version of Landfall, which cannot admit a member by its key");
             Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
@@ -243,7 +245,7 @@ async fn ask_one(
     }
 }
 
-/// Connects to one agent of an invitation, over the first way that works.
+/// Connects to one agent of an invitation, using the first route that works.
 async fn dial(endpoint: &Endpoint, agent: SocketAddr, invitation: &Invitation, ask: &Ask) -> Result<Link, Refusal> {
     let outside = invitation.outside_of(agent);
     let own = if let Ask::Pair { peer } = ask { peer.list.members.as_slice() } else { &[] };
@@ -258,7 +260,7 @@ async fn dial(endpoint: &Endpoint, agent: SocketAddr, invitation: &Invitation, a
     dialled.map(|(link, _)| link).map_err(|error| not_reached(&shown, &error, invitation, ask))
 }
 
-/// The other site announces an address that a node of this one has.
+/// Returns the error for a remote site that advertises the same address as a node of this site.
 fn same_subnet(agent: SocketAddr, node: &NodeName, invitation: &Invitation) -> Refusal {
     let cap = &invitation.cap;
     let message = format!(
@@ -275,7 +277,7 @@ fn same_subnet(agent: SocketAddr, node: &NodeName, invitation: &Invitation) -> R
     ))
 }
 
-/// Why there is no connection to `agent`. If it belongs to another cluster, only a new invitation helps.
+/// Converts a failure to connect to `agent` into an error with a remedy.
 fn not_reached(agent: &HostPort, error: &DialError, invitation: &Invitation, ask: &Ask) -> Refusal {
     let DialError::Untrusted { distrust, .. } = error else {
         return match invitation.ticket {
@@ -316,7 +318,7 @@ fn silent(agent: &HostPort, error: &dyn Display) -> Refusal {
     )
 }
 
-/// A wrong ticket and a wrong proof give the same answer: nobody learns anything by guessing.
+/// Returns the error for both an unknown ticket and a wrong proof, so that guessing reveals nothing.
 fn unknown_ticket() -> Refusal {
     Refusal::new(
         Class::Refused,
@@ -327,7 +329,7 @@ fn unknown_ticket() -> Refusal {
     .remedy("create a new one with `landfall token create` or `landfall peer invite`")
 }
 
-/// The cluster has committed what the program on `node` cannot read.
+/// Returns the error for a joining node whose Landfall version cannot read the cluster's log.
 fn too_old(node: &NodeName, speaks: Level, needs: Level) -> Refusal {
     let message = format!(
         "Landfall on {node} is too old: it supports compatibility level {speaks}, but this site needs level \
@@ -349,7 +351,7 @@ fn witness_mismatch(invited: bool) -> Refusal {
     )
 }
 
-/// What a joining node is known as before it has a name in a certificate.
+/// Returns the domain name of a joining node: the configured name, or a default derived from the CAP.
 pub fn fqdn_of(cap: &Fqdn, configured: Option<&Fqdn>, node: &NodeName) -> Fqdn {
     configured.cloned().unwrap_or_else(|| cap.sibling(node))
 }

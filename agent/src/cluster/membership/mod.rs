@@ -1,8 +1,9 @@
-//! Who belongs to the cluster: enrolment, joining, certificates, the CA and the consensus group.
+//! Cluster membership: enrolment, joining, certificates, the CA and the consensus group.
 //!
-//! A member is known by its key: it may return with an expired certificate, or at another address. For a rotation, the old CA
-//! signs a warrant for the new one, and both count until all members and peers have followed. A node whose data folder was
-//! restored has forgotten votes, so each node asks the others about its log when it starts (`rollback`).
+//! A member is identified by its key, so it can rejoin with an expired certificate or at a new address. During a CA
+//! rotation, the old CA signs a warrant for the new CA, and both are trusted until all members and peers have switched.
+//! A node whose data directory was restored from a backup has forgotten its votes, so every node checks its log against
+//! the other members at startup (`rollback`).
 
 pub mod enrolment;
 pub mod gossiping;

@@ -1,4 +1,4 @@
-//! What this node says of itself.
+//! Builds the status that this node publishes through gossip.
 
 use landfall_proto::level::Level;
 use landfall_store::State;
@@ -6,13 +6,13 @@ use landfall_store::State;
 use crate::gossip::facts::{Facts, StorageFacts, VmServiceFacts};
 use crate::node::Node;
 
-/// The most keys in use at two addresses that a node announces: one is an alarm.
+/// The maximum number of duplicate identities to publish. A single duplicate already raises an alert.
 const TWINS_TOLD: usize = 8;
 
-/// The most quarantined nodes that an owner announces: if so many come and go, the network is at fault.
+/// The maximum number of quarantined nodes to publish. If this many nodes flap, the network is the cause.
 const QUARANTINES_TOLD: usize = 32;
 
-/// What this node says of itself now.
+/// Returns this node's current status for gossip.
 pub fn own_facts(node: &Node, state: &State) -> Facts {
     let (word, reason) = node.vms.state().words();
     let storage = node.vms.storage();

@@ -22,13 +22,13 @@ use crate::node::admission;
 /// One consensus message: openraft's own encoding inside this project's frame.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RaftFrame {
-    /// Which call it is.
+    /// The kind of Raft RPC.
     pub rpc: Rpc,
-    /// The call, or the answer.
+    /// The encoded request or response.
     pub payload: Vec<u8>,
 }
 
-/// Resolves members by the list applied last and calls them.
+/// The Raft transport. Looks up addresses in the most recently applied member list.
 #[derive(Clone, Debug)]
 pub struct RaftWire {
     calls: Calls,
@@ -36,12 +36,12 @@ pub struct RaftWire {
 }
 
 impl RaftWire {
-    /// A wire that begins with `members`: those that were last applied before a restart.
+    /// Creates a transport with the member list that was saved before the last restart.
     pub fn new(calls: Calls, members: MemberList) -> Self {
         Self { calls, members: Arc::new(ArcSwap::from_pointee(members)) }
     }
 
-    /// Takes over a newer list.
+    /// Replaces the member list.
     pub fn set_members(&self, members: MemberList) {
         self.members.store(Arc::new(members));
     }
@@ -55,7 +55,7 @@ impl Wire for RaftWire {
             let member = list.by_id(to).ok_or_else(|| WireError::Unreachable(format!("member {to} is not known")))?;
             (Target { cap: list.cap.clone(), address: member.control, key: Some(member.key) }, list.level.0)
         };
-        // A member that has gone back to a program which cannot read the log gets nothing of it.
+        // Do not send log entries to a member that was downgraded to a version that cannot read them.
         let least = level.max(level_of(rpc, &payload));
         let call = RaftFrame { rpc, payload };
         let answer: RaftFrame =
@@ -68,10 +68,9 @@ impl Wire for RaftWire {
     }
 }
 
-/// Answers a call of `caller`, who may take part; `None` if it must not be answered.
+/// Handles a Raft RPC from an authorized `caller`. Returns `None` if the RPC must not be answered.
 ///
-/// Consensus trusts every caller, so a member may speak only for itself: the leader or candidate that a call names must
-/// be the caller.
+/// Raft trusts every message, so this checks that the leader or candidate named in the RPC is the caller.
 pub async fn serve(node: &Node, caller: &Caller, call: RaftFrame) -> Option<RaftFrame> {
     if !rollback::may_serve(node).await {
         return None;

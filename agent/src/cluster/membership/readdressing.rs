@@ -1,7 +1,8 @@
-//! Announces this node's addresses if its file has others than the member list.
+//! Announces this node's addresses when its configuration file and the member list disagree.
 //!
-//! The others still call its old address, so it calls them. Its key identifies it, and the owner commits the new
-//! addresses. Until then the others dial them directly ([`Calls::redirect`]), so a moved majority can elect an owner.
+//! The other members still dial the old address, so this node contacts them. They identify it by its key, and the
+//! leader commits the new addresses. Members dial the new addresses even before that commit ([`Calls::redirect`]), so
+//! the cluster can elect a leader after a majority has moved.
 //!
 //! [`Calls::redirect`]: landfall_proto::calls::Calls::redirect
 
@@ -26,28 +27,28 @@ use crate::node::question;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
-/// How often this node compares its addresses with the list, and announces them again.
+/// How often this node compares its addresses with the member list and repeats the announcement.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long another node may take to answer: a handshake that fails at the announced address and one at the listed.
+/// The timeout for an announcement. Allows for a failed handshake at a member's announced address, followed by a
+/// handshake at its listed address.
 const ANNOUNCE_DEADLINE: Duration = Duration::from_secs(7);
 
-/// How long a node that was started waits for a leader before it announces addresses that the list has already. The
-/// list may be older than what the others have: the node may have moved twice.
+/// How long a starting node waits for a leader before it announces addresses that match its own member list. That list
+/// may be stale, because the node may have moved twice.
 const LEADER_PATIENCE: Duration = Duration::from_secs(10);
 
-/// The addresses that this node's file announces.
+/// Returns the addresses advertised in this node's configuration file.
 pub fn own_addresses(node: &Node) -> NodeAddresses {
     NodeAddresses { control: node.config.advertise, data: node.config.data_advertise }
 }
 
-/// The addresses that a member list has for a member.
+/// Returns the addresses of `member` according to the member list.
 pub fn listed(member: &Member) -> NodeAddresses {
     NodeAddresses { control: member.control, data: member.data }
 }
 
-/// A warning if the node's file announces an address that this machine lacks. A router may translate the address, so it
-/// is no error.
+/// Returns a warning if an advertised address is not assigned to this machine. This is valid behind NAT.
 pub fn not_here(node: &Node) -> Option<String> {
     let here = node.outside.net.addresses();
     let absent = |(_, address): &(&str, SocketAddr)| !address.ip().is_loopback() && !here.contains(&address.ip());
@@ -64,15 +65,15 @@ pub fn not_here(node: &Node) -> Option<String> {
     ))
 }
 
-/// What the worker remembers between its steps.
+/// The state that the worker keeps between iterations.
 #[derive(Default)]
 struct Memory {
-    /// The addresses that the list had.
+    /// This node's old addresses in the member list, while the change is pending.
     before: Option<NodeAddresses>,
     refused: Option<Refusal>,
 }
 
-/// Announces this node's addresses whenever the list has others.
+/// Starts the worker that announces this node's addresses whenever they differ from the member list.
 pub fn start(node: &Node) {
     if let Some(message) = not_here(node) {
         node.events.record(Happening::info("address_not_here", message).node(&node.name));
@@ -87,7 +88,7 @@ async fn announce_if_due(node: &Node, own: NodeAddresses, memory: &mut Memory) {
     let Memory { before, refused } = memory;
     let view = node.trust.view();
     let Some(list) = view.own.as_ref().map(|own| &own.list) else { return };
-    // One that has just joined, or was removed, is not listed.
+    // A node that has just joined, or was removed, is not in the list.
     let Some(member) = list.by_id(node.me) else { return };
     let (present, outside) = (listed(member), announced_outside(node));
     if present == own {
@@ -112,12 +113,12 @@ async fn announce_if_due(node: &Node, own: NodeAddresses, memory: &mut Memory) {
     }
 }
 
-/// The keys `outside` and `tcp_listen` of this node's file, once its cluster can commit them.
+/// Returns the configured `outside` and `tcp_listen`, or empty values if the cluster's level does not support them.
 fn announced_outside(node: &Node) -> External {
     if node.state().level >= feature::OUTSIDE_ADDRESSES { node.external.clone() } else { External::default() }
 }
 
-/// Waits until the member list has this node's `outside` and `tcp_listen`: a new cluster needs a moment for that.
+/// Waits until the member list has this node's `outside` and `tcp_listen`, which takes a moment in a new cluster.
 pub async fn until_announced(node: &Node) -> Result<(), Refusal> {
     let is_listed = |state: &Arc<State>| state.members.get(&node.me).is_none_or(|own| own.outside.0 == node.external);
     let mut states = node.consensus.watch_state();
@@ -136,7 +137,7 @@ fn record_move(node: &Node, before: NodeAddresses, now: NodeAddresses) {
     node.events.record(Happening::info("node_readdressed", message).node(&node.name));
 }
 
-/// Has the owner commit the addresses. Returns its refusal, if any.
+/// Asks the leader to commit this node's addresses. Returns the error if the leader rejects them.
 async fn announce(node: &Node, list: &MemberList, own: NodeAddresses, outside: External) -> Option<Refusal> {
     let NodeAddresses { control, data } = own;
     let command = Command::Readdress { member: node.me, control, data, outside: Since(outside) };
@@ -149,7 +150,7 @@ async fn announce(node: &Node, list: &MemberList, own: NodeAddresses, outside: E
             }
         };
     }
-    // A node that has moved has no leader, so all are asked. Those that are not the owner remember the addresses.
+    // A node that has moved does not know the leader, so ask every member. Followers remember the addresses.
     let question = question::propose(None, command);
     let others = list.members.iter().filter(|member| member.id != node.me);
     let asked = others.map(|member| async {
@@ -174,7 +175,7 @@ pub fn take_in(node: &Node, from: &Member, command: &Command) {
     }
 }
 
-/// Dials `member` at `to` from now on, unless the list has it there.
+/// Dials `member` at `to` from now on, unless the member list already has these addresses.
 pub fn redirect(node: &Node, member: &Member, to: NodeAddresses) {
     if listed(member) != to && node.calls.redirected(&member.key) != Some(to) {
         tracing::info!(node = %member.node, control = %to.control, "a host announced an address that differs from the member list; using the new address");
@@ -182,13 +183,13 @@ pub fn redirect(node: &Node, member: &Member, to: NodeAddresses) {
     }
 }
 
-/// Forgets the announced addresses that `list` has by now, and those of members that it does not have.
+/// Drops the redirects that `list` makes obsolete, because the address is committed or the member was removed.
 pub fn forget_listed(node: &Node, list: &MemberList) {
     let moved = |member: &Member, to: &NodeAddresses| listed(member) != *to;
     node.calls.retain_redirects(|key, to| list.by_key(key).is_some_and(|member| moved(member, to)));
 }
 
-/// How `member` is known to this node, for a node that has other addresses of the members.
+/// Returns `member` with its latest known addresses, which may not be committed yet.
 pub fn present(node: &Node, member: &Member) -> Member {
     let at = match member.id == node.me {
         true => Some(own_addresses(node)),

@@ -1,8 +1,8 @@
-//! Renewing this node's certificate, in time and without a dropped session.
+//! Renews this node's certificate before it expires, without dropping connections.
 //!
-//! A node that has the CA's key issues its own; a witness asks one that has. The certificate counts for new
-//! connections, open ones stay. While the CA is rotated each node takes a certificate of the new one immediately, and
-//! says so by a commit. A certificate that ended while the node was off is replaced as well: see [`returning`].
+//! A node that has the CA key issues its own certificate; a witness asks such a node. Only new connections use the new
+//! certificate. During a CA rotation, each node immediately gets a certificate from the new CA and commits that fact. A
+//! certificate that expired while the node was off is also replaced: see [`returning`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,25 +31,25 @@ use crate::node::question;
 use crate::node::targets::{control_target, issuers};
 use landfall_api::events::Happening;
 
-/// How often a node checks its certificate, and tries again.
+/// How often a node checks its certificate and retries a failed renewal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The pause before a node retries a step that a rotation of the CA waits for.
 const ROTATION_RETRY: Duration = Duration::from_secs(1);
 
-/// How soon a node whose certificate has ended tries again: nobody accepts its connections meanwhile.
+/// The retry delay once the certificate has expired. Short, because no node accepts this node's connections meanwhile.
 const LAPSED_RETRY: Duration = Duration::from_secs(2);
 
-/// How long a node has no leader before it asks whether its CA was retired while it was off. Elections end sooner.
+/// The uptime after which a node without a leader checks whether its CA was retired. Longer than an election.
 const LEADER_PATIENCE: Duration = Duration::from_secs(30);
 
-/// The period over which the nodes' requests for a certificate of a new CA are spread.
+/// The maximum random delay before a node requests a certificate from a new CA.
 const ROTATION_SPREAD_MS: u128 = 500;
 
 /// How long one agent may take to issue a certificate.
 const ISSUE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Renews the certificate of this node whenever that is due, until the task is dropped.
+/// Renews this node's certificate whenever renewal is due, until the task is dropped.
 pub async fn run(node: Node, identity_files: IdentityFiles) {
     let mut interval = node.interval(CHECK_INTERVAL);
     let mut states = node.consensus.watch_state();
@@ -58,7 +58,7 @@ pub async fn run(node: Node, identity_files: IdentityFiles) {
         let seen = node.known.load().changed;
         tokio::select! {
             _ = interval.tick() => {}
-            // A consensus that has ended says nothing more.
+            // This branch never completes once consensus has stopped.
             () = another_line(&mut states, seen) => sleep(spread(&node)).await,
             () = sleep(ROTATION_RETRY), if !settled => {}
             () = sleep(LAPSED_RETRY), if has_lapsed(&node) => {}
@@ -103,7 +103,7 @@ async fn follow_retired(node: &Node, identity_files: &IdentityFiles) -> Result<(
     }
 }
 
-/// Completes when the committed CAs differ from those at `seen`.
+/// Waits until a CA change is committed after the log position `seen`.
 async fn another_line(states: &mut watch::Receiver<Arc<State>>, seen: Position) {
     if states.wait_for(|state| state.ca.line.changed > seen).await.is_err() {
         std::future::pending::<()>().await;
@@ -115,20 +115,20 @@ fn spread(node: &Node) -> Duration {
     Duration::from_millis(u64::try_from(pause).unwrap_or_default())
 }
 
-/// Whether a new certificate is due: by the half of its life, or since another CA issues now.
+/// Returns true if the certificate is past half of its lifetime or was not issued by the newest CA.
 fn is_due(node: &Node) -> bool {
     let now = node.trust.time(node.outside.clock.wall());
     let end = own(node).and_then(|certificate| trust::expires_at(&certificate, node.cas().newest()));
     end.is_none_or(|end| renewal::is_due(now, end))
 }
 
-/// The certificate that this node shows.
+/// Returns the certificate that this node presents in TLS handshakes.
 fn own(node: &Node) -> Option<Vec<u8>> {
     node.calls.endpoint(Alpn::Control).identity().certificate().map(<[u8]>::to_vec)
 }
 
-/// Stores the succession of the cluster's CAs: in the identity files for the next start, and in what this node
-/// presents. The next CA's key becomes the CA's key once only that CA is valid.
+/// Saves a newer succession of CAs to the identity files, and adds it to this node's TLS identity. Promotes the next CA
+/// key once the old CA is retired.
 fn follow(node: &Node, identity_files: &IdentityFiles, line: &CaLine) -> Result<(), Refusal> {
     let Some(enrolment) = identity_files.enrolment(&node.name)? else { return Ok(()) };
     if line.changed <= enrolment.line.changed {
@@ -147,11 +147,11 @@ fn show(node: &Node, identity: &Identity) -> Result<(), Refusal> {
         .try_for_each(|alpn| node.calls.endpoint(alpn).set_identity(identity.clone()))
 }
 
-/// Commits that this node has a certificate of the new CA, and its key if the node may issue. Returns whether this
-/// node's part in the rotation is done.
+/// Commits that this node has a certificate from the new CA and, unless it is a witness, the CA's key. Returns true if
+/// this node has nothing left to do for the rotation.
 async fn commit_rotated(node: &Node, identity_files: &IdentityFiles) -> bool {
     let state = node.state();
-    // One that has just joined has not yet applied what it was sent.
+    // A node that has just joined may know of a rotation before it has applied the log entry.
     let Some(rotation) = &state.ca.rotation else { return !node.cas().rotating };
     if rotation.renewed.contains(&node.me) {
         return true;
@@ -172,18 +172,18 @@ async fn commit_rotated(node: &Node, identity_files: &IdentityFiles) -> bool {
     }
 }
 
-/// When this node's certificate expires.
+/// Returns the expiry of this node's certificate, or `None` if no trusted CA issued it.
 pub fn ends_at(node: &Node) -> Option<UnixMillis> {
     own(node).and_then(|certificate| node.cas().trusted().iter().find_map(|ca| trust::expires_at(&certificate, ca)))
 }
 
-/// Whether this node's certificate has expired, or its CA is retired.
+/// Returns true if this node's certificate has expired or its CA is retired.
 pub fn has_lapsed(node: &Node) -> bool {
     let now = node.trust.time(node.outside.clock.wall());
     ends_at(node).is_none_or(|end| renewal::is_over(now, end))
 }
 
-/// Gives this starting node a lower bound for the time.
+/// Sets a lower bound for the time used in certificate checks, in case the system clock is behind at startup.
 pub fn know_the_time(node: &Node) {
     if let Some(end) = ends_at(node) {
         node.trust.not_before(renewal::floor(node.consensus.last_time(), end));
@@ -209,8 +209,8 @@ async fn renew(node: &Node, identity_files: &IdentityFiles) -> Result<UnixMillis
     adopt(node, identity_files, &line, certificate)
 }
 
-/// Stores `certificate`, presents it from now on, and returns its expiry. Refuses one that is not for this member, or
-/// not from the newest CA of `line`.
+/// Saves `certificate`, uses it for new connections, and returns its expiry. Fails if the certificate is for another
+/// member or was not issued by the newest CA in `cas`.
 fn adopt(
     node: &Node,
     identity_files: &IdentityFiles,
@@ -232,7 +232,7 @@ fn adopt(
     Ok(until)
 }
 
-/// Adopts `welcome` for a member whose own certificate is no longer valid.
+/// Installs the certificate, CAs and CA keys from `welcome` on a member that is rejoining.
 pub fn come_back(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
     let Welcome { certificate, line, ca_keys, .. } = welcome;
     identity_files.take_keys(&ca_keys)?;
@@ -241,7 +241,7 @@ pub fn come_back(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) 
     Ok(())
 }
 
-/// Issues a certificate, DER, by the time that certificates are judged by here.
+/// Issues a DER certificate, dated by the clock that this node uses to validate certificates.
 pub fn issue(
     node: &Node,
     authority: &Authority,
@@ -253,7 +253,7 @@ pub fn issue(
     authority.issue(fqdn, member, public_key, node.outside.random.as_ref(), &clock)
 }
 
-/// Asks the members that may have the CA's key, one after the other.
+/// Requests a certificate from each member that may have the CA key, until one succeeds.
 async fn ask(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
     let state = node.state();
     let mut last =
@@ -265,7 +265,7 @@ async fn ask(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
     for member in issuers(&state, node.me) {
         let Some(target) = control_target(&state, member.id) else { continue };
         match question::renew(public_key.to_vec()).ask(&node.calls, &target, ISSUE_DEADLINE).await {
-            // One that does not know the new CA yet still issues with the old one.
+            // A member that has not learned of the new CA yet still signs with the old CA.
             Ok(Ok(certificate)) if trust::expires_at(&certificate, node.cas().newest()).is_some() => {
                 return Ok(certificate);
             }
@@ -279,7 +279,7 @@ async fn ask(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
     Err(last)
 }
 
-/// Issues a certificate for `member`, which asks over a connection that its old one has proven.
+/// Issues a new certificate for `member`, which has authenticated with its current certificate.
 pub fn answer(node: &Node, identity_files: &IdentityFiles, member: &Member, public_key: &[u8]) -> ControlAnswer {
     let issued = || {
         if certificate::fingerprint(public_key) != member.key {

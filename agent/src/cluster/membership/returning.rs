@@ -1,12 +1,11 @@
-//! Nodes that come back, and are known by their key: without a ticket, over `landfall-join/1`.
+//! Readmits known nodes by their key, without a join token, over `landfall-join/1`.
 //!
-//! A member whose certificate has ended, or whose CA was retired while it was off, gets a new certificate from any node
-//! that hosts VMs. It shows its key alone, and may ask for nothing else that way. So an expired certificate is never
-//! accepted anywhere, even in consensus, though the member list identifies its node: the renewal needs no quorum, and
-//! without a node that hosts VMs no majority could elect an owner. What keeps a removed member out is that no list has
-//! its key.
+//! A member whose certificate expired, or whose CA was retired while it was off, gets a new certificate from any VM
+//! host. It authenticates with its key alone, which permits no other request. No protocol therefore has to accept an
+//! expired certificate, not even consensus: renewal needs no quorum, and a leader cannot be elected without a VM host
+//! anyway. A removed member is rejected because its key is not in the member list.
 //!
-//! Both sides exchange their present addresses, so that nodes that have all moved find each other again.
+//! Both sides exchange their current addresses, so nodes can find each other even if all of them have moved.
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::ca_fingerprint;
@@ -27,7 +26,7 @@ use crate::node::answers::mismatched;
 use crate::node::no_quorum::no_quorum;
 use crate::node::peers;
 
-/// Answers a node that has proven that it holds `key`.
+/// Handles a join request from a node that has authenticated with `key`.
 pub async fn answer(
     node: &Node,
     identity_files: &IdentityFiles,
@@ -44,8 +43,8 @@ pub async fn answer(
     }
 }
 
-/// What a member needs to go on. The list is the one by which this node judges certificates: a cluster without a quorum
-/// may not have applied a newer one.
+/// Builds the `Welcome` for a rejoining member. Uses the member list of the TLS trust view, because the applied state
+/// may be out of date in a cluster without a quorum.
 fn readmit(
     node: &Node,
     identity_files: &IdentityFiles,
@@ -65,7 +64,7 @@ fn readmit(
     let line = node.cas();
     let certificate = match identity_files.authority(line.newest())? {
         Some(authority) => renewal::issue(node, &authority, &member.fqdn, member.id, public_key)?,
-        // A witness issues none: the caller keeps its own.
+        // A witness cannot issue certificates, so the caller keeps its current certificate.
         None => Vec::new(),
     };
     let members = own.list.members.iter().map(|member| readdressing::present(node, member)).collect();
@@ -81,7 +80,7 @@ async fn follow_peer(node: &Node, key: &Fingerprint, peer: Peer) -> Result<JoinA
         return Err(unlisted());
     }
     if let Err(refusal) = peers::relist(node, peer.list).await {
-        // Its owner sends the list again until it is committed here.
+        // The peer's leader resends the list until this cluster has committed it.
         tracing::debug!(%refusal, "the peer's member list is not committed");
     }
     Ok(JoinAnswer::Paired(Box::new(join::own_record(node)?)))
@@ -95,7 +94,7 @@ fn unlisted() -> Refusal {
     )
 }
 
-/// Asks the nodes that host VMs, one after the other, for what this member needs to go on. By its key alone.
+/// Asks each VM host in turn for a new certificate and the member list, authenticating with this node's key alone.
 pub async fn ask(node: &Node) -> Result<Welcome, Refusal> {
     let view = node.trust.view();
     let own = view.own.as_ref().ok_or_else(no_quorum)?;
@@ -129,7 +128,7 @@ pub async fn ask(node: &Node) -> Result<Welcome, Refusal> {
     Err(last)
 }
 
-/// Adopts `welcome`; refuses one that is for another member.
+/// Applies the certificate, CAs and member addresses in `welcome`. Fails if it is for another member or cluster.
 pub fn take_in(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
     let enrolment = identity_files.enrolment(&node.name)?.ok_or_else(no_quorum)?;
     if welcome.member != enrolment.member || welcome.found != enrolment.found {
@@ -144,7 +143,7 @@ pub fn take_in(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) ->
     if !welcome.certificate.is_empty() {
         renewal::come_back(node, identity_files, welcome)?;
     }
-    // The state that this node has applied may be older than what it received.
+    // Update addresses and trust directly, because this node's applied state may be older than the response.
     let view = node.trust.view();
     if let Some(own) = &view.own {
         for member in members.iter().filter(|member| member.id != node.me) {

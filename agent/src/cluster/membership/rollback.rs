@@ -1,9 +1,8 @@
-//! After a start, asks the others how far this node's log had come. The node takes no part in consensus until that is
-//! known.
+//! Detects at startup whether this node's consensus log was rolled back, for example by restoring a backup.
 //!
-//! The log does not grow meanwhile: the node does not vote, acknowledge, stand or keep leading. So a rolled-back node
-//! never has more than its disk kept, however often it starts, and the others remember more. Nodes that start together
-//! answer one another from their applied state.
+//! The node asks the other members how far its log had reached. Until it knows, it does not vote, acknowledge entries,
+//! start elections or lead, so its log cannot grow. A rolled-back log therefore stays shorter than the others remember,
+//! however often the node restarts. Nodes that start together answer each other from their applied state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,7 +25,7 @@ use landfall_api::events::Happening;
 /// How many times per lease the members that have not answered are asked again.
 const ROUNDS_PER_LEASE: u32 = 8;
 
-/// Keeps this node out for good, and says so once.
+/// Permanently excludes this node from consensus, and reports the rollback once.
 fn shut(node: &Node, loss: Loss) {
     if node.gate.shut(loss) {
         let message = rollback::told(&node.name, &loss);
@@ -35,8 +34,8 @@ fn shut(node: &Node, loss: Loss) {
     }
 }
 
-/// Asks until it is known whether this node has everything that the others remember of it; `listed` are the members
-/// that it had applied last.
+/// Queries the other members until it is clear whether this node's log was rolled back. `saved_members` is the member
+/// list from before the restart.
 pub async fn ask_after_start(node: Node, listed: MemberList) {
     if !node.gate.awaits_log_check() {
         return;
@@ -46,7 +45,7 @@ pub async fn ask_after_start(node: Node, listed: MemberList) {
     loop {
         let mut asking = asking(&node, &listed);
         if asking.members.is_empty() {
-            // The founding was interrupted, so no other node can remember anything.
+            // Cluster creation was interrupted, so there is no other member to ask.
             node.gate.open();
             return;
         }
@@ -67,7 +66,7 @@ pub async fn ask_after_start(node: Node, listed: MemberList) {
     }
 }
 
-/// Whom this node asks, by what it knows now.
+/// Returns the inputs of the rollback check: the end of this node's log, and the members to query.
 fn asking(node: &Node, listed: &MemberList) -> Asking {
     let (status, state) = (node.consensus.status(), node.state());
     let known = state.members.keys().copied().chain(listed.members.iter().map(|member| member.id));
@@ -77,13 +76,13 @@ fn asking(node: &Node, listed: &MemberList) -> Asking {
     let mut voters = status.voters;
     voters.remove(&node.me);
     if voters.is_empty() && !votes {
-        // It has no log yet; the voters are among these members.
+        // This node has no log yet, so treat every member as a possible voter.
         voters.clone_from(&members);
     }
     Asking { kept: node.consensus.kept(), votes, voters, members, ..Asking::default() }
 }
 
-/// Asks those who have not answered yet, until the answers decide or all have had their time.
+/// Queries the members that have not answered yet, until there is a verdict or all requests have finished.
 async fn one_round(
     node: &Node,
     listed: &MemberList,
@@ -124,19 +123,21 @@ fn target(node: &Node, listed: &MemberList, member: MemberId) -> Option<Target> 
     })
 }
 
-/// What this node remembers of `member`.
+/// Answers a rollback check with the log positions that this node has recorded for `member`.
 pub fn answer(node: &Node, member: MemberId) -> ControlAnswer {
     let noted: Option<LogMark> = node.state().marks.get(&member).copied();
     ControlAnswer::Recalled { noted, led: node.consensus.status().led(member) }
 }
 
-/// The answer of a node that takes no part yet, or never again, when another one asks what it knows.
+/// Returns the error with which a node answers queries while it is excluded from consensus.
 pub fn takes_no_part() -> Refusal {
     Refusal::new(Class::Failed, codes::TAKES_NO_PART, "this host is not taking part in the site's quorum")
 }
 
-/// Whether a consensus call is to be answered. If a node has had no followers since its start and is called anyway, its
-/// log predates the other members, and it stops.
+/// Returns true if this node may answer Raft RPCs.
+///
+/// If the log has listed no other member since startup, an incoming RPC shows that the log was rolled back to before
+/// the others joined. In that case this function stops consensus.
 pub async fn may_serve(node: &Node) -> bool {
     if !node.gate.is_open() {
         return false;
@@ -151,7 +152,7 @@ pub async fn may_serve(node: &Node) -> bool {
     false
 }
 
-/// The nodes that were rolled back, as far as this one knows.
+/// Returns the nodes known to be rolled back, from local state and gossip.
 pub fn known(node: &Node) -> Vec<(NodeName, Loss)> {
     let (state, view) = (node.state(), node.view.borrow().clone());
     let loss = |member: MemberId| match member == node.me {

@@ -1,7 +1,9 @@
-//! Rotating the cluster's CA: the owner makes the new one and hands its key to the other issuers; once it is committed
-//! each node takes a certificate of it ([`renewal`]), peers learn of it ([`peers`]), and the owner retires the old one.
+//! Rotates the cluster's CA.
 //!
-//! Nothing is half done: a key that was handed out and whose CA was never committed counts for nothing.
+//! The leader creates the new CA and sends its key to the other issuing nodes. Once the CA is committed, each node gets
+//! a certificate from it ([`renewal`]), paired clusters learn of it ([`peers`]), and the leader retires the old CA.
+//!
+//! An interrupted start is harmless: a distributed key is ignored unless its CA was committed.
 //!
 //! [`renewal`]: crate::cluster::membership::renewal
 //! [`peers`]: crate::node::peers
@@ -28,19 +30,20 @@ use crate::node::targets::{control_target, issuers};
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
-/// How often the owner checks whether a rotation can end.
+/// How often the leader checks whether a rotation can finish.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long another node may take to store a key: a synced write.
+/// The timeout for sending or fetching a CA key. Allows for one synced write.
 const KEEP_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Begins a rotation, at the owner, or says which nodes would not get the new CA's key.
+/// Starts a CA rotation on the leader. Returns the nodes that did not (or, in a dry run, would not) receive the new
+/// key, and the log position.
 pub async fn begin(
     node: &Node,
     identity_files: &IdentityFiles,
     dry_run: bool,
 ) -> Result<(Vec<NodeName>, Position), Refusal> {
-    // One at a time: given two keys at the same time, a node would keep the wrong one.
+    // Serialize rotations: a node that receives two keys concurrently could keep the wrong key.
     let _one = identity_files.rotating().lock().await;
     let term = node.owner.acting().ok_or_else(no_quorum)?;
     let state = node.state();
@@ -73,14 +76,14 @@ pub async fn begin(
     Ok((missed, position))
 }
 
-/// The refusal if there is no rotation to end.
+/// Returns the error for an attempt to finish a rotation when none is in progress.
 pub fn nothing_to_finish() -> Refusal {
     Refusal::new(Class::Refused, codes::NO_ROTATION, "no CA rotation is in progress")
         .field("finish")
         .remedy("to start one, run `landfall cluster rotate-ca` without --finish")
 }
 
-/// Asks all of `members` at the same time; returns which have not done it.
+/// Sends `question` to all `members` concurrently. Returns the names of the members for which it failed.
 async fn ask_all<A>(node: &Node, state: &State, members: &[Member], question: &Question<A>) -> Vec<NodeName> {
     let asked = members.iter().map(|member| async {
         let target = control_target(state, member.id)?;
@@ -92,7 +95,7 @@ async fn ask_all<A>(node: &Node, state: &State, members: &[Member], question: &Q
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Stores the key of the next CA, if `from` owns the CAP under a current term.
+/// Verifies and saves the key of the next CA, if `from` is the leader of a current term.
 pub fn retain_key(
     node: &Node,
     identity_files: &IdentityFiles,
@@ -121,7 +124,7 @@ pub fn retain_key(
     kept().map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
 }
 
-/// Gives the key of a CA that counts to another node that hosts VMs.
+/// Answers another VM host's request for the private key of a trusted CA.
 pub fn give_key(node: &Node, identity_files: &IdentityFiles, ca: &Fingerprint) -> ControlAnswer {
     let state = node.state();
     let certificate = state.ca.line.trusted().into_iter().find(|one| ca_fingerprint(one) == *ca);
@@ -155,7 +158,7 @@ pub async fn fetch(node: &Node, identity_files: &IdentityFiles) -> Result<Option
     Ok(None)
 }
 
-/// Has the owner end a rotation once everybody has followed, or has had the time to.
+/// Starts the leader's worker that finishes a rotation once all members and peers have switched or run out of time.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| state.ca.rotation.is_some());
     node.start_worker("ca-rotation", wake, node, |node, ()| Box::pin(end_when_followed(node)));
@@ -170,7 +173,7 @@ async fn end_when_followed(node: &Node) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Retires the old CA; with `give_up`, even if not all have followed.
+/// Retires the old CA. With `give_up`, does so even if some members or peers have not switched.
 pub async fn retire(node: &Node, state: &State, give_up: bool) -> Result<Position, Refusal> {
     let (members, _) = state.waits_for().ok_or_else(nothing_to_finish)?;
     decided::check_voters(&node.consensus.status().voters, &members)?;

@@ -1,4 +1,4 @@
-//! Keeps this node's TLS trust in step with the committed state.
+//! Keeps the CAs and keys that this node trusts for TLS in sync with the committed state.
 
 use std::sync::Arc;
 
@@ -16,14 +16,15 @@ use crate::cluster::membership::readdressing;
 use crate::codes;
 use crate::node::Node;
 
-/// This node's own cluster, as certificates are judged.
+/// Returns the CAs and member list against which certificates of this node's own cluster are validated.
 pub fn own_trust(found: &Found, line: &CaLine, list: MemberList) -> ClusterTrust {
     ClusterTrust { cap: found.cap.clone(), cas: line.trusted(), list }
 }
 
-/// Restores the trust that this node had when it stopped, before it has applied anything. Its own cluster comes from
-/// the remembered list or the enrolment; paired clusters come from its log, committed or not. Returns the remembered
-/// members.
+/// Restores the TLS trust at startup, before any log entry is applied, and returns the saved member list.
+///
+/// This cluster's members come from the saved list or the enrolment. Paired clusters come from the local log, including
+/// uncommitted entries.
 pub async fn restore_trust(
     trust: &Trust,
     identity_files: &IdentityFiles,
@@ -39,11 +40,11 @@ pub async fn restore_trust(
     Ok(list)
 }
 
-/// Keeps trust, the consensus wire and the remembered list in step with the committed state: a removed member or peer
-/// is out of every connection as soon as its removal is applied here (R11).
+/// Keeps the TLS trust, the Raft transport and the saved member list in sync with the committed state. A removed member
+/// or peer is disconnected as soon as its removal is applied here (R11).
 ///
-/// Right after a start the applied state may be older than what [`restore_trust`] found. A removed node is not trusted again
-/// meanwhile.
+/// Waits for the log to catch up first. Until then the applied state may be older than the result of [`restore_trust`],
+/// and would make this node trust a removed node again.
 pub async fn follow_lists(node: Node, wire: RaftWire, identity_files: IdentityFiles) {
     if !planted::is(Bug::SnapshotBelieved) {
         node.consensus.caught_up().await;
@@ -53,7 +54,7 @@ pub async fn follow_lists(node: Node, wire: RaftWire, identity_files: IdentityFi
     let mut seen: Option<(Arc<State>, CaLine)> = None;
     loop {
         let (state, cas) = (states.borrow_and_update().clone(), node.cas());
-        // Most entries change none of this, and everything that is replicated waits for this loop's turn.
+        // Most entries change neither members nor CAs. Skip those, because work in this loop delays replication.
         let same = seen.as_ref().is_some_and(|(before, known)| *known == cas && before.shares_lists(&state));
         if !same && let (Some(found), Some(list)) = (&state.found, state.member_list()) {
             let view = TrustView { own: Some(own_trust(found, &cas, list.clone())), peers: peer_trust(&state) };

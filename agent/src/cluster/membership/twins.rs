@@ -1,4 +1,4 @@
-//! Watches incoming connections for keys that two hosts use ([`twins`](crate::decide::cluster::twins)).
+//! Watches incoming connections for a node key that two hosts use at once ([`twins`](crate::decide::cluster::twins)).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,18 +16,18 @@ use crate::node::admission::who;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
-/// How often: every living connection shows itself within [`landfall_proto::limits::KEEP_ALIVE`].
+/// How often connections are sampled. A live connection has traffic within [`landfall_proto::limits::KEEP_ALIVE`].
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What the worker remembers between its steps.
+/// The state that the worker keeps between iterations.
 #[derive(Default)]
 struct Memory {
     twins: Twins,
-    /// The datagrams that each connection had received.
+    /// The number of datagrams received as of the previous check, by connection id.
     before: BTreeMap<usize, u64>,
 }
 
-/// Looks for them, and publishes those that it finds in `standing`.
+/// Starts the worker that detects duplicate identities and publishes them in `duplicates`.
 pub fn start(node: &Node, standing: watch::Sender<Vec<Twin>>) {
     node.start_worker("twins", Wake::every(CHECK_INTERVAL), node, move |node, memory| {
         Box::pin(check(node, standing.clone(), memory))
@@ -64,12 +64,12 @@ async fn check(node: &Node, standing: watch::Sender<Vec<Twin>>, memory: &mut Mem
     });
 }
 
-/// Whose connection it is.
+/// Returns the identity and addresses of a connection, or `None` if it is irrelevant to duplicate detection.
 fn of(link: &Link) -> Option<ActiveLink> {
     let caller = link.caller();
     let remote = link.remote();
     let there = match caller.as_ref() {
-        // Its address is made up, and the same node may be connected over UDP as well.
+        // A TCP link has a synthetic address, and the same node may also be connected over UDP.
         _ if link.is_over_tcp() => return None,
         Caller::Member { .. } => SocketAddr::new(remote.ip().to_canonical(), remote.port()).to_string(),
         // A NAT may give one node several ports.

@@ -1,4 +1,4 @@
-//! Holding the address while this node acts as the owner.
+//! Assigns the cluster's shared IP address (the CAP address) to this node while it is the leader.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::node::lease::{GiveBack, Tenure};
 
 impl CapAddressKeeper {
-    /// Holds the address as long as `node` acts as the owner, until the task is dropped.
+    /// Holds the CAP address whenever `node` has the leader lease, until the task is dropped.
     async fn follow(self: Arc<Self>, node: Node) {
         let (lease, clock) = (self.lease, Arc::clone(&node.outside.clock));
         let mut tenures = node.owner.watch();
@@ -24,10 +24,10 @@ impl CapAddressKeeper {
             let tenure: Option<Tenure> = *tenures.borrow_and_update();
             match tenure {
                 Some(Tenure { term, ends_at, vacant, .. }) => {
-                    // A term that is seen for the first time has finished its election.
+                    // A term first appears here after its election, so the takeover delay counts from that moment.
                     let from = match begun {
                         Some((known, from)) if known == term => from,
-                        // The previous owner has released the address.
+                        // No delay is needed, because the previous leader has released the address.
                         _ if vacant => clock.now(),
                         _ => cap_address::taken_from(clock.now(), lease),
                     };
@@ -44,7 +44,7 @@ impl CapAddressKeeper {
     }
 }
 
-/// Holds the address while `node` acts as the owner, and keeps the node from owning the CAP while it cannot have the
+/// Starts the workers that hold the CAP address while `node` is the leader, and step down if it cannot hold the
 /// address.
 pub fn hold_address(node: &Node) {
     let Some(keeper) = node.cap_address.clone() else { return };

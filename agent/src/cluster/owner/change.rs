@@ -1,13 +1,12 @@
-//! An orderly change of the CAP's owner, so that no node has to detect that the owner is gone.
+//! Transfers leadership (ownership of the CAP) to another node without waiting for failure detection.
 //!
-//! The owner stops acting, releases what it holds, and waits until its earlier actions are surely out. It commits that
-//! it yields the CAP, so that no command of its term is executed any more. Then it gives the consensus lead to the next
-//! node (`store/src/consensus/yielding.rs`), which claims the CAP. Two owners never act together: the old one stops
-//! first, and acts again only after a new claim.
+//! The owner stops acting, releases its resources, and waits for its in-flight actions to drain. It commits its
+//! resignation, so no further command of its term is executed. It then transfers Raft leadership to the successor,
+//! which claims the CAP. Two owners never act at once: the old owner stops first, and resumes only after a new claim.
 //!
-//! Nobody acts for about 0.1 s, instead of the 2.5 to 3 s that an election takes. If the successor does not claim the
-//! CAP, the old owner does not stand for a lease, so that another node can be elected; the command reports who owns
-//! the CAP then.
+//! The cluster has no owner for about 0.1 s, compared with 2.5 to 3 s for an election. If the successor fails to claim
+//! the CAP, the old owner stays out of elections for one lease so that another node can win, and the command reports
+//! the resulting owner.
 
 use std::time::Duration;
 
@@ -26,28 +25,28 @@ use crate::node::no_quorum::no_quorum;
 use crate::node::targets::control_target;
 use crate::node::{Node, member_view, question};
 
-/// How long the next owner may take until it answers that it acts, once it has claimed the CAP.
+/// How long to wait, after its claim, for the new leader to confirm that it is active.
 const ACTS_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The pause between two questions whether the next owner acts.
+/// The interval for polling whether the new leader is active.
 const ACTS_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long the next owner may take to receive the entries that it lacks.
+/// How long to wait for the successor to catch up with the log.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(3);
 
-/// A completed owner change.
+/// The result of a completed leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerChanged {
-    /// Who owns the CAP now.
+    /// The new leader.
     pub owner: MemberId,
-    /// Its term.
+    /// The new leader's term.
     pub term: Term,
-    /// How long nobody acted, at most: until the old owner was notified that the new one acts.
+    /// An upper bound on the time without a leader, measured until the new leader confirmed that it is active.
     pub gap: Duration,
 }
 
-/// Gives the CAP, which this node owns, to `to` or else to the best node. Refuses without a change if an operator
-/// should not give it to that node.
+/// Transfers leadership from this node to `to`, or by default to the best candidate. Fails without changing anything if
+/// `to` is not an eligible successor.
 pub async fn order(node: &Node, to: Option<MemberId>) -> Result<OwnerChanged, Refusal> {
     if let Some(to) = to {
         wait_while_behind(node, to).await;
@@ -69,7 +68,7 @@ pub async fn order(node: &Node, to: Option<MemberId>) -> Result<OwnerChanged, Re
     give(node, heir, &heirs).await
 }
 
-/// Gives `member` time to receive the log entries that it lacks, for example those of the previous change of owner.
+/// Waits briefly for `member` to catch up with the log, for example after the previous leadership transfer.
 async fn wait_while_behind(node: &Node, member: MemberId) {
     let is_behind = |heir: &Heir| {
         heir.member == member && succession::check_able(heir).is_err_and(|refusal| refusal.code == codes::NODE_BEHIND)
@@ -81,8 +80,8 @@ async fn wait_while_behind(node: &Node, member: MemberId) {
     _ = timeout(CATCH_UP_DEADLINE, caught_up).await;
 }
 
-/// Hands the CAP, which this node owns, to `heir` of `heirs`; refused, with nothing changed, if that node cannot own
-/// it.
+/// Transfers leadership to `successor`, one of `candidates`, promoting it to voter if needed. Fails without changing
+/// anything if that node cannot lead.
 pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<OwnerChanged, Refusal> {
     succession::check_able(heir)?;
     let to = heir.member;
@@ -113,7 +112,7 @@ pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<OwnerChang
     Ok(OwnerChanged { owner, term, gap })
 }
 
-/// The time at which `owner` is known to act under `term`, or else the end of the wait.
+/// Waits until `owner` is the active leader of `term` or the wait times out. Returns the time at which the wait ended.
 async fn acts(node: &Node, owner: MemberId, term: Term) -> Time {
     let deadline = Instant::now() + ACTS_DEADLINE;
     let target = control_target(&node.state(), owner).filter(|_| owner != node.me);
@@ -140,7 +139,7 @@ fn nobody() -> Refusal {
     )
 }
 
-/// Every other member as a next owner.
+/// Returns every other member as a candidate for a leadership transfer, whether eligible or not.
 pub fn heirs(node: &Node) -> Vec<Heir> {
     let (state, status, live) = (node.state(), node.consensus.status(), member_view::live(node));
     let (down, quarantined) = (node.down.borrow(), node.quarantines.held());

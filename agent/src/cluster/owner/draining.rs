@@ -1,4 +1,4 @@
-//! Emptying drained nodes, as the owner: one replica of a node after the other, and the CAP with them.
+//! The leader's worker that moves replicas, one at a time per node, and the leader role off drained nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,24 +14,24 @@ use crate::decide::cluster::drain::{self, Tie, Use};
 use crate::node::workers::Wake;
 use crate::node::{Node, member_view, peers};
 
-/// How often the owner checks.
+/// How often the leader checks the drained nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause after a failed move of a replica or the CAP: an immediate retry would fail again.
+/// The minimum time between attempts to move a replica or the leader role. An immediate retry would fail again.
 const REST: Duration = Duration::from_secs(10);
 
-/// What separates this choice from every other one of an owner.
+/// The hash context that makes the random choice of a destination independent of the leader's other choices.
 const DRAW: &str = "landfall 2026 drained node draw";
 
-/// What the worker remembers between its steps.
+/// The state that the worker keeps between iterations.
 #[derive(Default)]
 struct Memory {
     begun: BTreeMap<VmId, Time>,
-    /// When this node has last offered the CAP to another.
+    /// When this node last tried to transfer leadership.
     offered: Option<Time>,
 }
 
-/// Has the owner empty the drained nodes.
+/// Starts the leader's worker that evacuates drained nodes.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| !state.drained.is_empty());
     node.start_worker("draining", wake, node, |node, memory| Box::pin(empty_drained(node, memory)));
@@ -53,10 +53,10 @@ async fn empty_drained(node: &Node, memory: &mut Memory) {
     }
 }
 
-/// Begins the next move from `member`, unless one is under way.
+/// Starts moving the next replica off `member`, unless a move is in progress.
 async fn step(node: &Node, state: &State, member: MemberId, begun: &mut BTreeMap<VmId, Time>) {
     let ties: Vec<(&Replica, Tie)> = ties(node, state, member);
-    // Copies are replaced in parallel; the replicas that it receives move one at a time.
+    // Second copies are replaced in parallel, but replicas that `member` receives move one at a time.
     let moving = ties.iter().any(|(replica, tie)| *tie == Tie::UnderWay && replica.receiver() == member);
     if moving {
         return;
@@ -91,7 +91,7 @@ async fn step(node: &Node, state: &State, member: MemberId, begun: &mut BTreeMap
     }
 }
 
-/// What `member`, which is drained, still has to do with which replicas.
+/// Returns the replicas still stored on the drained `member`, each with the next step for moving it.
 pub fn ties<'a>(node: &Node, state: &'a State, member: MemberId) -> Vec<(&'a Replica, Tie)> {
     let down: BTreeSet<MemberId> = node.down.borrow().keys().copied().collect();
     let concerned =

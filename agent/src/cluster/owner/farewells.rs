@@ -1,4 +1,4 @@
-//! Notifies clusters that keep replicas which VMs are no longer replicated, if they could not be notified immediately.
+//! Retries telling replica sites that a VM is no longer replicated. The state calls a pending notice a *farewell*.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use crate::node::Node;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
-/// How often the owner checks, and tries again.
+/// How often the leader retries pending notices.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long the other cluster may take: a failover of its owner fits.
+/// The timeout for one notice. Allows for a leader election in the other cluster.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Has the owner notify the clusters that still have to know.
+/// Starts the leader's worker that delivers pending notices.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).while_owner();
     node.start_worker("farewells", wake, node, |node, ()| Box::pin(notify_peers(node)));
@@ -36,7 +36,7 @@ async fn notify_peers(node: &Node) {
     }
 }
 
-/// Notifies one cluster about one VM while that is due. If the VM is enabled there again, no notice is sent any more.
+/// Tells the cluster `cap` that `vm` is no longer replicated. Aborts if replication to that cluster is enabled again.
 async fn notify(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
     let state = node.state();
     let (Some(farewell), Some(peer)) = (state.farewells.get(&(vm, cap.clone())), state.peers.get(cap)) else {
@@ -74,8 +74,8 @@ async fn notify(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
     notice
 }
 
-/// Commits the `answer` to a request to end the replica, for the end committed `at`, so that the notice is not
-/// repeated. If the commit fails, the notice is repeated, which is harmless.
+/// Clears the pending notice that was committed at position `at`, unless `answer` calls for a retry. If this commit
+/// fails, the notice is sent again, which is harmless.
 pub async fn record_answer(
     node: &Node,
     vm: VmId,

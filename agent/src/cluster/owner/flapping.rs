@@ -1,4 +1,4 @@
-//! Counts how often each other member is lost, and quarantines those that flap.
+//! Counts how often each other member becomes unreachable, and quarantines members that flap.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::decide::cluster::flapping::{Change, Flapping, Quarantine, Quarantined
 use crate::node::workers::Wake;
 use crate::node::{Node, member_view};
 
-/// How often this agent checks; gossip is no finer.
+/// How often member liveness is sampled. Gossip does not update faster than this.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the worker remembers between its steps.
+/// The state that the worker keeps between iterations.
 #[derive(Default)]
 struct Memory {
     flapping: Flapping,
@@ -24,7 +24,7 @@ struct Memory {
     before: BTreeMap<MemberId, Quarantine>,
 }
 
-/// Watches for them. Each start and end of a quarantine is an event; there are a few an hour at most.
+/// Starts the flap detector. It records an event when a quarantine starts or ends, at most a few times an hour.
 pub fn start(node: &Node) {
     node.start_worker("flapping", Wake::every(CHECK_INTERVAL), node, |node, memory| Box::pin(check(node, memory)));
 }
@@ -74,7 +74,7 @@ fn tell(node: &Node, change: Change) {
     node.events.record(happening.node(&name));
 }
 
-/// The members that the owner holds in quarantine, as far as this node knows.
+/// Returns the members that the leader has quarantined, as far as this node knows.
 pub fn known(node: &Node) -> Vec<(NodeName, Quarantined)> {
     let state = node.state();
     let Some(owner) = state.claim.map(|claim| claim.member) else { return Vec::new() };

@@ -1,4 +1,4 @@
-//! Raising the level of the cluster once every member speaks a higher one.
+//! Raises the cluster's compatibility level once every member supports a higher level.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::node::targets::control_target;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
-/// How often the owner checks.
+/// How often the leader checks whether the level can be raised.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Raises it whenever that can be done. A member counts with the level of the connection over which it follows the
-/// log: gossip says which one is behind, and decides nothing.
+/// Starts the leader's worker that raises the level. A member's level is taken from its Raft connection; the level in
+/// gossip is only informational.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| state.level < Level::OWN);
     node.start_worker("levels", wake, node, |node, ()| Box::pin(raise(node)));

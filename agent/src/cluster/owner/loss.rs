@@ -1,10 +1,10 @@
-//! The owner's handling of silent nodes: it probes them, declares them down, and rehomes their replicas.
+//! The leader's failure detector: probes unreachable nodes, declares them down, and reassigns their replicas.
 //!
-//! The loop never waits for an answer. If it runs late, it assumes that this machine stalled, and declares no node
-//! down.
+//! The loop never waits for a probe. If it runs late, it assumes that this machine stalled, and declares no node down.
 //!
-//! A node is probed directly and through two others. If a replica has no other copy, another node is filled from the primary after
-//! `rehome_without_copy_after`; a holder that returns first takes it back. A holder that cannot write is replaced in the same way.
+//! A node is probed directly and through two other nodes. If a replica has no second copy, the primary sends a full
+//! copy to another node after `rehome_without_copy_after`, unless the original replica host returns first. A replica
+//! host that cannot write is replaced in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,19 +30,19 @@ use crate::decide::replica_host::placement::{NodeState, PlacementRequest};
 use crate::node::targets::control_target;
 use crate::node::{Node, assignment, member_view, peers, question, reach};
 
-/// How often the owner checks.
+/// How often the leader checks member liveness.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a direct probe may take, and a probe on the owner's behalf.
+/// The timeout for a direct or indirect probe.
 const PROBE_DEADLINE: Duration = Duration::from_millis(1_000);
 
-/// How often each live receiver is asked whether it can still stage.
+/// How often each reachable replica host is polled for storage errors.
 const STORAGE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What separates this choice from every other one of an owner.
+/// The hash context that makes the random choice of a new host independent of the leader's other choices.
 const DRAW: &str = "landfall 2026 new home draw";
 
-/// Watches over the members for as long as this agent owns the CAP.
+/// Monitors the members whenever this node is the leader, and publishes the failed members in `down`.
 pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
     let mut interval = node.interval(CHECK_INTERVAL);
     let (mut watch, mut storage, mut questions) = (Watch::default(), Storage::default(), Questions::new());
@@ -92,9 +92,8 @@ pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
             quarantined: node.quarantines.held().into_keys().collect(),
         };
         drop_useless_copies(&node, &state, &nodes, patience).await;
-        // A failed-over replica stays, because its node may run it, however silent. A replica whose old disks are not
-        // imported yet stays with those disks.
-        // So does one whose holder is full, and has images that are newer than all points.
+        // Do not move a replica if it is failed over (its node may run the VM even while unreachable), if the VM's old
+        // disks are not imported yet, or if a host that is not down has images newer than all recovery points.
         let has_newer_images =
             |vm| images_to_resume(&state, vm, 0).is_some_and(|images| !nodes.down.contains_key(&images.host));
         let stays = |vm: &landfall_proto::id::VmId| state.vm(*vm).is_pinned() || has_newer_images(*vm);
@@ -107,7 +106,8 @@ pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
     }
 }
 
-/// A failed-over VM that has not started has no cycle that would find a copy whose files are gone.
+/// Removes unusable second copies from the in-sync sets of failed-over VMs that have not started. Such a VM has no
+/// replication cycle that would detect the missing files.
 async fn drop_useless_copies(node: &Node, state: &State, nodes: &Nodes, patience: Patience) {
     let unstarted = state.failovers().filter(|vm| vm.is_failed_over() && !state.has_forked(vm.id));
     for replica in unstarted.filter_map(|vm| vm.replica) {
@@ -121,7 +121,7 @@ async fn drop_useless_copies(node: &Node, state: &State, nodes: &Nodes, patience
     }
 }
 
-/// Returns as soon as a node's time is up, rather than at the next check.
+/// Sleeps until a suspected node is due to be declared down, which may be before the next periodic check.
 async fn verdict_due(node: &Node, watch: &Watch) {
     match watch.next_verdict(node.state().resolved_settings().node_down_after) {
         Some(at) => tokio::time::sleep(at.since(node.outside.clock.now())).await,
@@ -129,18 +129,18 @@ async fn verdict_due(node: &Node, watch: &Watch) {
     }
 }
 
-/// What was asked and is not answered yet: a question for each silent member, and one for each that receives replicas.
+/// The probes in flight: a liveness probe per suspected member, and a storage probe per replica host.
 type Questions = FuturesUnordered<BoxFuture<'static, Answer>>;
 
-/// What came of a question.
+/// The result of a probe.
 enum Answer {
-    /// Whether anybody reached a member that is suspected.
+    /// Whether any node reached a suspected member.
     Suspect { member: MemberId, asked: Time, reached: bool },
-    /// What a receiver cannot stage.
+    /// The errors that keep a replica host from storing incoming changes.
     Receiver { member: MemberId, faults: StagingFaults },
 }
 
-/// Whether anybody reaches `suspect`: this node, or up to two others for it.
+/// Returns true if `suspect` is reachable, directly or through one of up to two other nodes.
 async fn ask(node: &Node, suspect: MemberId, live: &BTreeMap<MemberId, bool>) -> bool {
     let state = node.state();
     let direct = reach::probe(node, suspect);
@@ -172,7 +172,7 @@ fn publish(node: &Node, state: &State, watch: &Watch, down: &watch::Sender<DownS
     });
 }
 
-/// What receivers that answer cannot stage, and since when.
+/// Tracks the storage errors of reachable replica hosts, and when each error began.
 #[derive(Default)]
 struct Storage {
     asked: Option<Time>,
@@ -180,7 +180,7 @@ struct Storage {
 }
 
 impl Storage {
-    /// The receivers that are to be asked now.
+    /// Returns the replica hosts to poll now, and forgets the errors of all other members.
     fn due(&mut self, now: Time, state: &State, live: &BTreeMap<MemberId, bool>) -> BTreeSet<MemberId> {
         if self.asked.is_some_and(|at| now.since(at) < STORAGE_INTERVAL) {
             return BTreeSet::new();
@@ -204,12 +204,12 @@ impl Storage {
     }
 }
 
-/// The members that receive replicas or have copies of them.
+/// Returns the members that store a replica or a second copy.
 fn with_copies(state: &State) -> impl Iterator<Item = MemberId> {
     state.replicas.values().flat_map(|replica| replica.in_sync.iter().copied().chain([replica.receiver()]))
 }
 
-/// What `member` reports that it cannot stage. A silent member is left to gossip.
+/// Asks `member` for its storage errors. Returns none if it is unreachable, which gossip detects separately.
 async fn staging_faults(node: &Node, member: MemberId) -> StagingFaults {
     question::probe().answer_of(node, member, PROBE_DEADLINE).await.unwrap_or_default()
 }
@@ -240,7 +240,8 @@ async fn carry_out(node: &Node, state: &State, replica: &Replica, rehome: Rehome
             };
             node.events.record(Happening::warning("replica_rehomed", message).vm(vm).node(&at.node));
             if !node.config.testing.drop_moved_notices {
-                // In the background: a silent peer would make this loop late, and then no node is declared down.
+                // Notify in the background. An unreachable peer would delay this loop, which suspends failure
+                // detection.
                 let (node, primary) = (node.clone(), replica.primary.clone());
                 let announced = Arc::clone(&state);
                 let sent = notices.send(async move {
@@ -257,7 +258,7 @@ async fn carry_out(node: &Node, state: &State, replica: &Replica, rehome: Rehome
     }
 }
 
-/// A node that can be filled: drawn like a new placement, from the same candidates.
+/// Chooses a host for a new full copy of `replica`, by the same rules as the initial placement.
 fn new_home(node: &Node, state: &State, replica: &Replica, instead_of: MemberId) -> Option<MemberId> {
     let mut candidates = member_view::candidates(node, replica.vm.id);
     for candidate in &mut candidates {

@@ -1,4 +1,6 @@
-//! The owner's duties, standing for election, and changing the owner. The lease itself is in `node::lease`.
+//! The duties of the cluster's leader, elections, and leadership transfer.
+//!
+//! The *owner* is the Raft leader once it has claimed the CAP and holds a lease, which `node::lease` maintains.
 
 pub mod draining;
 pub mod farewells;

@@ -1,4 +1,4 @@
-//! Notices to other clusters, sent in the background: the work that causes one never waits for a peer.
+//! Sends notices to other clusters in the background, so the caller never waits for a peer.
 
 use std::sync::Arc;
 
@@ -7,11 +7,11 @@ use tokio::sync::Semaphore;
 
 use crate::node::tasks::Tasks;
 
-/// Concurrent notices. Each may wait some seconds for every node of a peer that does not answer; one that would
-/// be too many is not sent, which is no harm: the primary asks the CAP.
+/// The maximum number of notices in flight. Each may wait several seconds per unreachable node of a peer. Excess
+/// notices are dropped, which is harmless: the primary then asks the CAP for the replica's location.
 pub const NOTICES_MAX: usize = 64;
 
-/// The notices under way.
+/// A bounded set of background tasks that send notices.
 #[derive(Clone, Debug)]
 pub struct Notices {
     tasks: Tasks,
@@ -19,12 +19,12 @@ pub struct Notices {
 }
 
 impl Notices {
-    /// Room for notices, which are sent in `tasks`.
+    /// Creates an empty set that spawns its notices on `tasks`.
     pub fn new(tasks: Tasks) -> Self {
         Self { tasks, room: Arc::new(Semaphore::new(NOTICES_MAX)) }
     }
 
-    /// Sends a notice beside whatever the caller does next; whether there was room for it.
+    /// Spawns `notice` in the background. Returns false, and drops the notice, if too many are in flight.
     pub fn send(&self, notice: impl Future<Output = ()> + Send + 'static) -> bool {
         if planted::is(Bug::NoticeDropped) {
             return true;

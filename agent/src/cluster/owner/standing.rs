@@ -1,13 +1,12 @@
-//! Decides when to stand for election, after asking the other voters.
+//! Decides when to start a leader election, using a pre-vote among the other voters.
 //!
-//! In openraft 0.9 a node stands whenever no leader has reached it for long enough. It then takes a new term, which
-//! deposes the present leader. So a voter that was cut off would return with a higher term and briefly leave the
-//! cluster without an owner. Here a node stands only while a majority of the voters, itself included, hears no leader
-//! and hears this node. This serves stability, not safety: if two nodes stand at the same time, the votes still choose
-//! one.
+//! In openraft 0.9, a node starts an election whenever it has not heard from a leader for long enough, and its new term
+//! deposes the current leader. A voter that returns from a partition would thus briefly leave the cluster without an
+//! owner. Here, a node starts an election only if it can reach a majority of the voters, itself included, that have no
+//! leader. This is for stability, not safety: if two nodes are candidates at once, Raft still elects only one.
 //!
-//! openraft's own timers are off. It checks them every one and a half heartbeats and draws its timeout only once, so
-//! two nodes that begin to wait together would split the vote forever.
+//! openraft's own election timers are disabled. It checks them every 1.5 heartbeats and randomizes its timeout only
+//! once, so two nodes that start waiting together would split the vote forever.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,11 +19,11 @@ use crate::node::Node;
 use crate::node::question;
 use crate::node::targets::control_target;
 
-/// How often a node that hears no leader asks the others, in one lease. Elections begin a quarter of a lease after the
-/// lease is over, so that two rounds fit in between.
+/// The number of pre-vote rounds per lease. An election starts a quarter of a lease after the lease expires, which
+/// leaves time for two rounds.
 const ROUNDS_PER_LEASE: u32 = 8;
 
-/// Whether this node owns the CAP or has heard a leader within a lease.
+/// Returns true if this node is the active leader or has heard from a leader within the last lease period.
 pub fn hears(node: &Node) -> bool {
     if node.consensus.status().is_leader {
         return node.owner.acting().is_some();
@@ -33,11 +32,11 @@ pub fn hears(node: &Node) -> bool {
     heard.is_some_and(|at| node.outside.clock.now().since(at) < node.owner.lease)
 }
 
-/// Has this node stand for election whenever it is due to, until the task is dropped.
+/// Starts an election whenever one is due, until the task is dropped.
 pub async fn stand_when_due(node: Node) {
     let (lease, clock) = (node.owner.lease, &node.outside.clock);
     let mut grew = (None, clock.now());
-    // Every voter refuses its vote for a lease after its start, and so do those that were started with this one.
+    // A voter grants no vote for one lease after startup, and the others may have started along with this node.
     let votes_from = clock.now().after(lease);
     let mut wait = None;
     let mut has_led = false;
@@ -82,12 +81,12 @@ pub async fn stand_when_due(node: Node) {
                 .unwrap_or_else(|error| tracing::warn!(%error, "this host failed to start a leader election"));
         }
         let round = lease / ROUNDS_PER_LEASE;
-        // A follower has nothing to ask until its leader's lease ends or is given up. A leader may lose the lead at any
-        // time, and a witness watches its log.
+        // A follower can sleep until its leader's lease expires or is released. A leader keeps polling because it can
+        // be deposed at any time, and a witness because it tracks the growth of its log.
         let follows = hears && status.leader.is_some() && !status.is_leader && !node.config.witness;
         let pause = match remaining {
             _ if follows => quiet_from.since(clock.now()).max(round),
-            // After a try, the shortest wait until the next one.
+            // After an election attempt, wait the minimum time before the next attempt.
             _ if stands => lease / 2,
             Duration::ZERO => round,
             remaining => remaining.min(round),
@@ -100,7 +99,7 @@ pub async fn stand_when_due(node: Node) {
     }
 }
 
-/// Asks the other voters until their answers decide, or all have answered or had their time.
+/// Asks the other voters whether they have a leader. Returns true once their answers justify an election.
 async fn ask(node: &Node, hearing: &mut Hearing, lease: Duration) -> bool {
     let state = node.state();
     let others = hearing.voters.iter().copied().filter(|voter| *voter != node.me);

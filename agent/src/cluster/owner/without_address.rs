@@ -1,8 +1,7 @@
-//! A node that cannot have the CAP's address does not own the CAP while another can.
+//! Makes the leader step down if it cannot hold the CAP's IP address and another node can.
 //!
-//! An owner that loses the address asks the others directly whether they could have it, because gossip moves nothing
-//! (R7). If one could, the owner gives it the CAP. If none could, the owner continues without the address, since a
-//! cluster without an owner can do nothing.
+//! A leader that loses the address asks the other nodes directly, because gossip alone must not trigger a change (R7).
+//! If no node can hold the address, the leader continues without it, since a cluster cannot work without a leader.
 
 use std::time::Duration;
 
@@ -19,13 +18,13 @@ use crate::node::Node;
 use crate::node::question;
 use landfall_api::events::Happening;
 
-/// How long another node may take to say whether it could have the address.
+/// The timeout for asking another node whether it can hold the CAP address.
 const ASK_DEADLINE: Duration = Duration::from_millis(500);
 
-/// How often an owner without the address asks again.
+/// How often a leader without the CAP address looks for a successor.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Answers whether this node could have the address.
+/// Answers the leader's query whether this node can hold the CAP address.
 pub fn could_hold(node: &Node) -> ControlAnswer {
     let fault = match &node.cap_address {
         Some(keeper) => keeper.standing().fault,
@@ -36,7 +35,7 @@ pub fn could_hold(node: &Node) -> ControlAnswer {
     })
 }
 
-/// Keeps this node from owning the CAP while it cannot have the address and another can, until the task is dropped.
+/// Transfers leadership whenever this node cannot hold the CAP address and another node can. Runs until dropped.
 pub(super) async fn stand_back(mut standing: watch::Receiver<AddressState>, node: Node) {
     loop {
         let fault = standing.borrow_and_update().fault.clone();
@@ -61,7 +60,7 @@ pub(super) async fn stand_back(mut standing: watch::Receiver<AddressState>, node
     }
 }
 
-/// The nodes that can own the CAP, and say that they could have the address.
+/// Returns the possible successors that report that they can hold the CAP address.
 async fn who_could(node: &Node) -> Vec<Heir> {
     let able: Vec<_> = owner::heirs(node).into_iter().filter(|heir| succession::check_able(heir).is_ok()).collect();
     let asked = able.iter().map(|heir| async {

@@ -1,7 +1,8 @@
-//! The holder's part: the conditions for listing and acknowledging a point (R13).
+//! Commits a staged change set on the replica host, once the whole in-sync set has staged it (R13).
 //!
-//! A fully staged change set may have been acknowledged, by this node or the previous holder. So a new holder first
-//! completes it in the whole in-sync set, even if the primary asks for nothing. A failover then finds it listed.
+//! A fully staged change set may already have been acknowledged, by this node or the previous replica host. A new
+//! replica host therefore commits it on the whole in-sync set without waiting for the primary, so that a failover finds
+//! the recovery point.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,22 +26,22 @@ use crate::node::workers::Wake;
 use crate::replica_host::receive::Receiver;
 use crate::replica_host::replicas::SharedStore;
 
-/// How often replicas that this node has just come to hold are checked although no change was reported.
+/// How often the worker looks for replicas to reconcile when the committed state has not changed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause after a failed check: each check may keep a sender waiting while a copy does not answer.
+/// The delay after a failed reconciliation. Each attempt can block the sender while a second copy is unreachable.
 const REST: Duration = Duration::from_secs(2);
 
-/// How often a session checks whether a joining node has got the last part of its copy.
+/// How often a session polls whether a joining node has finished copying a frozen replica.
 const THAW_CHECK: Duration = Duration::from_millis(5);
 
-/// Whether a point may be acknowledged as far as its sender is concerned.
+/// A callback that fails if the session may no longer acknowledge a recovery point.
 pub type Allowed<'a> = &'a (dyn Fn() -> Result<(), Refusal> + Sync);
 
-/// The assignment and the members with which this node last reconciled a replica.
+/// The assignment epoch and in-sync set with which this node last reconciled a replica.
 type Settled = (Epoch, BTreeSet<MemberId>);
 
-/// What the worker remembers between its steps.
+/// The state that the worker keeps between iterations.
 #[derive(Default)]
 struct Memory {
     settled: BTreeMap<VmId, Settled>,
@@ -48,8 +49,10 @@ struct Memory {
 }
 
 impl Receiver {
-    /// Completes the fully staged change set in `store`. Once each node of the in-sync set has it or has left the set
-    /// by commit, it is applied and listed here, and the others are asked to follow. `own` is the local staging time.
+    /// Commits the fully staged change set in `store`.
+    ///
+    /// Waits until each node of the in-sync set has staged it or has been removed from the set. Then applies it here
+    /// and tells the other nodes to apply it. `staging_time` is how long staging took on this node.
     pub(crate) fn complete(
         &self,
         of: (VmId, Epoch),
@@ -62,7 +65,7 @@ impl Receiver {
         // A change set that is already being applied was staged by all nodes.
         let gathered = log.as_ref().map(|log| passing.gather(store, log, own));
         if store.state().staged.is_some_and(|staged| staged.tip.is_part()) {
-            // A copy that lacks a part still has every point, and leaves the set only with the next one.
+            // A copy that misses a batch still has every recovery point, so it stays in sync until the next point.
             allowed()?;
         } else {
             wait(self.claim_point(of, gathered.as_ref(), allowed))?;
@@ -81,7 +84,7 @@ impl Receiver {
         let state = self.node.state();
         let settings = || self.node.state().resolved_settings();
         let primary = state.replicas.get(&vm).map(|replica| replica.primary.clone());
-        // Waiting behind other replicas is no stall.
+        // Report progress while queued behind other replicas, so the wait is not mistaken for a stall.
         let pulse = self.replicas.pulse(vm);
         let limit = || {
             pulse.beat();
@@ -94,15 +97,15 @@ impl Receiver {
         Ok(point)
     }
 
-    /// The names of this node and `others`, by their ids.
+    /// Returns the names of this node and `others`, ordered by member id.
     fn named(&self, mut others: BTreeSet<MemberId>) -> Vec<NodeName> {
         let state = self.node.state();
         others.insert(self.node.me);
         others.iter().filter_map(|member| state.members.get(member)).map(|member| member.node.clone()).collect()
     }
 
-    /// Ensures, by a commit if needed, that a point may be acknowledged: this node is the holder, and every node that
-    /// counts as in sync has the point.
+    /// Commits the state changes needed before a recovery point is acknowledged: this node must be the replica host,
+    /// and the in-sync set may contain only nodes that have the point.
     async fn claim_point(
         &self,
         (vm, epoch): (VmId, Epoch),
@@ -141,9 +144,10 @@ impl Receiver {
         Ok(())
     }
 
-    /// The store of an admitted session, once no other node has frozen it. A node that joins the in-sync set freezes it
-    /// for the last part of its copy, and must restart that part after [`COPY_PATIENCE`]. A replica transfer is not cut
-    /// short.
+    /// Locks a session's store, waiting while a node that joins the in-sync set has it frozen. Blocks the thread.
+    ///
+    /// After [`COPY_PATIENCE`] the store is thawed, and the joining node must repeat its final pass. During a replica
+    /// transfer the store is returned still frozen.
     pub(crate) fn thawed<'a>(&self, vm: VmId, store: &'a SharedStore) -> MutexGuard<'a, ReplicaStore> {
         let begun = Instant::now();
         loop {
@@ -161,7 +165,7 @@ impl Receiver {
         }
     }
 
-    /// Reconciles each replica that this node comes to hold.
+    /// Starts the worker that reconciles each replica assigned to this node with its second copies.
     pub fn start_worker(&self) {
         self.node.start_worker("held-replicas", Wake::on_commit(CHECK_INTERVAL), self, |this, memory| {
             Box::pin(this.reconcile_held(memory))
@@ -196,7 +200,8 @@ impl Receiver {
         }
     }
 
-    /// Completes what is staged of a replica that this node holds, or has the other copies list what is listed here.
+    /// Commits the replica's fully staged change set, if any. Otherwise tells the second copies the newest recovery
+    /// point.
     async fn reconcile_one(&self, replica: &Replica) -> Result<(), Refusal> {
         let (this, vm, epoch) = (self.clone(), replica.vm.id, replica.epoch);
         let store = self.replicas.store(replica).await?;
@@ -209,7 +214,7 @@ impl Receiver {
                 let mine = || this.holds(vm, epoch);
                 this.complete((vm, epoch), &mut store, &mut passing, Duration::ZERO, &mine).map(drop)
             } else if store.state().staged.is_some() || passing.tell(&store) {
-                // A change set that is under way notifies them.
+                // A change set that is still arriving will update the second copies itself.
                 Ok(())
             } else {
                 Err(Refusal::new(
@@ -222,7 +227,7 @@ impl Receiver {
         .await
     }
 
-    /// Whether this node holds the replica at that assignment, no matter which node sends it.
+    /// Fails unless the replica of `vm` is assigned to this node at `epoch`. Does not check the sender.
     pub(crate) fn holds(&self, vm: VmId, epoch: Epoch) -> Result<(), Refusal> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).filter(|replica| replica.receiver() == self.node.me);

@@ -1,5 +1,4 @@
-//! The part of a node that has a copy but is not the holder: it stages what the holder passes on, and applies it when
-//! the holder says so.
+//! Maintains a second copy: stages the change sets that the replica host forwards, and applies them on request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,16 +23,16 @@ use crate::node::blocking::blocking;
 use crate::replica_host::replicas::space::meter::Meter;
 use crate::replica_host::replicas::{Replicas, SharedStore};
 
-/// How long this node waits for an assignment that the holder has seen already.
+/// How long to wait for a log entry that the replica host has already applied.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// How often a holder that waits for the store is notified of progress.
+/// How often to check for progress while other work has the store locked.
 const BUSY_CHECK: Duration = Duration::from_secs(1);
 
-/// How long the holder may say nothing: a primary may be slow, and a change set of the longest interval is on its way.
+/// The idle timeout of a forwarding stream. Allows for a slow primary and the longest replication interval.
 const SILENCE_MAX: Duration = Duration::from_secs(900);
 
-/// Serves one stream of the holder `from`.
+/// Serves one stream of forwarded changes from the replica host `from`.
 pub async fn receive_copy(
     node: &Node,
     replicas: &Replicas,
@@ -62,7 +61,7 @@ pub async fn receive_copy(
                 let Some(request) = next.unwrap_or(Err(FrameError::Late(SILENCE_MAX)))? else { return Ok(()) };
                 kept.answer(&store, request).await
             }
-            // Another holder must not wait until this one has given up.
+            // Stop when the replica is reassigned, so the new replica host need not wait for this stream to time out.
             refusal = kept.superseded(&mut states) => Err(refusal),
         };
         match answer {
@@ -91,7 +90,7 @@ impl Kept<'_> {
         Epochs { assignment: self.hello.epoch, cluster: self.hello.cluster, sender: self.hello.sender }
     }
 
-    /// The replica, as long as the caller holds it at the epoch of the stream and this node has, or makes, a copy.
+    /// Returns the replica. Fails unless the caller hosts it at the stream's epoch and this node is assigned a copy.
     fn held<'a>(&self, state: &'a State) -> Result<&'a Replica, Refusal> {
         let vm = self.hello.vm;
         let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
@@ -125,7 +124,7 @@ impl Kept<'_> {
         };
         let has_it = guard.has_fork(newest.sequence) || guard.state().staged.is_some_and(|here| here.tip == newest);
         if !has_it && state.knows_own_points() {
-            // The holder may have made a fork that this node has not applied yet.
+            // The replica host may have committed a fork that this node has not applied yet.
             let mut states = self.node.consensus.watch_state();
             let is_it = |fork: Fork| fork.number == newest.sequence;
             drop(timeout(CATCH_UP, states.wait_for(|state| state.fork_of(self.hello.vm).is_some_and(is_it))).await);
@@ -145,7 +144,7 @@ impl Kept<'_> {
         Ok((store, PassAnswer::Stands { newest, staged }))
     }
 
-    /// Completes once other work on the store has made progress. A disk that hangs makes none.
+    /// Returns a "busy" error once other work on the store makes progress. Never returns if the disk hangs.
     async fn busy(&self) -> Refusal {
         let before = self.replicas.beats(self.hello.vm);
         while self.replicas.beats(self.hello.vm) == before {
@@ -158,7 +157,7 @@ impl Kept<'_> {
         )
     }
 
-    /// Waits until the committed state makes the stream void, and says why.
+    /// Waits until a change in the committed state invalidates this stream, and returns the reason.
     async fn superseded(&self, states: &mut watch::Receiver<Arc<State>>) -> Refusal {
         loop {
             if let Err(refusal) = self.held(&states.borrow_and_update().clone()) {
@@ -170,8 +169,8 @@ impl Kept<'_> {
         }
     }
 
-    /// Locks the store for this stream. The current holder may have the lock and be waiting for the caller; then the
-    /// stream ends immediately.
+    /// Locks the store, or fails as soon as the stream is superseded. This avoids a deadlock if this node has become
+    /// the replica host and holds the lock while it waits for the caller.
     async fn locked(&self, store: &SharedStore) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
         let mut states = self.node.consensus.watch_state();
         tokio::select! {
@@ -191,7 +190,7 @@ impl Kept<'_> {
         let (guard, answer) = blocking(move || {
             let answer = match request {
                 PassRequest::Begin(set) if guard.lacks_parts_of(&set) => {
-                    // Those that it has can never become a point.
+                    // A batch is missing, so the batches stored so far can never form a recovery point.
                     guard.check_session(&epochs).and_then(|()| guard.drop_parts()).and(Err(parts_missed()))
                 }
                 PassRequest::Begin(set) => guard.begin(&epochs, &set).map(|_| {
@@ -221,7 +220,7 @@ impl Kept<'_> {
         })
         .await?;
         if !matches!(answer, Ok(None)) {
-            // A failure is recorded too, because the owner must learn of it.
+            // Record failures too, because the leader must learn of them.
             self.replicas.record(self.hello.vm, epochs.assignment, &guard);
         }
         answer

@@ -1,18 +1,18 @@
-//! More than one copy of a replica: which nodes get one, and how change sets reach all of them.
+//! Keeps second copies of each replica on other nodes, and forwards every change set to them.
 //!
-//! | file | whose part |
-//! |---|---|
-//! | `owner` | the owner: has nodes copy a replica that has too few copies, and leave one that has too many |
-//! | `passing` | the holder: passes a change set on while it arrives, and waits until each copy has staged it |
-//! | `complete` | the holder: what must be so before a point is listed and acknowledged, also after a change of holder
-//! |
-//! | `keep` | every other node that has a copy: stages, and applies at the holder's word |
+//! | module | runs on | purpose |
+//! |---|---|---|
+//! | `owner` | the leader | adds and removes copies to match the `copies` setting |
+//! | `forwarder` | the replica host | forwards a change set as it arrives, and waits until each copy has staged it |
+//! | `commit` | the replica host | decides when a recovery point may be listed and acknowledged |
+//! | `second_copy` | each other node with a copy | stages change sets, and applies them on request |
 //!
-//! A node that joins the in-sync set copies the replica in `transfer`. The holder waits for it as for a member
-//! ([`Pending`]), from before it is proposed for the set until that proposal is answered.
+//! The *in-sync set* contains the nodes that have all acknowledged data. A node joins it by copying the replica (see
+//! `transfer`). While the proposal to add the node is in flight, the replica host already treats it as a member
+//! ([`Pending`]).
 //!
-//! The line between the sites carries each change set once, since the holder passes it on. After a reversal the in-sync set begins with one member, the node
-//! that had the VM's disks, once these are a point.
+//! Because of forwarding, each change set crosses the link between the sites only once. After a reversal, the in-sync
+//! set starts with the node that had the VM's disks, once those are imported as a recovery point.
 
 pub mod complete;
 pub mod keep;
@@ -28,12 +28,11 @@ use landfall_proto::model::Replica;
 use landfall_proto::planted::{self, Bug};
 use parking_lot::Mutex;
 
-/// How long a copy may keep the primary waiting. A copy that stages this much later than the holder, or accepts nothing
-/// for this long, leaves the in-sync set before anything is acknowledged without it.
+/// How long a second copy may delay the primary. A copy that lags or stalls for this long is removed from the in-sync
+/// set before anything is acknowledged without it.
 pub const COPY_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Nodes whose proposal for an in-sync set is unanswered, and replicas whose copies may not know yet which points to
-/// list.
+/// Tracks the nodes that are joining an in-sync set, and the replicas whose copies may have missed an apply request.
 #[derive(Clone, Debug, Default)]
 pub struct Pending(Arc<Mutex<Inner>>);
 
@@ -48,12 +47,12 @@ impl Pending {
         work(&mut self.0.lock())
     }
 
-    /// Waits for `member` from now on.
+    /// Treats `member` as in sync while the proposal to add it is in flight.
     pub fn add(&self, vm: VmId, member: MemberId) {
         self.with(|inner| inner.joining.entry(vm).or_default().insert(member));
     }
 
-    /// The proposal is answered and applied here: from now on the committed state decides whether to wait.
+    /// Stops tracking `member` once its proposal is answered and applied here. The committed in-sync set then decides.
     pub fn resolve(&self, vm: VmId, member: MemberId) {
         self.with(|inner| {
             if let Some(joining) = inner.joining.get_mut(&vm) {
@@ -65,22 +64,21 @@ impl Pending {
         });
     }
 
-    /// Records that a copy of `vm` may not know what to list.
+    /// Records that a second copy of `vm` may have missed an apply request.
     pub fn unnotified(&self, vm: VmId) {
         self.with(|inner| inner.unnotified.insert(vm));
     }
 
-    /// Whether a copy of `vm` may not know it; from now on it counts as notified.
+    /// Returns true if a second copy of `vm` may have missed an apply request, and clears the flag.
     pub fn take_unnotified(&self, vm: VmId) -> bool {
         self.with(|inner| inner.unnotified.remove(&vm))
     }
 
-    /// The nodes besides the holder `me` that must have staged a change set of `replica`, as it is committed now,
-    /// before it is acknowledged.
+    /// Returns the nodes, other than the replica host `me`, that must stage a change set before it is acknowledged.
     pub fn others(&self, replica: Option<&Replica>, me: MemberId) -> BTreeSet<MemberId> {
         let Some(replica) = replica else { return BTreeSet::new() };
         if replica.receiver() != me || replica.holder != me {
-            // A node that is being filled shares no content with other nodes.
+            // A node that is receiving a new full copy has no recovery point in common with the other nodes.
             return BTreeSet::new();
         }
         let mut joining = self.with(|inner| inner.joining.get(&replica.vm.id).cloned().unwrap_or_default());

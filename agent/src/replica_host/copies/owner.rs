@@ -1,4 +1,4 @@
-//! The owner's part: keeps as many copies of each replica as are wanted.
+//! The leader's worker that maintains the configured number of copies of each replica.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use crate::decide::replica_host::{copies, placement};
 use crate::node::workers::Wake;
 use crate::node::{Node, member_view};
 
-/// How often the owner checks.
+/// How often the leader checks the copies of each replica.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What separates this choice from every other one of an owner.
+/// The hash context that makes the random choice of a copy's host independent of the leader's other choices.
 const DRAW: &str = "landfall 2026 another copy draw";
 
-/// Has the owner keep the copies.
+/// Starts the leader's worker that adds and removes second copies.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).per_tenure();
     node.start_worker("second-copies", wake, node, |node, ledger| Box::pin(reconcile(node, ledger)));
@@ -32,7 +32,7 @@ async fn reconcile(node: &Node, ledger: &mut Ledger) {
     let settings = state.resolved_settings();
     ledger.update(state.replicas.values(), node.outside.clock.now());
     let down: BTreeSet<MemberId> = node.down.borrow().keys().copied().collect();
-    // No replica in particular: how the members are, whatever room they have.
+    // Use the nil VM id: only the members' health matters here, not their disk space for a particular replica.
     let members = member_view::candidates(node, VmId(uuid::Uuid::nil()));
     for replica in state.replicas.values() {
         let unfit = ledger.unfit(replica, &members, settings.node_down_after, node.outside.clock.now());

@@ -1,8 +1,8 @@
-//! The holder's part: passing a change set on to the other nodes that have a copy.
+//! Forwards change sets from the replica host to the second copies, using one stream per change set and copy.
 //!
-//! A change set is passed on while it arrives: what is in flight is bounded by the stream's window, and a node that
-//! accepts nothing for [`COPY_PATIENCE`] is skipped. A node that missed it (it joined meanwhile, or the session was
-//! resumed) gets it from the holder's own log once it is staged here. One stream serves one change set.
+//! A change set is forwarded as it arrives. The stream's window bounds the data in flight, and a node that stalls for
+//! [`COPY_PATIENCE`] is skipped. If a node missed the start (it joined later, or the session was resumed), the change
+//! set is replayed from the local log once it is fully staged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,38 +29,38 @@ use crate::node::targets::data_target;
 /// The pause before a copy that failed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// A stream to one copy.
+/// A forwarding stream to one second copy.
 #[derive(Debug)]
 struct Link {
     session: Session,
     newest: Option<Tip>,
     staged: Option<Tip>,
-    /// The change set in flight goes there as it arrives.
+    /// True if the current change set is forwarded on this stream as it arrives.
     follows: bool,
 }
 
-/// The copies of one replica, for one session of its sender. Its methods block on the network.
+/// Forwards the change sets of one replication session to the second copies. The methods perform blocking network I/O.
 pub struct Passing {
     node: Node,
     pending: Pending,
     vm: VmId,
     epochs: Epochs,
     links: BTreeMap<MemberId, Link>,
-    /// Since when a copy does not follow, and why.
+    /// The time of the first failure and the latest error, for each copy to which forwarding failed.
     failed: BTreeMap<MemberId, (Instant, Refusal)>,
 }
 
-/// Which nodes have staged a change set.
+/// The outcome of staging a change set on the second copies.
 #[derive(Debug, Default)]
 pub struct Gathered {
-    /// Whole and durable, or listed already.
+    /// The nodes that have durably staged the whole change set, or have already applied it.
     pub have: BTreeSet<MemberId>,
-    /// The nodes that have not staged it, and why.
+    /// The nodes that failed to stage the change set, with their errors.
     pub lost: BTreeMap<MemberId, Refusal>,
 }
 
 impl Passing {
-    /// Passing on for `vm`, to nobody yet. For a thread that may block.
+    /// Creates a forwarder for `vm` with no open streams. Use it only on a thread that may block.
     pub fn new(node: Node, pending: Pending, vm: VmId, epochs: Epochs) -> Self {
         Self { node, pending, vm, epochs, links: BTreeMap::new(), failed: BTreeMap::new() }
     }
@@ -69,7 +69,7 @@ impl Passing {
         self.pending.others(self.node.state().replicas.get(&self.vm), self.node.me)
     }
 
-    /// A change set begins that `store` stages from its first extent on.
+    /// Opens a stream to each second copy, for a change set that `store` stages from its first extent.
     pub fn begin(&mut self, store: &ReplicaStore, set: &ChangeSet) {
         self.links.clear();
         self.failed.clear();
@@ -96,13 +96,13 @@ impl Passing {
         }
     }
 
-    /// The change set in flight is not sent from its first extent on: it is passed on once it is staged here.
+    /// Defers forwarding until the change set is fully staged here. Used when a transfer resumes partway through.
     pub fn hold_back(&mut self) {
         self.links.clear();
         self.failed.clear();
     }
 
-    /// Passes an extent of it on, and gives it back.
+    /// Forwards one extent of the current change set.
     pub fn extent(&mut self, extent: Extent) {
         if self.links.is_empty() {
             return;
@@ -110,7 +110,7 @@ impl Passing {
         self.send_all(&PassRequest::Extent(extent));
     }
 
-    /// It is complete.
+    /// Tells the second copies that the current change set is complete.
     pub fn end(&mut self, extents: u64) {
         self.send_all(&PassRequest::End { extents });
     }
@@ -132,8 +132,8 @@ impl Passing {
         self.failed.insert(member, (since, refusal));
     }
 
-    /// Waits until every other node has staged what is staged whole in `store`, or has had its time. `own` is how long
-    /// staging took here: a node that gets everything only now may take as long, too.
+    /// Waits until every second copy has staged the change set in `log`, failed or timed out. A copy that needs a
+    /// replay gets `staging_time`, the duration of local staging, as extra time.
     pub fn gather(&mut self, store: &ReplicaStore, log: &StagedLog, own: Duration) -> Gathered {
         let mut gathered = Gathered::default();
         let begun = Instant::now();
@@ -177,7 +177,7 @@ impl Passing {
         }
     }
 
-    /// Passes on what is staged here, from the log.
+    /// Sends the staged change set to `member` from the local log.
     async fn replay(
         &mut self,
         member: MemberId,
@@ -201,13 +201,13 @@ impl Passing {
         Ok(())
     }
 
-    /// Tells another node when `tip` began to arrive here, if the site keeps trails.
+    /// Tells a second copy when `tip` started to arrive here, if the rewind journal is enabled.
     async fn pass_date(&self, link: &mut Link, store: &ReplicaStore, tip: Tip) -> Result<(), Refusal> {
         let Some(at) = self.node.state().rewind_span().and(store.date_of(tip)) else { return Ok(()) };
         link.send(&PassRequest::Dated(Form, tip, at)).await
     }
 
-    /// Opens a stream. A copy applies each change set after the holder, so it gets more time while it reports progress.
+    /// Opens a stream, retrying while the second copy reports progress on applying an earlier change set.
     async fn open_when_free(&self, member: MemberId, store: &ReplicaStore) -> Result<Link, Refusal> {
         let begun = Instant::now();
         loop {
@@ -220,7 +220,7 @@ impl Passing {
         }
     }
 
-    /// Opens a stream and reads the other node's state. Refuses a node whose state does not match this one's.
+    /// Opens a stream and reads the second copy's state. Fails if the copy is out of sync with `store`.
     async fn open(&self, member: MemberId, store: &ReplicaStore, by: Instant) -> Result<Link, Refusal> {
         let state = self.node.state();
         let target = data_target(&state, member).ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
@@ -255,7 +255,7 @@ impl Passing {
         Err(Refusal::new(Class::Failed, codes::COPY_BEHIND, message))
     }
 
-    /// Notifies the other nodes that all have staged `tip`; does not wait until they have applied it.
+    /// Tells the second copies to apply the staged change set `tip`. Does not wait for them to finish.
     pub fn apply(&mut self, tip: Tip) {
         for (_, mut link) in std::mem::take(&mut self.links) {
             if link.newest == Some(tip) {
@@ -272,7 +272,7 @@ impl Passing {
         }
     }
 
-    /// Has the other nodes list what this one lists, without passing anything on; whether all do now.
+    /// Tells the second copies the newest recovery point without sending data. Returns true if all of them now list it.
     pub fn tell(&mut self, store: &ReplicaStore) -> bool {
         let by = Instant::now() + TELL_PATIENCE;
         let others = self.others();
@@ -286,10 +286,10 @@ impl Passing {
     }
 }
 
-/// How long a copy may take to answer if nothing is passed on: a sender may wait meanwhile.
+/// The timeout for `sync_newest_point`. Short, because the sender may be blocked meanwhile.
 const TELL_PATIENCE: Duration = Duration::from_secs(1);
 
-/// How long a copy may take to apply a change set before it is notified again, or the next one goes without it.
+/// How long a second copy may take to apply a change set before it is notified again or the next change set skips it.
 const APPLY_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Link {
@@ -297,7 +297,7 @@ impl Link {
         let sent = timeout(COPY_PATIENCE, frame::send(&mut self.session.send, request, Alpn::Data.frame_max()));
         match sent.await {
             Ok(Ok(())) => Ok(()),
-            // It may have said why before it stopped reading.
+            // The second copy may have sent an error before it closed the stream.
             Ok(Err(error)) => match timeout(RETRY_PAUSE, self.receive()).await {
                 Ok(Ok(PassAnswer::Refused(refusal))) => Err(refusal),
                 _ => Err(broken(&error)),
@@ -311,7 +311,7 @@ impl Link {
         received.map_err(|error| broken(&error))
     }
 
-    /// Waits until it says that `tip` is staged.
+    /// Waits until the second copy confirms that `tip` is staged.
     async fn staged(&mut self, tip: Tip, by: Instant) -> Result<(), Refusal> {
         if self.staged == Some(tip) {
             return Ok(());
@@ -327,7 +327,7 @@ impl Link {
     }
 }
 
-/// Completes when `member` is no longer awaited: it has left the set, or the replica is held elsewhere.
+/// Returns an error once `member` has left the in-sync set or the replica has moved to another host.
 async fn left(node: Node, pending: Pending, vm: VmId, member: MemberId) -> Refusal {
     let mut states = node.consensus.watch_state();
     loop {
@@ -342,7 +342,7 @@ async fn left(node: Node, pending: Pending, vm: VmId, member: MemberId) -> Refus
     }
 }
 
-/// Whether a retry may succeed after this refusal.
+/// Returns true if a retry may succeed after this error.
 fn is_retryable(refusal: &Refusal) -> bool {
     refusal.class == Class::Unreachable || Code::of(refusal) == Some(Code::ReplicaInUse)
 }

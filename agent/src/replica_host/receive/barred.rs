@@ -1,4 +1,4 @@
-//! Why a replica that is received here accepts no data.
+//! Errors for replicas that currently reject data because they are failed over, stopped or paused.
 
 use landfall_api::shapes::Utc;
 use landfall_proto::model::Replica;
@@ -10,7 +10,8 @@ use crate::codes;
 use crate::decide::vms::health::failed_return;
 use crate::node::Node;
 
-/// A failed-over replica accepts nothing from its primary. Nor does one whose old disks are still being imported.
+/// Returns an error if a failover blocks data from the primary: the VM is failed over, its old disks are still being
+/// imported, or the points of a cancelled failover are still being archived.
 pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Option<Refusal> {
     if state.vm(replica.vm.id).returning.is_some() {
         if let Some(fault) = failed_return(node.runs.lock().get(&replica.vm.id)) {
@@ -41,7 +42,7 @@ pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Opti
     })
 }
 
-/// Why the replica accepts nothing, if replication is stopped or paused.
+/// Returns an error if replication is stopped or paused.
 pub(super) fn stopped(replica: &Replica) -> Option<Refusal> {
     let stopped = replica.stopped.as_ref().map(|stop| {
         Refusal::new(
@@ -58,7 +59,7 @@ pub(super) fn stopped(replica: &Replica) -> Option<Refusal> {
     stopped.or_else(|| paused(replica))
 }
 
-/// Why the replica accepts nothing, if it is paused.
+/// Returns an error if replication is paused at the replica site.
 pub(crate) fn paused(replica: &Replica) -> Option<Refusal> {
     let message = format!(
         "replication of {} has been paused at the replica site since {}",

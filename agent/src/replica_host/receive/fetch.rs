@@ -1,4 +1,4 @@
-//! Sends a primary the differences between two points of its own VM, for a restore.
+//! Streams the differences between two recovery points to the primary, which uses them to restore its VM.
 
 use std::time::Duration;
 
@@ -27,18 +27,19 @@ use crate::node::blocking::blocking;
 use crate::node::{assignment, peers};
 use crate::replica_host::replicas::points::disk_identity::TwoPoints;
 
-/// How long the primary may take no frame. Both points are pinned meanwhile.
+/// The timeout for sending one frame to the primary. Both recovery points stay pinned while a send is blocked.
 const STALL: Duration = Duration::from_secs(60);
 
-/// What a primary asks for.
+/// A primary's request for the differences between two recovery points.
 pub(super) struct Fetch {
     pub(super) hello: FetchHello,
-    /// Without it, the extents that the primary has are read again and counted.
+    /// The position to resume from. If `None`, reading restarts and skips the extents that the primary already has.
     pub(super) place: Option<FetchPlace>,
     pub(super) used_for: FetchUse,
 }
 
-/// The disks that a primary has `asked` for by their present names. One of version 0.3.0 takes a name for the disk.
+/// Matches the `requested` disks, given by their current names, to the disks of the recovery point. Fails if a disk has
+/// no match, which happens because version 0.3.0 identifies disks by name only.
 fn paired(asked: &[DiskTarget], same: &[SameDisk]) -> Result<Vec<SameDisk>, Refusal> {
     let pair = |target: &DiskTarget| {
         same.iter().find(|disk| disk.now == *target).cloned().ok_or_else(|| {
@@ -76,7 +77,7 @@ impl Receiver {
         tokio::join!(reading, writing).1
     }
 
-    /// Keeps the `point` that half written disks need, for a week after each part.
+    /// Labels `point` so that it is retained for a week after each batch. Partly restored disks depend on this point.
     async fn label_target(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
         let until = UnixMillis(self.node.outside.clock.wall().0 + Label::DAYS * self.node.config.testing.day_ms());
         let label = Label { point, text: Label::IN_PLACE.to_owned(), until, undoes: true };
@@ -125,7 +126,7 @@ impl Receiver {
             let _reading = reading;
             let mut extents = if place.is_some() { resume_at } else { 0 };
             let mut send = |answer| {
-                // The restore goes on from both after a broken line, and once its VM is off.
+                // Keep both points: the restore needs them again after a reconnect, and once the VM is shut down.
                 [from, to].iter().for_each(|point| chosen.renew(vm, point.sequence, Instant::now()));
                 let is_newest = replaced.try_recv() == Err(TryRecvError::Empty);
                 let sent = (is_newest && wait(found.send(answer)).is_ok()).then_some(());

@@ -1,4 +1,4 @@
-//! Reports to a waiting sender that the work on its replica makes progress. A holder that hangs reports nothing.
+//! Sends keepalives to a waiting sender while work on its replica makes progress. A hung replica host sends none.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use tokio::time::sleep;
 
 use crate::replica_host::replicas::Replicas;
 
-/// The time between two reports: a third of the sender's shortest deadline.
+/// The interval between keepalives: a third of the sender's shortest timeout.
 const REPORT_EVERY: Duration = Duration::from_secs(3);
 
-/// The progress of one replica, as one session reports it.
+/// The keepalive timer of one replication session.
 pub(super) struct Working<'a> {
     replicas: &'a Replicas,
     vm: VmId,
@@ -24,7 +24,7 @@ impl<'a> Working<'a> {
         Self { replicas, vm, is_understood: link.level() >= feature::WORKING_NOTICES }
     }
 
-    /// Completes when a report is due; never for a sender of an older version.
+    /// Waits until a keepalive is due. Never returns if the work stalls or the sender does not support keepalives.
     pub(super) async fn due(&self) {
         let before = self.replicas.beats(self.vm);
         loop {

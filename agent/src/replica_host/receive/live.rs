@@ -1,4 +1,4 @@
-//! What a failback needs from the sender when no recovery point fits, and the VM's own disks are read instead.
+//! The interface through which a failback reads a VM's live disks when there is no disk space for a recovery point.
 
 use std::ops::DerefMut;
 
@@ -10,22 +10,22 @@ use landfall_proto::model::PointName;
 use landfall_replica::internal::RoundSource;
 use landfall_store::state::Outbound;
 
-/// Disks that offer one state until this is dropped.
+/// A lock on a VM's disks, which serve the same state until the lock is dropped.
 pub type LockedSource = Box<dyn DerefMut<Target = dyn RoundSource + Send> + Send>;
 
-/// Serves rounds from the disks of VMs that have failed over to this host.
+/// Serves failback rounds from the disks of VMs that have failed over to this host.
 #[async_trait]
 pub trait LiveRounds: Send + Sync {
-    /// Commits that the failback of `vm` reads its disks, if it must.
+    /// Switches the failback of `vm` to reading the live disks if storage is too full for recovery points.
     async fn serve_disks_if_full(&self, vm: VmId) -> Result<(), Refusal>;
 
-    /// Opens the next round, or again the one that is `wanted`.
+    /// Opens the next failback round, or reopens the round `wanted`.
     async fn open_live(&self, vm: VmId, outbound: Outbound, wanted: Option<PointName>)
     -> Result<OfferedPoint, Refusal>;
 
-    /// The disks of `vm`, as long as they offer the state `root`.
+    /// Locks the disks of `vm`. Fails unless they still serve the state identified by `root`.
     async fn live_disks_at(&self, vm: VmId, root: Root) -> Result<LockedSource, Refusal>;
 
-    /// A session has ended, so nothing more is read of `vm`.
+    /// Releases the disks of `vm` at the end of a session.
     async fn release_live(&self, vm: VmId);
 }

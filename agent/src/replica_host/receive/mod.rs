@@ -1,7 +1,7 @@
-//! Receiving replicas: the holder's end of `landfall-data/1`.
+//! The replica host's side of `landfall-data/1`: accepts data sessions and dispatches them by type.
 //!
-//! A session is admitted only by the node that the committed state names, at its assignment, and only from a primary
-//! that the authorization table allows; each change set is checked against both again before it is acknowledged.
+//! A replication session is admitted only if the replica is assigned to this node at the session's epoch and the
+//! primary is authorized. Both conditions are checked again before each change set is acknowledged.
 
 pub(crate) mod barred;
 mod fetch;
@@ -49,16 +49,16 @@ use crate::replica_host::replicas::integrity::repair;
 use crate::replica_host::replicas::{Replicas, SharedStore};
 use crate::replica_host::transfer;
 
-/// How long an opener may take to say what it wants.
+/// The timeout for the `Hello` message on a new stream.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long a session waits for this node to apply an assignment that the opener has seen already.
+/// How long a session waits for this node to apply a replica assignment that the sender already knows.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// Frames between the network and the disk of one session, 4 MiB at most: the network has a window of its own.
+/// The number of frames (at most 4 MiB) queued between a session's network and disk. QUIC has its own window.
 const FRAMES_AHEAD: usize = 4;
 
-/// Where replicas land.
+/// The server for incoming data sessions.
 #[derive(Clone)]
 pub struct Receiver {
     pub(crate) node: Node,
@@ -71,30 +71,30 @@ pub struct Receiver {
     rounds: Arc<rounds::Shared>,
 }
 
-/// Who asks for a session, and for which.
+/// A sender's identity and the parameters of the session that it requests.
 struct Asking<'a> {
     cap: &'a Fqdn,
     key: Fingerprint,
     vm: VmId,
     epoch: Epoch,
     sender: SenderEpoch,
-    /// What both ends speak.
+    /// The compatibility level negotiated for the connection.
     level: Level,
 }
 
-/// A session that was admitted.
+/// The context of an admitted replication session.
 struct Admitted {
     vm: VmId,
     primary: Fqdn,
     key: Fingerprint,
     epochs: Epochs,
     store: SharedStore,
-    /// The number of the fork, if this host sends a failed-over VM of its own.
+    /// The fork number, if the session comes from a failed-over VM on this host instead of from a primary.
     own_since: Option<u64>,
 }
 
 impl Receiver {
-    /// A receiver for `replicas`.
+    /// Creates a receiver that stores incoming data in `replicas`.
     pub fn new(
         node: Node,
         replicas: Replicas,
@@ -116,7 +116,7 @@ impl Receiver {
             sessions.spawn(async move {
                 if let Err(error) = this.session(&link, send, receive).await {
                     tracing::debug!(from = %link.remote(), %error, "data session ended");
-                    // Silence is not the sender's fault: a VM may be paused.
+                    // Penalize only protocol violations. A timeout may just mean that the VM is paused.
                     if error.breaks_protocol() {
                         admission::hold_against(&this.node, &link, &error);
                     }
@@ -124,7 +124,7 @@ impl Receiver {
                 drop(slot);
             });
         }
-        // Sessions that have begun are served to their end.
+        // Let the open sessions finish.
         while sessions.join_next().await.is_some() {}
     }
 
@@ -182,7 +182,7 @@ impl Receiver {
         }
     }
 
-    /// Answers the hello of the sender of `vm` at `site`, and takes what follows.
+    /// Admits or rejects the sender of `vm` at `site`, sending keepalives meanwhile, and then receives its data.
     async fn serve_sender(
         &self,
         link: &Link,
@@ -215,7 +215,7 @@ impl Receiver {
         }
     }
 
-    /// Admits a sender, or says where else to go.
+    /// Admits a sender. The error is the redirect or rejection to send back.
     async fn admit(
         &self,
         asking: Asking<'_>,
@@ -233,13 +233,13 @@ impl Receiver {
             return Err(self.elsewhere(&state, replica).map_or(Welcome::NotHere, Welcome::Moved));
         }
         if epoch < replica.epoch {
-            // The opener is behind: it learns the assignment and comes back.
+            // The sender's epoch is stale. Send the current assignment so that it reconnects.
             return Err(self.elsewhere(&state, replica).map_or(Welcome::NotHere, Welcome::Moved));
         }
         if epoch > replica.epoch {
             return Err(Welcome::NotHere);
         }
-        // TLS accepted a peer that the committed state does not list; the sender asks again.
+        // TLS may accept a peer that the committed state does not list. The sender retries on `NotHere`.
         let cluster = assignment::cluster_of(&state, primary, &key).ok_or(Welcome::NotHere)?;
         let replica = assignment::replica_sent_by(&state, primary, vm).map_err(Welcome::Refused)?;
         if let Some(refusal) = stopped(replica).or_else(|| failed_over(&state, replica, &self.node)) {
@@ -253,12 +253,12 @@ impl Receiver {
         let stood = blocking(move || {
             this.replicas.follow_fork(&replica, &mut guard)?;
             if level < feature::PARTS {
-                // The VM has migrated to a host of an older version, which can only go on from a point.
+                // The VM has migrated to a host with an older version, which cannot resume a transfer in batches.
                 guard.take_up(&epochs)?;
                 guard.drop_parts()?;
             }
             let state = this.stand((vm, epochs), &mut guard, (points, &disks, &known));
-            // Afterwards, because a lower number of points makes room.
+            // Check disk space last, because lowering the number of recovery points may free some.
             let state = state.and_then(|state| this.replicas.check_share(vm).map(|()| state));
             Ok((guard, state))
         })
@@ -268,7 +268,7 @@ impl Receiver {
         Ok((Admitted { vm, primary: primary.clone(), key, epochs, store, own_since: None }, welcome))
     }
 
-    /// The welcome of a session that finds `store` in this `state`.
+    /// Builds the reply that tells an admitted sender the replica's `state` and recovery points.
     async fn welcome(
         &self,
         vm: VmId,
@@ -285,8 +285,9 @@ impl Receiver {
         Ok(Welcome::Ready { newest, staged, comparable, points, confirmed })
     }
 
-    /// Admits a session to a store. What is staged whole may have been acknowledged by the node that staged it, so it
-    /// is completed, never dropped. Blocks.
+    /// Prepares `store` for a new session. Performs blocking I/O.
+    ///
+    /// A fully staged change set is always committed, never dropped, because it may already have been acknowledged.
     fn stand(
         &self,
         (vm, epochs): (VmId, Epochs),
@@ -303,7 +304,7 @@ impl Receiver {
         let holds =
             |replica: &&Replica| replica.acknowledged && replica.seeding.is_none() && replica.holder == self.node.me;
         if state.replicas.get(&vm).filter(holds).is_none() {
-            // No other node has any of it, and leftovers here say nothing about what is to be acknowledged.
+            // No other node has this data and none of it was acknowledged, so commit it locally only.
             store.commit()?;
             self.replicas.listed(vm, store);
             return Ok(store.state());
@@ -314,7 +315,7 @@ impl Receiver {
         Ok(store.state())
     }
 
-    /// Takes what an admitted sender sends, until it goes, a newer session comes, or something is wrong.
+    /// Receives an admitted sender's requests until it disconnects, a newer session starts, or an error occurs.
     async fn take(
         &self,
         admitted: Admitted,
@@ -335,7 +336,7 @@ impl Receiver {
                 match request {
                     Some((DataRequest::Bye, _)) | None => return Ok(()),
                     Some((request, wire_bytes)) => {
-                        // Its extents may lie in buffers for a while, and so say nothing of the present.
+                        // Only `Begin` counts as contact with the primary. Extents may have been buffered for a while.
                         if matches!(request, DataRequest::Begin(_)) {
                             crate::node::heard::record(&self.node, &primary);
                         }
@@ -373,7 +374,7 @@ impl Receiver {
         ended
     }
 
-    /// Ends an earlier session over the same VM. The returned receiver signals when this one is replaced in turn.
+    /// Cancels any earlier session for `vm`. The returned channel signals when the new session is replaced in turn.
     fn begin_session(&self, vm: VmId) -> watch::Receiver<bool> {
         let (begun, replaced) = watch::channel(false);
         let mut sessions = self.sessions.lock();
@@ -383,7 +384,7 @@ impl Receiver {
         replaced
     }
 
-    /// What is committed of the replica of a session.
+    /// Returns the committed record of the session's replica.
     fn replica(&self, admitted: &Admitted) -> Result<Replica, Refusal> {
         if admitted.own_since.is_some() {
             return self.check_own(admitted);
@@ -392,8 +393,8 @@ impl Receiver {
         assignment::replica_sent_by(&state, &admitted.primary, admitted.vm).cloned()
     }
 
-    /// Whether this node still receives the replica at the session's assignment, and the sender is still allowed.
-    /// Only if `heeds_pause` does a pause count.
+    /// Fails unless the replica is still assigned to this node at the session's epoch and the sender is still
+    /// authorized. Paused replication is an error only with `fail_if_paused`.
     fn check(&self, admitted: &Admitted, heeds_pause: bool) -> Result<(), Refusal> {
         if admitted.own_since.is_some() {
             return self.check_own(admitted).map(drop);

@@ -1,4 +1,7 @@
-//! Receives the old copy of a VM as a branch before a failback overwrites it, and passes it on to the second copy.
+//! Saves the disks that a VM left at its home site (the *old copy*) before a failback overwrites them.
+//!
+//! The home site uploads the disks. This node stores them as a branch of the replica, and forwards them to the second
+//! copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,12 +35,12 @@ use crate::node::blocking::blocking;
 use crate::node::targets::data_target;
 use crate::replica_host::replicas::inventory::stored::size_of;
 
-/// How long the host of the second copy may take for one answer.
+/// The timeout for each request forwarded to the second copy.
 const COPY_DEADLINE: Duration = Duration::from_secs(20);
-/// How long one request waits for the reading of a branch.
+/// How long a `Verify` request waits for the result before it answers that verification is still running.
 const VERIFY_WAIT: Duration = Duration::from_secs(5);
 
-/// The room for a branch is checked in steps of this size.
+/// The number of uploaded bytes between disk space checks.
 const UPLOAD_STEP: u64 = 4 << 20;
 
 #[derive(Clone)]
@@ -46,12 +49,12 @@ pub(super) struct Reading {
     outcome: watch::Receiver<Option<Result<(), Refusal>>>,
 }
 
-/// The session with the host of the second copy. Its failure costs only that copy of the branch.
+/// Forwards a branch upload to the second copy. If forwarding fails, the upload continues with a single copy.
 #[derive(Default)]
 pub(super) struct SecondCopy(Option<landfall_proto::calls::Session>);
 
 impl SecondCopy {
-    /// Repeats a `request` there, to which this host has given `answer`.
+    /// Forwards `request`, which this host has answered with `answer`, to the second copy.
     pub(super) async fn forward(
         &mut self,
         node: &Node,
@@ -102,7 +105,7 @@ impl SecondCopy {
         };
         let answer =
             timeout(COPY_DEADLINE, exchange).await.unwrap_or(Err(FrameError::Late(COPY_DEADLINE))).map_err(broken)?;
-        // That host completes the verification by itself.
+        // Close the session after `Verify`. The other host finishes verifying on its own.
         self.0.take_if(|_| *request == RoundRequest::Verify);
         if let RoundAnswer::Refused(why) = answer { Err(why) } else { Ok(()) }
     }
@@ -117,7 +120,7 @@ fn warn_of_single_copy(node: &Node, replica: &Replica, why: &Refusal) {
 }
 
 impl Receiver {
-    /// Serves the `holder` of `vm`, which forwards an upload.
+    /// Receives a branch upload that `holder`, the replica host of `vm`, forwards to this second copy.
     pub(super) async fn serve_branch(
         &self,
         holder: MemberId,
@@ -194,7 +197,7 @@ impl Receiver {
         .await
     }
 
-    /// Blocks.
+    /// Handles a request to reserve disk space for the branch or to write an extent. Performs blocking I/O.
     fn write_branch(&self, replica: &Replica, session: &mut Opened, request: RoundRequest) -> Result<(), Refusal> {
         let upload = session.upload.as_mut().ok_or_else(out_of_order)?;
         match request {
@@ -223,7 +226,8 @@ impl Receiver {
         }
     }
 
-    /// Commits that home overwrites its old copy. A discard counts only in the run for which it was confirmed.
+    /// Commits that the home site may overwrite its old copy. Fails unless the branch is fully uploaded, or the
+    /// operator chose to discard the old copy in this failback.
     pub(super) async fn allow_overwrite(&self, replica: &Replica, branch: PromotionId) -> Result<RoundAnswer, Refusal> {
         let vm = replica.vm.id;
         if branch != NO_BRANCH.id || !self.choices(vm).discard_old_copy {

@@ -1,4 +1,4 @@
-//! The sessions in which this host sends a failed-over VM into its own replica. No primary has a say in them.
+//! Local sessions, in which this host replicates a failed-over VM into its own replica. The primary is not involved.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::node::assignment;
 use crate::node::blocking::blocking;
 
 impl Receiver {
-    /// The replica of `vm`, as long as this host sends the VM into it at the assignment `epoch`.
+    /// Returns the replica of `vm`. Fails unless the VM is failed over to this host at the assignment `epoch`.
     pub(super) fn own_replica<'a>(&self, state: &'a State, vm: VmId, epoch: Epoch) -> Result<&'a Replica, Refusal> {
         let is_mine = |replica: &&Replica| replica.holder == self.node.me && replica.epoch == epoch;
         state.replicas.get(&vm).filter(is_mine).filter(|_| state.makes_own_points(vm)).ok_or_else(|| {
@@ -39,7 +39,7 @@ impl Receiver {
         let store = self.replicas.store(replica).await?;
         let mut guard = Arc::clone(&store).lock_owned().await;
         let (this, own) = (self.clone(), replica.clone());
-        // The VM's writes come first, so its older points on this host give way.
+        // When disk space is short, prune the older recovery points on this host in favor of the VM's writes.
         let points = if self.replicas.lacks_room(vm) { 0 } else { replica.recovery_points };
         let (guard, stood) = blocking(move || {
             this.replicas.follow_fork(&own, &mut guard)?;
@@ -52,7 +52,8 @@ impl Receiver {
         Ok((Admitted { vm, primary: site, key, epochs, store, own_since: fork }, welcome))
     }
 
-    /// Refuses an own session once its run is over.
+    /// Returns the replica of a local session. Fails if the failover has ended or the VM was restarted from another
+    /// point.
     pub(super) fn check_own(&self, admitted: &Admitted) -> Result<Replica, Refusal> {
         let state = self.node.state();
         let replica = self.own_replica(&state, admitted.vm, admitted.epochs.assignment)?;

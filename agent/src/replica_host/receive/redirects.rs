@@ -1,4 +1,4 @@
-//! What a refused sender gets as an answer: if it came to the wrong node, the address of the right one.
+//! Checks a sender's disk sizes, and builds the error or redirect that a rejected sender receives.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
@@ -14,7 +14,8 @@ use crate::decide::send::disk_size::check_limits;
 use crate::node::{assignment, zeroes};
 
 impl Receiver {
-    /// Refuses `disks` that are larger than any in `store`, unless this site and the hosts of its copies are ready for them.
+    /// Checks that this site and all in-sync hosts are ready for any of `disks` that exceed the largest disk in
+    /// `store`.
     pub(super) fn check_new_disks(&self, store: &ReplicaStore, disks: &[DiskSpec]) -> Result<(), Refusal> {
         let present = store.last_part().or(store.manifest().newest()).into_iter().flat_map(|top| &top.disks);
         let largest = present.map(|disk| disk.bytes).max().unwrap_or(0);
@@ -22,7 +23,7 @@ impl Receiver {
         let state = self.node.state();
         state.cap().map_or(Ok(()), |site| check_limits(&larger, site, state.level))?;
         larger.iter().try_for_each(|disk| zeroes::check(&self.node, disk))?;
-        // The other hosts hash only for the disks that are committed.
+        // The other hosts precompute the hashes of empty space only for disks in the committed state.
         let Some(replica) = state.replicas.get(&store.manifest().vm) else { return Ok(()) };
         for disk in larger.iter().filter(|disk| replica.vm.disks.contains(disk)) {
             replica.in_sync.iter().try_for_each(|member| zeroes::check_member(&self.node, *member, disk))?;
@@ -38,7 +39,7 @@ impl Receiver {
         self.node.events.turn_away("session_refused", primary.as_str(), &logged);
     }
 
-    /// The answer for a refusal. If the sender came to the wrong node, the answer names the right one.
+    /// Converts an error into the answer for the sender, which is a redirect if the replica has been reassigned.
     pub(super) fn refusal_of(&self, admitted: &Admitted, refusal: Refusal) -> DataAnswer {
         let state = self.node.state();
         let moved = state
@@ -55,8 +56,8 @@ impl Receiver {
         }
     }
 
-    /// The replica's location, for a sender. If the node's file drops notices, there is none, so that the sender must
-    /// ask the CAP.
+    /// Returns the replica's location for a redirect. The test option `drop_moved_notices` hides other nodes, which
+    /// forces the sender to ask the CAP.
     pub(super) fn elsewhere(&self, state: &State, replica: &Replica) -> Option<Location> {
         let silent = self.node.config.testing.drop_moved_notices && replica.receiver() != self.node.me;
         if silent { None } else { assignment::location(state, replica).ok() }

@@ -1,4 +1,4 @@
-//! The requests of an admitted session, carried out on the replica's store.
+//! Executes the requests of an admitted replication session on the replica's store.
 
 use landfall_api::events::Happening;
 use landfall_proto::message::control::Traffic;
@@ -17,7 +17,7 @@ use crate::replica_host::copies::passing::Passing;
 use crate::replica_host::replicas::space::meter::Meter;
 
 impl Receiver {
-    /// Works off the requests of one session on a thread that may block.
+    /// Processes a session's requests until the channel closes or a request fails. Performs blocking I/O.
     pub(super) fn land(
         &self,
         admitted: &Admitted,
@@ -58,7 +58,7 @@ impl Receiver {
         }
     }
 
-    /// Reports a session's first content, once: from now on the replica catches up with its primary.
+    /// Records the event for the first disk data of a session, when the replica starts to catch up with its primary.
     fn tell_receiving(&self, admitted: &Admitted) {
         let Admitted { vm, epochs, primary, .. } = admitted;
         let message = format!("{} is receiving replication data for {vm} from {primary}", self.node.name);
@@ -66,7 +66,8 @@ impl Receiver {
         self.node.events.record(event.with("epoch", &epochs.assignment));
     }
 
-    /// Returns whether the point of `set` stays. A placement may have changed the number of points during the session.
+    /// Returns true if `set` becomes a retained recovery point. Also updates the number of points to keep, which may
+    /// have changed during the session.
     fn decide_retention(
         &self,
         admitted: &Admitted,
@@ -74,7 +75,7 @@ impl Receiver {
         set: &ChangeSet,
     ) -> Result<bool, Refusal> {
         let replica = self.replica(admitted)?;
-        // Those of a failed-over VM may have given way to its writes.
+        // Do not reset the number for a failed-over VM, where it may have been lowered to free disk space.
         if admitted.own_since.is_none() {
             store.set_recovery_points(replica.recovery_points)?;
         }
@@ -90,7 +91,7 @@ impl Receiver {
         let Admitted { vm, epochs, store, .. } = admitted;
         let mut store = self.thawed(*vm, store);
         match request {
-            // Copies of an older version would take the disk for a new one, so everything must come.
+            // Second copies on older versions treat a renamed disk as new, so make the sender send every block.
             DataRequest::Compare { disk, count, .. }
                 if store.is_renamed(&disk) && self.node.state().level < feature::RENAMED_DISKS =>
             {
@@ -100,7 +101,7 @@ impl Receiver {
                 store.hashes(&disk, node_bytes, first, count).map(|hashes| Some(DataAnswer::Hashes(hashes)))
             }
             DataRequest::Fill(extent) => {
-                // First, because the log of a change set that was given up may take the last room.
+                // Do this before reserving space: the log of an abandoned change set may occupy the last free space.
                 store.resume_filling(epochs)?;
                 meter.fill(extent::data_length(&extent))?;
                 store.fill(epochs, &extent)?;
@@ -114,7 +115,7 @@ impl Receiver {
                 }
                 let stays = !set.tip.is_part() && self.decide_retention(admitted, &mut store, &set)?;
                 let set = ChangeSet { stays, ..set };
-                // One that is resumed keeps its first date.
+                // A resumed change set keeps its original arrival time.
                 let at = store.date_of(set.tip).unwrap_or_else(|| self.node.outside.clock.wall());
                 store.date(set.tip, at);
                 match store.begin(epochs, &set)? {
@@ -127,7 +128,7 @@ impl Receiver {
             }
             DataRequest::Extent(extent) => {
                 if let Err(refusal) = meter.stage(&store, &extent) {
-                    // It cannot become a point, and its room may be what another VM needs.
+                    // The change set does not fit, so release its disk space for other VMs.
                     if store.partly_staged_bytes().is_some() {
                         store.check_session(epochs)?;
                         store.drop_staged()?;
@@ -143,7 +144,7 @@ impl Receiver {
                 Ok(None)
             }
             DataRequest::End { extents } => {
-                // The last moment for a pause: a set that is staged whole bars moves and copies until it is applied.
+                // Last chance to honor a pause: a fully staged change set blocks moves and copies until it is applied.
                 self.check(admitted, true)?;
                 let begun = Instant::now();
                 passing.end(extents);

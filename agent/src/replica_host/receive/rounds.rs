@@ -1,4 +1,6 @@
-//! Serves a VM's data to its home. That needs a failback which this site has committed (R17), or the pin of a restore.
+//! Serves a VM's data to its home site in *rounds*, each of which brings the home disks up to one recovery point.
+//!
+//! Access requires a failback that this site has committed (R17), or a recovery point pinned for a restore.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,22 +35,23 @@ use crate::decide::vms::verb::failback_command;
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers};
 
-/// How long home may take no answer.
+/// The timeout for sending one answer to the home site.
 const STALL: Duration = Duration::from_secs(60);
 
-/// What the sessions of this node share.
+/// The state shared by all failback and restore sessions of this node.
 #[derive(Default)]
 pub(super) struct Shared {
-    /// The site's bandwidth limit.
+    /// The token bucket for the site's bandwidth limit.
     bucket: Mutex<Bucket>,
-    /// Dropping a VM's sender ends its session.
+    /// The active session of each VM. Dropping the channel's sender cancels the session.
     sessions: Mutex<BTreeMap<VmId, oneshot::Sender<()>>>,
-    /// The branch of each VM that is read back. That may take hours, so it outlasts a broken line.
+    /// The running branch verification of each VM. Verifying can take hours, so it continues across reconnects.
     pub(super) readings: Mutex<BTreeMap<VmId, Reading>>,
 }
 
 impl Shared {
-    /// One session at a time reads the points of `vm` for its home. The answer closes when the next one begins.
+    /// Registers the only session that may read `vm` for its home site. The returned channel closes when another
+    /// starts.
     pub(super) fn begin_session(&self, vm: VmId) -> oneshot::Receiver<()> {
         let (newest, replaced) = oneshot::channel();
         let mut sessions = self.sessions.lock();
@@ -58,27 +61,27 @@ impl Shared {
     }
 }
 
-/// Who asks, as its certificate proved it, and about which VM.
+/// The authenticated caller from the home site, and the VM that it requests.
 pub(super) struct Home<'a> {
     pub(super) site: &'a Fqdn,
     pub(super) key: Fingerprint,
     pub(super) vm: VmId,
 }
 
-/// What one session has open.
+/// The resources that one session has open.
 pub(super) struct Opened {
     pub(super) offer: Option<Offer>,
-    /// Instead of `offer`: the state of the VM's own disks that is being served.
+    /// The root hash of the state being served, if the session reads the VM's live disks instead of `offer`.
     pub(super) live: Option<Root>,
     pub(super) upload: Option<Upload>,
     packer: Packer,
-    /// What may still be uploaded before the room is checked again.
+    /// The bytes that may be uploaded before disk space is checked again.
     pub(super) credit: u64,
 }
 
 pub(super) type Session = Arc<Mutex<Opened>>;
 
-/// Closing an image waits for its server.
+/// Drops the session on a blocking thread, because closing an image waits for its server process.
 pub(super) async fn close(session: Session) {
     _ = blocking(move || {
         drop(session);
@@ -148,7 +151,7 @@ impl Receiver {
         served
     }
 
-    /// How long `bytes` of `vm` wait for the limit of the site, and for the VM's own.
+    /// Returns how long to wait before sending `bytes`, to respect the bandwidth limits of the site and of `vm`.
     fn delay(&self, vm: VmId, own_bucket: &mut Bucket, bytes: u64) -> Duration {
         let state = self.node.state();
         let clock = &self.node.outside.clock;
@@ -176,7 +179,7 @@ impl Receiver {
         Ok((replica.clone(), outbound))
     }
 
-    /// The replica whose pinned points `home` may read.
+    /// Returns the replica, if `home` may read its pinned recovery points for a restore.
     fn restore_for(&self, home: &Home<'_>) -> Result<Replica, Refusal> {
         peers::outdated(&self.node, home.site).map_or(Ok(()), Err)?;
         let state = self.node.state();
@@ -260,7 +263,7 @@ impl Receiver {
         .await
     }
 
-    /// What the failback of `vm` may do.
+    /// Returns the options that the operator chose for the failback of `vm`.
     pub(super) fn choices(&self, vm: VmId) -> RunChoices {
         let state = self.node.state();
         state.site.run_of(vm).map(|(run, _)| choices_of(&state, run)).unwrap_or_default()

@@ -1,5 +1,4 @@
-//! Limits how many replicas of one primary cluster this node applies change sets to at the same time, by the current
-//! `apply_vm_limit`.
+//! Enforces `apply_vm_limit`: the number of change sets from one primary cluster that this node applies concurrently.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,11 +10,11 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 /// How often a waiting applier rechecks the limit, which may have been raised meanwhile.
 const CHECK_AGAIN: Duration = Duration::from_millis(200);
 
-/// How many replicas are being applied, by primary cluster.
+/// Counts the change sets being applied, per primary cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Applying(Arc<(Mutex<BTreeMap<Fqdn, usize>>, Condvar)>);
 
-/// One slot among those of a primary cluster, free again when dropped.
+/// A permit to apply one change set. Released on drop.
 #[derive(Debug)]
 pub struct Place(Applying, Fqdn);
 
@@ -24,8 +23,7 @@ impl Applying {
         self.0.0.lock()
     }
 
-    /// Waits for a slot for a replica of `primary`; `limit` is asked anew each time, and `None` means that there is no
-    /// bound. Blocks.
+    /// Blocks until a permit for `primary` is available. `limit` is called on every check; `None` means unlimited.
     pub fn enter(&self, primary: &Fqdn, limit: impl Fn() -> Option<usize>) -> Place {
         let mut counts = self.counts();
         while limit().is_some_and(|limit| counts.get(primary).is_some_and(|count| *count >= limit.max(1))) {
@@ -47,7 +45,7 @@ impl Drop for Place {
             }
         }
         drop(counts);
-        // Wake all: a single woken thread might wait for another cluster's slot.
+        // Wake all waiters: a single woken thread might be waiting for another cluster's permit.
         self.0.0.1.notify_all();
     }
 }

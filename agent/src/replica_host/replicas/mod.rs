@@ -1,4 +1,4 @@
-//! The replicas that this node receives: their folders, their registration with the VM service, their figures.
+//! Manages the replicas stored on this node: their stores, cached statistics and registration with the VM service.
 
 pub mod apply_limit;
 pub mod integrity;
@@ -41,18 +41,17 @@ use crate::replica_host::replicas::retention::point_interval::Spacing;
 /// How long the VM service may take to register a replica.
 const REGISTER_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How often a replica that could not be opened is tried again: a file system that is mounted late is noticed soon.
+/// How often to retry opening a replica. Short, so that a file system that is mounted late is noticed soon.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a request for figures waits for a staged change set to be listed, and how often it checks. The wait is
-/// shorter than the callers' deadlines.
+/// How long a statistics query waits for a staged change set to be committed. Shorter than the callers' timeouts.
 const LISTED_WITHIN: Duration = Duration::from_secs(1);
 const LISTED_CHECK: Duration = Duration::from_millis(20);
 
-/// A replica's store, used by one at a time.
+/// A replica's store, shared behind an async mutex.
 pub type SharedStore = Arc<AsyncMutex<ReplicaStore>>;
 
-/// The replicas of this node.
+/// A shared handle to all replicas stored on this node.
 #[derive(Clone)]
 pub struct Replicas {
     pub(crate) node: Node,
@@ -63,15 +62,15 @@ pub struct Replicas {
     /// Replicas whose last staging failed because the disk was full or faulty.
     unstaged: Arc<Mutex<BTreeMap<VmId, (Time, Refusal)>>>,
     listed: Arc<Mutex<BTreeSet<VmId>>>,
-    /// Replicas with a change set that is fully staged but not listed.
+    /// Replicas with a change set that is fully staged but not yet a recovery point.
     unlisted: Arc<Mutex<BTreeSet<VmId>>>,
-    /// How many exports of each replica read its files.
+    /// The number of active readers of each replica's files, such as exports, restores and verifications.
     readers: Arc<Mutex<BTreeMap<VmId, u32>>>,
     /// Replicas that are unregistered but may still be in an outdated list of the VM service.
     let_go: Arc<Mutex<BTreeSet<VmId>>>,
     unread: Arc<Mutex<BTreeMap<VmId, Option<Unread>>>>,
     pulses: Arc<Mutex<BTreeMap<VmId, Pulse>>>,
-    /// Where the points of VMs without a replica were found, and the last assignment that they have seen.
+    /// The storage location and last epoch of each former replica whose recovery points are still on this node.
     former: Arc<Mutex<BTreeMap<VmId, (StorageName, Epoch)>>>,
     pub(crate) sightings: retention::arrival_times::Sightings,
     spacing: Spacing,
@@ -83,13 +82,12 @@ pub struct Replicas {
     pub(crate) obstacles: Obstacles,
 }
 
-/// How long a node that begins anew waits for work on its replicas' disks to end, and how often it checks: a change set
-/// of some hundred MiB is applied within.
+/// How long `close_all` waits for disk work to finish. Enough to apply a change set of a few hundred MiB.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
 const CLOSE_CHECK: Duration = Duration::from_millis(10);
 
 impl Replicas {
-    /// The replicas of `node`, none of them open yet.
+    /// Creates the handle for `node`. Stores are opened on first use.
     pub fn new(node: Node) -> Self {
         Self {
             node,
@@ -115,7 +113,7 @@ impl Replicas {
         }
     }
 
-    /// The folder of a replica at a storage location of this node.
+    /// Returns the folder of the replica of `vm`. Fails if this node has no storage location named `storage`.
     pub fn folder(&self, storage: &StorageName, vm: VmId) -> Result<PathBuf, Refusal> {
         let location = self.node.config.storage.iter().find(|location| location.name == *storage);
         let location = location.ok_or_else(|| {
@@ -129,7 +127,7 @@ impl Replicas {
         Ok(location.path.join(vm.to_string()))
     }
 
-    /// The store of a replica, opened if necessary. Opening completes work that a crash interrupted.
+    /// Returns the store of a replica, opening it if necessary. Opening completes work that a crash interrupted.
     pub async fn store(&self, replica: &Replica) -> Result<SharedStore, Refusal> {
         let vm = replica.vm.id;
         let mut open = self.open.lock().await;
@@ -163,17 +161,17 @@ impl Replicas {
         .await
     }
 
-    /// The progress of long work on the store of a replica that is kept here.
+    /// Returns the progress counter that long operations on the store of `vm` increment.
     pub fn pulse(&self, vm: VmId) -> Pulse {
         self.pulses.lock().entry(vm).or_default().clone()
     }
 
-    /// How often that work has made progress; 0 for any other VM.
+    /// Returns the value of the progress counter of `vm`, or 0 if the VM has none.
     pub fn beats(&self, vm: VmId) -> u64 {
         self.pulses.lock().get(&vm).map_or(0, Pulse::beats)
     }
 
-    /// Whether the committed state says that this node has acknowledged a point of `replica`, and so must have one.
+    /// Returns true if, according to the committed state, this node must have an acknowledged point of `replica`.
     fn has_acknowledged(&self, replica: &Replica) -> bool {
         replica.acknowledged && replica.seeding.is_none() && replica.in_sync.contains(&self.node.me)
     }
@@ -188,7 +186,7 @@ impl Replicas {
         }
     }
 
-    /// Whether a replica could not be opened and still cannot: it is tried again from time to time.
+    /// Returns true if `replica` failed to open and still fails. Retries at most once per `REOPEN_INTERVAL`.
     async fn stays_shut(&self, replica: &Replica) -> bool {
         let Some(tried) = self.shut.lock().get(&replica.vm.id).map(|(at, _)| *at) else { return false };
         if self.node.outside.clock.now().since(tried) < REOPEN_INTERVAL {
@@ -203,7 +201,7 @@ impl Replicas {
         }
     }
 
-    /// Closes a store whose replica is not here any more; its files stay until `leftovers` removes them.
+    /// Closes the store of `vm` and drops its cached state. Does not delete any files.
     pub async fn close(&self, vm: VmId) {
         self.open.lock().await.remove(&vm);
         self.figures.lock().remove(&vm);
@@ -219,8 +217,8 @@ impl Replicas {
         self.shares.forget(vm);
     }
 
-    /// Closes every store once its current work ends, so that this node finds them unlocked when it begins anew. A
-    /// store that is busy for over five seconds is closed later.
+    /// Closes every store once its current work ends, so that the stores are unlocked if the node restarts in this
+    /// process. Waits at most five seconds; a store that is still busy closes later.
     pub async fn close_all(&self) {
         let open = std::mem::take(&mut *self.open.lock().await);
         let until = Instant::now() + CLOSE_DEADLINE;
@@ -231,8 +229,7 @@ impl Replicas {
         }
     }
 
-    /// The points of a store with the nodes that have them, oldest first: what was acknowledged is on every node of the
-    /// in-sync set.
+    /// Returns the recovery points of `store`, oldest first, each with the nodes that have it (the in-sync set).
     pub fn points(&self, store: &ReplicaStore) -> Vec<Point> {
         let state = self.node.state();
         let mut copies = vec![self.node.name.clone()];
@@ -249,8 +246,8 @@ impl Replicas {
         points
     }
 
-    /// The holder's decision whether a change set's point stays: as decided when the change set began, else by the
-    /// elapsed time. An application-consistent point always stays.
+    /// Returns true if `set` becomes a retained recovery point: it is application-consistent, or `point_interval` has
+    /// elapsed. A resumed change set keeps the original decision.
     pub fn stays(&self, replica: &Replica, store: &ReplicaStore, set: &ChangeSet) -> bool {
         let begun = store.begun(set.tip).map(|set| set.stays);
         begun.unwrap_or_else(|| {
@@ -258,14 +255,14 @@ impl Replicas {
         })
     }
 
-    /// A change set has just landed in `store`.
+    /// Updates the `point_interval` timer after a change set was committed to `store`.
     pub fn listed(&self, vm: VmId, store: &ReplicaStore) {
         if store.last_part().is_none() {
             self.spacing.listed(&self.node, vm, store.manifest());
         }
     }
 
-    /// Records a store's state for [`Replicas::figures`], so that a query never waits for the disk.
+    /// Caches the state of `store` for [`Replicas::figures`], so that queries do not wait for the disk.
     pub fn record(&self, vm: VmId, epoch: Epoch, store: &ReplicaStore) {
         let points = self.points(store);
         self.sightings.see(&self.node.state(), vm, &points, self.node.outside.clock.wall());
@@ -284,14 +281,14 @@ impl Replicas {
         figures.insert(vm, HolderFigures { epoch, points, received, fault, damage, branches });
     }
 
-    /// Counts what came for a replica: bytes of content, or of frames.
+    /// Adds `traffic` to the statistics of the replica of `vm`.
     pub fn received(&self, vm: VmId, traffic: Traffic) {
         if let Some(figures) = self.figures.lock().get_mut(&vm) {
             figures.received = figures.received.and(traffic);
         }
     }
 
-    /// What this node knows of a replica that it receives; the store is opened if it is not.
+    /// Returns the recovery points, traffic and errors of this node's copy of a replica. Opens the store if necessary.
     pub async fn figures(&self, vm: VmId) -> Option<HolderFigures> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm)?;
@@ -304,7 +301,8 @@ impl Replicas {
         if let Some((_, refusal)) = self.shut.lock().get(&vm) {
             return Some(without_points(replica.epoch, refusal));
         }
-        // Until the fork is made here, the newest point may be one that must not be taken.
+        // Bypass the cache until the committed fork is applied here: the newest cached point may be the wrong one to
+        // use.
         let has_fork = |figures: &HolderFigures| {
             let newest = figures.points.last().map_or(u64::MAX, |point| point.sequence);
             state.fork_of(vm).is_none_or(|fork| fork.run.is_some() || is_relisting(&fork) || newest >= fork.number)
@@ -319,13 +317,13 @@ impl Replicas {
         self.known(vm, replica.epoch)
     }
 
-    /// The recorded figures of a replica, with any later fault.
+    /// Returns the cached statistics of a replica, plus any error that has occurred since.
     fn known(&self, vm: VmId, epoch: Epoch) -> Option<HolderFigures> {
         let mut figures = self.figures.lock().get(&vm).cloned()?;
         points::forks::hide_cancelled(&self.node.state(), vm, &mut figures.points);
         let unstaged = || self.unstaged.lock().get(&vm).map(|(_, refusal)| refusal.to_string());
-        // Without a point there is nothing yet that could run.
-        // Why a failed-over VM does not run is reported with its run.
+        // Report a start obstacle only if there is a point to start from. For a failed-over VM, the failover reports
+        // it.
         let could_run = !figures.points.is_empty() && !self.node.state().vm(vm).is_failed_over();
         let obstacle = || self.obstacles.of(vm).filter(|_| could_run).map(|found| found.to_string());
         let waits = || self.shares.lack(vm).filter(|_| !self.node.state().vm(vm).is_failed_over());
@@ -333,8 +331,8 @@ impl Replicas {
         Some(HolderFigures { epoch, fault: fault.or_else(obstacle), ..figures })
     }
 
-    /// Waits a moment while something is staged of a replica that this node has just come to hold: it may have been
-    /// acknowledged, and is listed by `copies::complete`.
+    /// Waits briefly until a fully staged change set of `vm` is committed. The previous replica host may already have
+    /// acknowledged it, so statistics should include its recovery point.
     async fn listed_all(&self, vm: VmId) {
         let begun = Instant::now();
         while self.unlisted.lock().contains(&vm) && begun.elapsed() < LISTED_WITHIN {
@@ -342,8 +340,8 @@ impl Replicas {
         }
     }
 
-    /// Where staging fails at present: storage locations, by the VM service's synced probe, and replicas that failed or
-    /// could not be opened. A hung disk does not block this.
+    /// Returns the storage locations (as probed by the VM service) and replicas that currently cannot store changes.
+    /// Reads only cached state, so a hung disk does not block the call.
     pub fn faults(&self) -> StagingFaults {
         let failed = self.figures.lock().clone().into_iter().filter_map(|(vm, figures)| Some((vm, figures.fault?)));
         let mut replicas: BTreeMap<VmId, String> = failed.collect();
@@ -352,40 +350,40 @@ impl Replicas {
         StagingFaults::new(self.node.vms.storage_faults(), replicas)
     }
 
-    /// This node.
+    /// Returns the handle of the local node.
     pub(crate) fn node(&self) -> &Node {
         &self.node
     }
 
-    /// Registers a reader of the replica's files, until the result is dropped.
+    /// Marks the replica's files as in use until the returned guard is dropped.
     pub(crate) fn read(&self, vm: VmId) -> Reading {
         *self.readers.lock().entry(vm).or_default() += 1;
         Reading { vm, readers: Arc::clone(&self.readers) }
     }
 
-    /// Whether somebody reads the replica's files.
+    /// Returns true if the replica's files have an active reader.
     pub fn is_read(&self, vm: VmId) -> bool {
         self.reader_count(vm) > 0
     }
 
-    /// How many read the replica's files.
+    /// Returns the number of active readers of the replica's files.
     pub(crate) fn reader_count(&self, vm: VmId) -> u32 {
         self.readers.lock().get(&vm).copied().unwrap_or(0)
     }
 
-    /// Whether a replica is known to have points in a state; `false` if it was not opened yet.
+    /// Returns true if the cached statistics of `vm` list a recovery point in the state `wanted`.
     pub(crate) fn has_points_in(&self, vm: VmId, wanted: PointState) -> bool {
         let figures = self.figures.lock();
         figures.get(&vm).is_some_and(|figures| figures.points.iter().any(|point| point.state == wanted))
     }
 
-    /// What is to be read back of a replica; `None` if it was not opened yet, or has no point.
+    /// Returns the scrub status of a replica, or `None` if it is not open or has no recovery point.
     pub(crate) fn unread(&self, vm: VmId) -> Option<Unread> {
         self.unread.lock().get(&vm).copied().flatten()
     }
 
-    /// Sets aside the files of a replica that is not received here, if they still match `judged`. Returns the folder to
-    /// remove, or `None` if the files are in use. Nothing here opens them meanwhile.
+    /// Moves a superseded replica's files away for deletion, if its manifest still equals `expected`. No store can be
+    /// opened meanwhile. Returns the folder to delete, or `None` if the files are in use or have changed.
     pub async fn set_aside(&self, vm: VmId, folder: PathBuf, judged: Manifest) -> Result<Option<PathBuf>, Refusal> {
         let mut open = self.open.lock().await;
         if self.is_read(vm) {
@@ -414,7 +412,7 @@ fn without_points(epoch: Epoch, fault: &Refusal) -> HolderFigures {
     }
 }
 
-/// A registered reader of a replica's files.
+/// A guard that marks a replica's files as in use.
 pub(crate) struct Reading {
     vm: VmId,
     readers: Arc<Mutex<BTreeMap<VmId, u32>>>,

@@ -1,4 +1,5 @@
-//! What keeps a replica on this node from running as a VM: recorded by [`crate::failover`], reported with its figures.
+//! Errors that would keep a replica from starting as a VM on this node. [`crate::failover`] records them, and the
+//! replica's statistics report them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,17 +8,17 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use parking_lot::Mutex;
 
-/// One obstacle a VM, while it lasts.
+/// The current start obstacle of each VM, if it has one.
 #[derive(Clone, Debug, Default)]
 pub struct Obstacles(Arc<Mutex<BTreeMap<VmId, Refusal>>>);
 
 impl Obstacles {
-    /// What keeps `vm` from running here, if anything.
+    /// Returns the error that would keep `vm` from starting on this node, if any.
     pub fn of(&self, vm: VmId) -> Option<Refusal> {
         self.0.lock().get(&vm).cloned()
     }
 
-    /// Records what was found; returns whether it is a new obstacle.
+    /// Sets or clears the obstacle of `vm`. Returns true if the obstacle is new or its error code has changed.
     pub(crate) fn note(&self, vm: VmId, found: Option<Refusal>) -> bool {
         let mut noted = self.0.lock();
         match found {
@@ -32,7 +33,7 @@ impl Obstacles {
         }
     }
 
-    /// Forgets every VM that is not `wanted`.
+    /// Keeps only the obstacles of the VMs for which `wanted` returns true.
     pub(crate) fn retain(&self, wanted: impl Fn(VmId) -> bool) {
         self.0.lock().retain(|vm, _| wanted(*vm));
     }

@@ -1,4 +1,4 @@
-//! Keeping the VM service's registrations in step with the committed state.
+//! Keeps the replicas registered with the VM service in sync with the committed state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use super::{REGISTER_DEADLINE, Replicas, SharedStore};
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
 
-/// How often registrations are checked although no change was reported.
+/// How often all registrations are checked, even if the committed state has not changed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The VMs whose registration may have to change, since `before`.
+/// Returns the VMs whose replica or failover has changed since the state `before`.
 fn changed_since(state: &State, before: &State) -> BTreeSet<VmId> {
     let mut changed = state.replicas.changed_since(&before.replicas);
     changed.extend(state.runs_changed_since(before));
@@ -28,7 +28,7 @@ fn changed_since(state: &State, before: &State) -> BTreeSet<VmId> {
 }
 
 impl Replicas {
-    /// Starts the workers that read points back, repair and merge them, and register replicas with the VM service.
+    /// Starts the workers that scrub, repair and merge recovery points, and register replicas with the VM service.
     pub fn start_workers(&self) {
         self.start_scrubbing();
         self.start_mending();
@@ -53,8 +53,9 @@ impl Replicas {
         }
     }
 
-    /// Brings the VM service's registrations, of the VMs that are `due`, in step with `state`. `names` has the name
-    /// under which each replica was registered: that of a renamed VM must become free for its successor.
+    /// Registers or unregisters the replicas that match `filter`, according to `state`.
+    ///
+    /// `names` tracks the registered names. A renamed VM is registered again, so that another VM can use its old name.
     async fn reconcile(&self, state: &State, names: &mut BTreeMap<VmId, VmName>, due: impl Fn(&VmId) -> bool) {
         let Ok(service) = self.node.vms.service() else { return };
         let Some(listed) = self.node.vms.vms() else { return };
@@ -66,12 +67,13 @@ impl Replicas {
         for replica in wanted.filter(|replica| replica.receiver() == self.node.me) {
             let vm = replica.vm.id;
             if state.vm(vm).is_pinned() || failed_over.contains(&vm) {
-                // The task that runs it, takes it back or imports its disks registers it in its new role.
+                // The task that runs the VM, cancels its failover or imports its disks handles the registration.
                 continue;
             }
             let registered = self.node.registered.borrow().get(&vm) == Some(&replica.epoch);
             let present = replicas.contains(&vm);
-            // A list may be older than the registration: what is missing was lost only if an earlier list had it.
+            // The service's list may predate the registration. A missing VM counts as lost only if it was listed
+            // before.
             let lost = !present && self.listed.lock().remove(&vm);
             if present {
                 self.listed.lock().insert(vm);
@@ -113,16 +115,16 @@ impl Replicas {
         }
     }
 
-    /// Closes the stores of replicas of which this node has no copy any more, so that their files can be removed or
+    /// Closes the stores of replicas that are no longer assigned to this node, so their files can be deleted or
     /// replaced.
     async fn close_others(&self, state: &State, due: impl Fn(&VmId) -> bool) {
         let kept = |vm: &VmId| {
             let me = self.node.me;
-            // The holder of a returning VM may be copying its kept points from here.
+            // During a reversal, the new replica host may be copying retained points from this node.
             state.vm(*vm).returning.is_some()
                 || state.replicas.get(vm).is_some_and(|one| one.is_kept_at(me) || one.copying_since(me).is_some())
         };
-        // The points of a former replica are opened whenever somebody wants them.
+        // A former replica is opened on demand, and stays open while it is in use.
         let is_used = |vm: &VmId, store: &SharedStore| {
             let is_wanted = self.is_read(*vm) || state.vm(*vm).test.is_some() || Arc::strong_count(store) > 1;
             is_wanted && !state.replicas.contains(vm) && self.former.lock().contains_key(vm)
@@ -148,8 +150,8 @@ impl Replicas {
             folder,
             run: None,
         };
-        // Side by side, since a Place waits for both. If the folder is unavailable, the replica is registered again
-        // later, or placed elsewhere and unregistered here.
+        // Run both concurrently, because a `Place` request waits for both. If the folder is unavailable, the replica is
+        // registered again later, or placed elsewhere and unregistered here.
         let there = async { there.await.inspect_err(|refusal| self.record_shut(replica.vm.id, refusal)) };
         tokio::try_join!(there, service.register(&registration))?;
         let message =
@@ -158,8 +160,8 @@ impl Replicas {
         Ok(())
     }
 
-    /// Unregisters those of `going` that are still replicas. The service is asked, because its last report may be older
-    /// than a failover and its reversal.
+    /// Unregisters the VMs in `obsolete` that are still replicas. Queries the VM service first, because its cached
+    /// report may predate a failover and reversal.
     async fn unregister_all(&self, service: &dyn VmService, going: &BTreeSet<VmId>) {
         let Ok(Ok(listed)) = timeout(REGISTER_DEADLINE, service.list()).await else {
             return tracing::warn!(
@@ -173,7 +175,7 @@ impl Replicas {
         }
     }
 
-    /// Whether the VM service has forgotten the replica.
+    /// Unregisters a replica from the VM service. Returns true on success.
     async fn unregister(&self, service: &dyn VmService, vm: VmId) -> bool {
         match timeout(REGISTER_DEADLINE, service.unregister(vm)).await {
             Ok(Ok(())) => {

@@ -1,7 +1,7 @@
-//! Fetches a VM's kept and labelled points into its new replica.
+//! Copies the kept and labelled recovery points of a VM's former replica into its new replica.
 //!
-//! When a VM leaves this site again, its replica is made on the host that ran it last. If that host had no copy of the former
-//! replica, it copies one first. The points then remain part of the replica, and expire as usual.
+//! When a VM leaves this site again, its new replica is created on the host that last ran it. If that host has no copy
+//! of the former replica, it first fetches one. The points then belong to the new replica and expire as usual.
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, VmId};
@@ -16,10 +16,10 @@ use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
-/// For how many minutes failures are retried. The VM has no replica meanwhile, which matters more in the end.
+/// How many minutes to retry before giving up on the old points. The VM is unprotected meanwhile, which matters more.
 const RETRY_MINUTES: u64 = 3;
 
-/// The points of `vm` that this site has promised to retain.
+/// Returns the kept and labelled points of `vm`, which this site must retain.
 fn promised(node: &Node, vm: VmId) -> Vec<PointName> {
     let state = node.state();
     let kept = state.site.kept_of(vm).map(|(sequence, kept)| PointName { sequence, root: kept.root });
@@ -30,7 +30,7 @@ fn has(manifest: &Manifest, point: &PointName) -> bool {
     manifest.point(point.sequence).is_some_and(|listed| listed.root == point.root)
 }
 
-/// Replaces this host's folder of `replica` with another host's, if that one has more of the promised points.
+/// Replaces this host's folder of `replica` with that of another host that has more of the retained points.
 pub(crate) async fn fetch_kept_points(replicas: &Replicas, replica: &Replica) -> Result<(), Refusal> {
     let node = replicas.node();
     let vm = replica.vm.id;
@@ -69,7 +69,7 @@ pub(crate) async fn fetch_kept_points(replicas: &Replicas, replica: &Replica) ->
     Ok(())
 }
 
-/// Returns the manifest of `host` if its files were copied.
+/// Copies the replica from `host` if `is_better` accepts its manifest, and in that case returns the manifest.
 async fn copy_from(
     replicas: &Replicas,
     replica: &Replica,

@@ -1,4 +1,4 @@
-//! The holder: it gives its files to a node that copies them, and commits what that node becomes.
+//! The source side of a replica transfer: serves the files, then commits the destination as a copy or as the new host.
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::frame::{self, FrameError};
@@ -21,18 +21,18 @@ use crate::node::{Node, peers};
 use crate::replica_host::copies::Pending;
 use crate::replica_host::replicas::Replicas;
 
-/// Who asks for a copy of which replica, from its holder at `epoch`.
+/// The parameters of a request to copy a replica.
 #[derive(Clone, Copy, Debug)]
 pub struct CopyOrder {
-    /// The node that copies.
+    /// The destination node.
     pub to: MemberId,
-    /// The VM.
+    /// The VM whose replica is copied.
     pub vm: VmId,
-    /// The holder's assignment.
+    /// The epoch of the replica's current assignment.
     pub epoch: Epoch,
 }
 
-/// Serves a copying session, as the holder.
+/// Serves one session of a node that copies a replica from this node.
 pub async fn give(
     node: &Node,
     replicas: &Replicas,
@@ -76,7 +76,7 @@ impl Given<'_> {
                 let mut store = store.lock_owned().await;
                 let source = blocking(move || store.copy_source(freeze)).await?;
                 let listing = source.listing().clone();
-                // The earlier source is dropped only now, so that its pins pass unbroken to the new one.
+                // Drop the previous source only now, so the recovery points stay pinned without a gap.
                 self.source = Some(source);
                 Ok(CopyAnswer::Files(listing))
             }
@@ -102,7 +102,7 @@ impl Given<'_> {
         }
     }
 
-    /// Answers from the files of the last listing.
+    /// Runs `read` on the files of the latest listing, on a blocking thread.
     async fn read(
         &mut self,
         read: impl FnOnce(&mut CopySource) -> Result<CopyAnswer, Refusal> + Send + 'static,
@@ -113,7 +113,8 @@ impl Given<'_> {
         Ok(answer)
     }
 
-    /// The replica, as long as this node holds it at the session's epoch and the asker is to copy it.
+    /// Returns the replica. Fails unless this node hosts it at the session's epoch and the caller is assigned to copy
+    /// it.
     fn held(&self) -> Result<Replica, Refusal> {
         let CopyOrder { to, vm, epoch } = self.asked;
         let state = self.node.state();
@@ -128,7 +129,7 @@ impl Given<'_> {
         Ok(replica.clone())
     }
 
-    /// The replica, if its new holder asks for the points that this host has from before the VM ran at this site.
+    /// Returns the replica if the caller is its new host and is fetching the points of the VM's former replica.
     async fn former(&self) -> Result<Option<Replica>, Refusal> {
         let CopyOrder { to, vm, epoch } = self.asked;
         let state = self.node.state();
@@ -148,13 +149,13 @@ impl Given<'_> {
         Command::Admit { vm, epoch, member, begun: replica.copying_since(member).unwrap_or_default() }
     }
 
-    /// Commits the transfer. Nothing is acknowledged here until its outcome is known, however long that takes.
+    /// Commits the caller as the new replica host. This node acknowledges no change set until the outcome is known.
     async fn hand(&self, replica: &Replica) -> Result<Epoch, Refusal> {
         let CopyOrder { to, vm, epoch } = self.asked;
         self.commit_until_answered(self.admission(replica)).await?;
         match self.commit_until_answered(Command::Assign { vm, epoch, to }).await? {
             Outcome::Epoch(epoch) => {
-                // In its own task, so that a silent primary cannot delay the answer.
+                // Notify in the background, so that an unreachable primary cannot delay the answer.
                 self.node.tasks.spawn(peers::announce_holder(self.node.clone(), vm, epoch));
                 Ok(epoch)
             }
@@ -162,8 +163,8 @@ impl Given<'_> {
         }
     }
 
-    /// Adds the caller to the in-sync set. From before the proposal until its answer, change sets wait for the caller
-    /// as for a member: it counts as one as soon as it has everything that is here.
+    /// Adds the caller to the in-sync set. While the proposal is in flight, change sets already wait for the caller, so
+    /// it cannot miss any acknowledged data.
     async fn admit(&mut self, replica: &Replica) -> Result<(), Refusal> {
         let CopyOrder { to, vm, .. } = self.asked;
         let store = self.replicas.store(replica).await?;
@@ -171,13 +172,13 @@ impl Given<'_> {
             let _alone = store.lock().await;
             let frozen = self.source.take().is_some_and(|source| source.is_frozen());
             if !frozen {
-                // A change set had to go on meanwhile.
+                // The freeze was lifted for a change set, so the caller's copy may be incomplete.
                 return Err(not_listed());
             }
             self.pending.add(vm, to);
         }
         let (node, pending, command) = (self.node.clone(), self.pending.clone(), self.admission(replica));
-        // In its own task, so that the outcome is awaited even if the session breaks off.
+        // Use a separate task, so that the outcome is awaited even if the session is disconnected.
         let (tell, outcome) = oneshot::channel();
         self.node.tasks.spawn(async move {
             let answer = commit_until_answered(&node, vm, command).await;
@@ -194,7 +195,7 @@ impl Given<'_> {
     }
 }
 
-/// Commits a command until the answer is known: without one it may still be applied.
+/// Retries a commit until the result is definite, because a command that timed out may still be applied.
 async fn commit_until_answered(node: &Node, vm: VmId, command: Command) -> Result<Outcome, Refusal> {
     loop {
         match node.proposer.commit(command.clone()).await {

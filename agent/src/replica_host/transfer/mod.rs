@@ -1,12 +1,12 @@
-//! Copying a replica from its holder to another node of the cluster, files and all: to hold it there, or to have one
-//! more copy of it.
+//! Copies a replica's files to another node of the cluster, either to move the replica or to add a second copy.
 //!
-//! The committed state names this node to copy the replica. It copies and checks every point that it lacks, while the
-//! holder keeps accepting change sets. Then the holder accepts nothing new, and this node copies and checks the rest
-//! and reports that it is complete. The holder commits that the other node has every acknowledged byte, and for a
-//! transfer, that it is the new holder (R13). While the outcome of a transfer is unknown, the holder acknowledges
-//! nothing. It waits for a node that joins the in-sync set as for a member ([`Pending`](crate::replica_host::copies::Pending)).
-//! So nothing can be acknowledged that the other node lacks.
+//! The committed state names the destination. It copies and verifies every point that it lacks while replication
+//! continues. The source then freezes the replica, and the destination copies and verifies the rest. Finally, the
+//! source commits that the destination is in sync and, for a move, that it is the new replica host (R13).
+//!
+//! No data can be acknowledged that the destination lacks. While the outcome of a move is unknown, the source
+//! acknowledges nothing. While a node is joining the in-sync set, the source treats it as a member
+//! ([`Pending`](crate::replica_host::copies::Pending)).
 
 pub(crate) mod former;
 mod give;
@@ -28,29 +28,29 @@ use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
 
-/// How often transfers are checked although no change was reported.
+/// How often the workers look for pending transfers when the committed state has not changed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long the other side may take to open, answer or ask: reading 512 KiB from a busy disk fits.
+/// The timeout for opening a stream and for each message. Allows for reading 512 KiB from a busy disk.
 const STALL: Duration = Duration::from_secs(30);
 
-/// Tries of one transfer before it is given up: more means a fault that an operator must see.
+/// The number of attempts before a transfer is aborted. Repeated failures need an operator's attention.
 const TRIES_MAX: u32 = 3;
 
-/// The pause between two tries.
+/// The delay between attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// What a node copies a replica for.
+/// The reason why a node copies a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// To hold it: somebody waits for that.
+    /// To become the replica host. An operator or a drain is waiting for the move.
     Hold,
-    /// To have one more copy of it, which may take as long as it takes.
+    /// To join the in-sync set as a second copy, which is not urgent.
     Join,
 }
 
 impl Purpose {
-    /// Whether `replica` is to be copied to `me` for this.
+    /// Returns true if `me` is assigned to copy `replica` for this purpose.
     fn wants(self, replica: &Replica, me: MemberId) -> bool {
         let handed = replica.handover.as_ref().is_some_and(|handover| handover.to == me);
         match self {
@@ -60,7 +60,7 @@ impl Purpose {
     }
 }
 
-/// Has the replicas copied that are assigned to this node. A transfer of the holder's role never waits for an additional copy.
+/// Starts the workers that copy replicas to this node. Moves have their own worker, so second copies never delay them.
 pub async fn start(replicas: Replicas) {
     let node = replicas.node();
     clear(node).await;
@@ -73,7 +73,7 @@ pub async fn start(replicas: Replicas) {
     });
 }
 
-/// Removes the remains of copies that the agent's last exit interrupted.
+/// Deletes the partial copies that were in progress when the agent last exited.
 async fn clear(node: &Node) {
     for location in &node.config.storage {
         let path = location.path.clone();
@@ -83,11 +83,11 @@ async fn clear(node: &Node) {
     }
 }
 
-/// Copies one of the replicas that are to be copied to this node for `purpose`.
+/// Copies the next replica that this node is assigned to copy for `purpose`, if any.
 async fn copy_next(replicas: &Replicas, purpose: Purpose, failures: &mut BTreeMap<(VmId, Position), Tries>) {
     let node = replicas.node();
     let now = node.state();
-    // The one with the fewest failures: one that cannot be copied must not keep others from it.
+    // Pick the replica with the fewest failures, so that a failing replica does not starve the others.
     let tried = |replica: &&Replica| {
         let begun = replica.copying_since(node.me).unwrap_or_default();
         failures.get(&(replica.vm.id, begun)).map_or(0, |tries| tries.count)
@@ -112,15 +112,15 @@ async fn copy_next(replicas: &Replicas, purpose: Purpose, failures: &mut BTreeMa
     }
 }
 
-/// The tries of one copy that failed.
+/// The failed attempts of one transfer.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tries {
     count: u32,
-    /// The next try reuses no local files.
+    /// True if the next attempt must not reuse local files.
     anew: bool,
 }
 
-/// Whether the existing local files may have caused the failure. Then the next try ignores them.
+/// Returns true if reusing local files may have caused the error, in which case the next attempt ignores them.
 fn blames_files(refusal: &Refusal) -> bool {
     let passes = matches!(
         Code::of(refusal),
@@ -129,7 +129,7 @@ fn blames_files(refusal: &Refusal) -> bool {
     refusal.class != Class::Unreachable && !passes
 }
 
-/// Removes what a try has copied: the next one begins again, and there may be none.
+/// Deletes the partial copy of a failed attempt. A retry, if there is one, starts over.
 async fn discard(replicas: &Replicas, replica: &Replica) {
     let (Ok(folder), vm) = (replicas.folder(&replica.storage, replica.vm.id), replica.vm.id) else { return };
     if let Err(refusal) = blocking(move || Import::discard(&folder, vm)).await {

@@ -1,6 +1,6 @@
-//! The node that copies: it fetches the holder's files in passes and proves every point.
+//! The destination side of a replica transfer: fetches the files in passes and verifies every recovery point.
 //!
-//! The event `replica_moved` reports how long the primary had to wait for the last pass (`frozen_ms`).
+//! Replication is frozen only for the final pass. The `replica_moved` event reports its duration as `frozen_ms`.
 
 use std::path::Path;
 use std::pin::pin;
@@ -35,35 +35,35 @@ use crate::node::{Node, question};
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::space::meter::Meter;
 
-/// Pieces that are asked for ahead of their answers: 8 MiB in flight.
+/// The number of pipelined read requests (8 MiB in flight).
 const PIECES_AHEAD: usize = 16;
 
-/// How often the holder gets a message during work that needs no answer: often enough for [`STALL`].
+/// The interval between keepalives during long local work, well within [`STALL`].
 const SIGN_OF_LIFE: Duration = Duration::from_secs(STALL.as_secs() / 3);
 
-/// What the pass that the primary waits for should carry at most: at the 100 MB/s of a gigabit link less than a second,
-/// well within the shortest cycle.
+/// The target size of the final, frozen pass. Takes under a second on a gigabit link (100 MB/s), well within the
+/// shortest replication interval.
 const FROZEN_BYTES_AIM: u64 = 64 << 20;
 
-/// Passes before the one that the primary waits for. Each carries what was written during the one before; if that is
-/// still large after so many, the guest writes about as fast as the copy goes and more would not help.
+/// The number of passes after which the replica is frozen regardless of size. Each pass copies what was written during
+/// the previous pass. If that is still large, the guest writes about as fast as the copy runs, and more would not help.
 const UNFROZEN_PASSES: u32 = 4;
 
-/// How often the holder is asked how far it is with reading a point back.
+/// How often to poll the source for the progress of a verification.
 const PROOF_CHECK: Duration = Duration::from_millis(500);
 
-/// One replica that is copied to this node.
+/// One attempt to copy a replica to this node.
 pub(super) struct Copying<'a> {
     pub(super) node: &'a Node,
     pub(super) replicas: &'a Replicas,
     pub(super) replica: &'a Replica,
     pub(super) purpose: Purpose,
-    /// Existing local files are ignored.
+    /// True if existing local files must not be reused.
     pub(super) anew: bool,
 }
 
 impl Copying<'_> {
-    /// Copies the replica from its holder, checks it, and has this node hold it or join the in-sync set.
+    /// Copies and verifies the replica, then makes this node its host or a member of its in-sync set.
     pub(super) async fn take(&self) -> Result<(), Refusal> {
         let Self { node, replicas, replica, .. } = self;
         let vm = replica.vm.id;
@@ -85,7 +85,7 @@ impl Copying<'_> {
         };
         let event = match (answer?, self.purpose) {
             (CopyAnswer::Handed(epoch), Purpose::Hold) => {
-                // Until this node has applied it, it would take the replica for one that is still to be taken over.
+                // Wait until the new assignment is applied here, or the worker would start the same move again.
                 let applied = node.proposer.applied(epoch.0, Instant::now() + STALL).await;
                 open_early(node, replicas, vm, applied.ok());
                 let message =
@@ -111,8 +111,10 @@ impl Copying<'_> {
         Ok(())
     }
 
-    /// This node's outcome if the session broke off (`broken`) before the holder answered. The files are in place, and
-    /// the holder was notified and may already wait for this node. Starting again would obstruct what it sends.
+    /// Determines the outcome from the committed state after the connection failed during `Complete`. Returns the
+    /// connection error `broken` if the transfer was not committed.
+    ///
+    /// The source may already be forwarding change sets to this node, and restarting the copy would block them.
     async fn became(&self, broken: Refusal) -> Result<CopyAnswer, Refusal> {
         let (vm, me, purpose) = (self.replica.vm.id, self.node.me, self.purpose);
         tracing::info!(vm = %self.replica.vm.name, %broken, "the copy is complete; waiting for the replica host to commit it");
@@ -127,7 +129,7 @@ impl Copying<'_> {
         }
     }
 
-    /// The passes during which the holder goes on.
+    /// Runs the passes during which replication continues, until little enough remains for the final pass.
     async fn passes(&self, copy: &mut Copy) -> Result<Import, Refusal> {
         let Self { replica, anew, .. } = *self;
         let (vm, folder) = (replica.vm.id, self.replicas.folder(&replica.storage, replica.vm.id)?);
@@ -167,8 +169,8 @@ impl Copying<'_> {
         }
     }
 
-    /// Asks the holder to read back a point that arrived damaged, so that its next listing names the damage. If the
-    /// holder finds the point whole, this copy is useless.
+    /// Asks the source to verify a point that arrived damaged, so that its next listing records the damage. Fails if
+    /// the source's point is intact, because then this copy is corrupt.
     async fn holder_finds(&self, copy: &mut Copy, point: u64) -> Result<(), Refusal> {
         tracing::warn!(vm = %self.replica.vm.name, point, "a copied recovery point is damaged; asking the replica host to verify the original");
         let (mut begin, mut last, mut moved) = (true, 0, Instant::now());
@@ -231,7 +233,7 @@ pub(super) struct Copy {
 }
 
 impl Copy {
-    /// Opens a session with the host `from`.
+    /// Opens a copy session with the host `from`.
     pub(super) async fn open(replicas: &Replicas, replica: &Replica, from: MemberId) -> Result<Self, Refusal> {
         let node = replicas.node();
         let vm = replica.vm.id;
@@ -258,7 +260,7 @@ impl Copy {
         }
     }
 
-    /// The holder's manifest, as of the last listing.
+    /// Downloads the source's manifest as of `listing`.
     pub(super) async fn manifest(&mut self, listing: &CopyListing) -> Result<Manifest, Refusal> {
         let size = listing.files.iter().find(|(name, _)| name == MANIFEST).map_or(0, |(_, size)| *size);
         let mut bytes = Vec::new();
@@ -273,14 +275,14 @@ impl Copy {
         Manifest::decode(&bytes, Path::new(MANIFEST))
     }
 
-    /// Begins the next pass.
+    /// Starts the next pass with a fresh file listing. With `freeze`, the source stops accepting change sets.
     async fn again(&mut self, mut import: Import, freeze: bool) -> Result<Import, Refusal> {
         let listing = self.list(freeze).await?;
         let import = self.beside(move || import.again(listing).map(|()| import)).await?;
         self.skip_holes(import).await
     }
 
-    /// Finds out where the large files of a pass have holes, if the holder can tell.
+    /// Asks the source for the holes in large files, so that they are not transferred. Does nothing for older versions.
     pub(super) async fn skip_holes(&mut self, mut import: Import) -> Result<Import, Refusal> {
         if self.session.link.level() < feature::THIN_REPLICAS {
             return Ok(import);
@@ -304,7 +306,7 @@ impl Copy {
         Ok(import)
     }
 
-    /// Finds out which pieces of one file are here already.
+    /// Compares a file's digests with a similar local file, so that matching pieces are not transferred.
     async fn compare(&mut self, mut import: Import, similar: Similar) -> Result<Import, Refusal> {
         for part in import.data_of(&similar) {
             let mut offset = part.start;
@@ -323,7 +325,7 @@ impl Copy {
         Ok(import)
     }
 
-    /// Fetches what a pass still lacks: the listed files, then the logs of the trail.
+    /// Downloads the missing data of the current pass: the listed files, then the logs of the rewind journal.
     pub(super) async fn fetch(&mut self, mut import: Import) -> Result<Import, Refusal> {
         let mut ahead = 0;
         let mut meter = Meter::of_copy(self.replicas.clone(), self.vm);
@@ -355,8 +357,7 @@ impl Copy {
         }
     }
 
-    /// Does `work`, which may take long, and sends signs of life meanwhile, because the other side ends a silent
-    /// session.
+    /// Runs `work` on a blocking thread, and sends keepalives so that the source does not close the idle session.
     pub(super) async fn beside<T: Send + 'static>(
         &mut self,
         work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
@@ -368,7 +369,7 @@ impl Copy {
                 () = sleep(SIGN_OF_LIFE) => {}
             }
             let Err(silent) = self.sign_of_life().await else { continue };
-            // The next try must not meet this one's work in its folder.
+            // Wait for the work to finish, so that the next attempt does not race with it in the same folder.
             drop(work.await);
             return Err(silent);
         }

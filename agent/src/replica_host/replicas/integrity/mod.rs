@@ -1,4 +1,5 @@
-//! DESCRIBE
+//! Detects and repairs corruption in replicas: verification on demand, background scrubbing, and repair from other
+//! copies.
 
 pub mod repair;
 pub(super) mod scrub;

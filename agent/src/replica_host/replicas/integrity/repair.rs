@@ -1,7 +1,8 @@
 //! Repairs damage in a replica's local files from its other copies, over `landfall-data/1`.
 //!
-//! Fetching leaves does not block the replica. Each leaf is verified by its hash, and then all are written together.
-//! Damage that no other copy can repair stays visible and is retried from time to time.
+//! Data is fetched in *leaves* of 64 KiB without locking the replica. Each leaf is verified against its hash, and the
+//! whole batch is then written. Damage that no other copy can repair remains reported, and the repair is retried
+//! periodically.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,29 +30,29 @@ use crate::node::targets::data_target;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
 
-/// Leaves that are held in memory until they are written: 64 MiB.
+/// The number of leaves buffered in memory before they are written (64 MiB).
 const LEAVES_AT_ONCE: usize = 1024;
 
-/// Rounds of asking and writing in one go, at most: 1 GiB. What is worse than that is better copied anew.
+/// The maximum number of batches per repair (1 GiB). With more damage, copying the replica again is better.
 const ROUNDS_MAX: u32 = 16;
 
-/// How long another node may take to open a stream, or to answer: reading 64 KiB from a busy disk fits.
+/// The timeout for opening a stream and for each message. Allows for reading 64 KiB from a busy disk.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How often this node checks for damage, and the pause after an incomplete repair.
+/// How often this node looks for damaged recovery points to repair.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// What came of repairing.
+/// The result of a repair.
 #[derive(Debug, Default)]
 pub struct Mended {
-    /// Leaves that are right again.
+    /// The number of repaired leaves.
     pub leaves: u64,
-    /// The nodes whose copies they came from.
+    /// The nodes that supplied the data.
     pub from: Vec<NodeName>,
 }
 
-/// Answers another member that asks for parts of a replica's points, as long as both have everything of it.
+/// Serves leaves of a replica to a member that is repairing its copy. Both nodes must be in the in-sync set.
 pub async fn give(
     node: &Node,
     replicas: &Replicas,
@@ -86,7 +87,7 @@ async fn read(
     blocking(move || pinned.read_leaf(&disk, offset, length)).await
 }
 
-/// A stream to another copy.
+/// A stream for fetching leaves from another copy of the replica.
 struct CopyLink {
     name: NodeName,
     session: Session,
@@ -104,7 +105,7 @@ impl CopyLink {
         Ok(Self { name, session })
     }
 
-    /// The copy's answer; `Err` if it is no longer reachable.
+    /// Requests one leaf. Fails if the other node is unreachable.
     async fn leaf(&mut self, wanted: &WantedLeaf) -> Result<LeafAnswer, Refusal> {
         let (most, length) = (Alpn::Data.frame_max(), wanted.length as u32);
         let request = LeafRequest { point: wanted.point, disk: wanted.disk.clone(), offset: wanted.offset, length };
@@ -126,7 +127,7 @@ fn broken(name: &NodeName, error: &FrameError) -> Refusal {
 }
 
 impl Replicas {
-    /// Repairs the ranges `damage` of a replica here, as far as another copy has what belongs there.
+    /// Repairs those ranges in `damage` for which another copy has intact data.
     pub(crate) async fn mend(&self, replica: &Replica, damage: &[Damage]) -> Result<Mended, Refusal> {
         let (node, mut mended) = (self.node().clone(), Mended::default());
         let others: Vec<MemberId> = match replica.in_sync.contains(&node.me) {
@@ -186,8 +187,8 @@ impl Replicas {
         fetched
     }
 
-    /// Repairs the damage found in a point. Returns a description of the repair, and the remaining damage, which
-    /// includes what cannot be tried now. Replication continues meanwhile.
+    /// Repairs the damage found in a recovery point while replication continues. Returns a description of the repair,
+    /// if any, and the remaining damage.
     pub(crate) async fn mend_point(
         &self,
         replica: &Replica,
@@ -223,7 +224,7 @@ impl Replicas {
         message
     }
 
-    /// Tries again to repair what stayed damaged: the other copy could not be reached, or somebody read the files.
+    /// Starts the worker that retries repairs, which fail while the other copy is unreachable or the files are in use.
     pub(crate) fn start_mending(&self) {
         self.node
             .start_worker("mending", Wake::every(CHECK_INTERVAL), self, |this, tried| Box::pin(this.mend_all(tried)));

@@ -1,4 +1,4 @@
-//! Reads replicas back in the background: a point that somebody touched immediately, and every byte once an interval.
+//! Verifies replicas in the background: all data once per `scrub_interval`, and externally modified points immediately.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,22 +15,22 @@ use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
 
-/// What a slice reads of one point at most. Replication waits for a slice, which in turn pins nothing: a pin that lasted
-/// for days would keep old points from going.
+/// The most bytes read from one recovery point per slice. A slice locks the store, which delays replication, instead of
+/// pinning the point: a pin that lasts for days would keep old points from being pruned.
 const SLICE_BYTES: u64 = 16 << 20;
 
-/// The least time from one slice to the next: one of holes reads nothing, but takes the processor.
+/// The minimum time per slice. A slice of holes reads no data but still uses CPU.
 const SLICE_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long a replica whose store is in use holds up the others.
+/// How long to wait for a locked store before moving on to the next replica.
 const STORE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What is to be read back of a replica.
+/// The scrub status of one replica.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Unread {
-    /// When its oldest byte was last read, or else written.
+    /// When the least recently verified data was last verified, or else written.
     pub(crate) since: UnixMillis,
-    /// A point whose files somebody else has changed.
+    /// A recovery point whose files another program has modified.
     suspect: Option<u64>,
 }
 
@@ -44,7 +44,7 @@ impl Unread {
 }
 
 impl Replicas {
-    /// Reads back what is due, one replica at a time, at `scrub_rate`.
+    /// Starts the worker that scrubs replicas, one at a time, at `scrub_rate`.
     pub fn start_scrubbing(&self) {
         self.node.start_worker("scrubbing", Wake::every(CHECK_INTERVAL), self, |this, ()| Box::pin(this.scrub()));
     }
@@ -53,7 +53,7 @@ impl Replicas {
         while self.scrub_next().await {}
     }
 
-    /// Whether a slice was read, so that the next one may follow.
+    /// Verifies a suspect point or the next slice that is due. Returns true if a slice was read and more may follow.
     async fn scrub_next(&self) -> bool {
         let (state, now) = (self.node().state(), self.node().outside.clock.wall());
         let settings = state.resolved_settings();
@@ -61,7 +61,7 @@ impl Replicas {
         let mine = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
         let idle = mine.filter(|replica| !is_busy(&state, replica.vm.id) && !self.is_read(replica.vm.id));
         let idle: Vec<_> = idle.collect();
-        // Nothing else opens a copy to which nothing is sent.
+        // Open idle replicas to learn their scrub status. Nothing else opens a replica that receives no data.
         for replica in
             idle.iter().filter(|replica| self.has_acknowledged(replica) && self.unread(replica.vm.id).is_none())
         {
@@ -88,7 +88,7 @@ impl Replicas {
         false
     }
 
-    /// Reads one slice, and waits for as long as its bytes take at `rate`. `false` if the store is in use.
+    /// Verifies one slice, then sleeps to stay within `rate`. Returns false if the store is locked.
     async fn read_slice(&self, replica: &Replica, rate: u64) -> Result<bool, Refusal> {
         let store = self.store(replica).await?;
         let Ok(mut store) = timeout(STORE_DEADLINE, store.lock_owned()).await else { return Ok(false) };
@@ -101,7 +101,7 @@ impl Replicas {
         })
         .await?;
         if let Some(point) = slice.mismatch {
-            // Not slowly: the replica is probably damaged, and it is repaired only once this has ended.
+            // Use full speed: the replica is probably damaged, and the repair starts only after verification.
             self.read_whole(replica, point, Pace::Full).await?;
         }
         sleep_until(began + Duration::from_secs_f64(slice.bytes as f64 / rate.max(1) as f64).max(SLICE_PAUSE)).await;

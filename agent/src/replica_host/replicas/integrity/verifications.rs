@@ -1,4 +1,4 @@
-//! The points that are being read back on this node.
+//! Tracks the progress and results of recovery point verifications on this node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,32 +12,32 @@ use landfall_replica::folder::PointEntry;
 use landfall_replica::folder::proofs::Damage;
 use parking_lot::Mutex;
 
-/// The points that are being read back, the last one of each VM.
+/// The most recent verification of each VM.
 #[derive(Clone, Debug, Default)]
 pub struct Proving(pub(crate) Arc<Mutex<BTreeMap<VmId, Arc<Reading>>>>);
 
-/// A point that is being read back, or was.
+/// A running or finished verification of one recovery point.
 #[derive(Debug)]
 pub(crate) struct Reading {
     pub(crate) point: PointEntry,
-    /// What was known to be damaged of it when this began.
+    /// The damage that was already known when verification started.
     pub(crate) known: Vec<Damage>,
-    /// Whether another program had changed its files by then.
+    /// True if another program had modified the point's files before verification started.
     pub(crate) touched: bool,
-    /// Whether it makes room for everything else.
+    /// True for a throttled background verification, which pauses for other work.
     pub(crate) is_slow: bool,
     pub(crate) bytes: u64,
     pub(crate) read: AtomicU64,
     pub(crate) ended: Mutex<Option<Result<Proven, Refusal>>>,
 }
 
-/// What reading a point back found.
+/// The result of verifying a recovery point.
 #[derive(Clone, Debug)]
 pub(crate) struct Proven {
     pub(crate) at: landfall_proto::id::UnixMillis,
-    /// What is damaged, and which points; `None` where it is whole.
+    /// A description of the damage and the affected points, or `None` if the point is intact.
     pub(crate) damage: Option<String>,
-    /// What was damaged and is repaired.
+    /// A description of the damage that was repaired, if any.
     pub(crate) repaired: Option<String>,
 }
 

@@ -1,11 +1,11 @@
-//! Reads points back and verifies them: on request, before a failover, and for `scrubbing`.
+//! Verifies recovery points against their hashes: on request, before a failover, and for `scrub`.
 //!
-//! Damage is repaired from another copy (`mending`). Otherwise it is marked in every point that shows it and reported
-//! as a critical event, and no failover can use those points. Replication continues while a point is read, and the
-//! point is pinned. Every node with a copy does this.
+//! Every node verifies its own copy. The point is pinned while it is read, and replication continues. Damage is
+//! repaired from another copy (`repair`). If that fails, every affected point is marked as damaged, a critical event is
+//! recorded, and a failover to those points is refused unless it is forced.
 //!
-//! A damaged point stays listed as such until retention takes it, so that an operator sees why it cannot be had. A
-//! point whose overlay cannot be opened is read back immediately, because nothing can be built upon that overlay.
+//! A damaged point remains listed until retention removes it, so the operator can see why it is unusable. A point whose
+//! overlay cannot be opened is verified immediately, because no new point can be built on that overlay.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,24 +27,24 @@ use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::integrity::verifications::{Proven, Reading};
 
-/// How often this node checks whether a point is due to be read back.
+/// How often this node checks whether a verification is due, has finished or may resume.
 pub(in crate::replica_host::replicas) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The bytes after which a slow reading checks whether it is still wanted.
+/// The number of bytes between checks whether a verification must slow down, pause or stop.
 const PACE_BYTES: u64 = 1 << 20;
 
-/// How fast a point is read.
+/// The speed of a verification.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::replica_host::replicas) enum Pace {
-    /// As fast as the disk gives it: somebody waits.
+    /// Unthrottled, because a caller is waiting for the result.
     Full,
-    /// So many bytes a second.
+    /// Throttled to this many bytes per second.
     Slow(u64),
 }
 
 impl Replicas {
-    /// Starts reading a point back (by default the newest), or reports the progress if that has begun. With `begin`
-    /// false it only reports.
+    /// Starts verifying `point` (by default the newest), unless that is already running at full speed, and returns the
+    /// progress. If `start` is false, only reports on the latest verification.
     pub async fn prove(&self, vm: VmId, point: Option<u64>, begin: bool) -> Result<ProofFigures, Refusal> {
         let found = self.proving.0.lock().get(&vm).cloned();
         let named = found.filter(|found| point.is_none_or(|point| found.point.sequence == point));
@@ -58,7 +58,7 @@ impl Replicas {
         }
     }
 
-    /// Whether the point `sequence` is being read back at full speed.
+    /// Returns true if the recovery point `sequence` is being verified at full speed.
     pub(crate) fn is_verifying(&self, vm: VmId, sequence: u64) -> bool {
         let reading = self.proving.0.lock().get(&vm).cloned();
         reading.is_some_and(|reading| reading.point.sequence == sequence && !reading.is_slow && !reading.is_over())
@@ -109,7 +109,8 @@ impl Replicas {
         Ok(reading)
     }
 
-    /// Whether a reading may go on: one that nobody waits for makes room for failovers, copies and exports.
+    /// Decides whether a verification may continue. A throttled one pauses for failovers, replica moves and other
+    /// readers.
     fn is_wanted(&self, vm: VmId, pace: Pace) -> Wanted {
         let state = self.node().state();
         let is_here = |replica: &Replica| replica.is_kept_at(self.node().me);
@@ -152,13 +153,13 @@ impl Replicas {
     }
 }
 
-/// Whether a failover or a copy is under way.
+/// Returns true if `vm` is in a failover or its replica is moving to another host.
 pub(in crate::replica_host::replicas) fn is_busy(state: &State, vm: VmId) -> bool {
     let moving = state.replicas.get(&vm).is_some_and(|replica| replica.handover.is_some());
     moving || state.vm(vm).is_in_failover()
 }
 
-/// What is to become of a reading.
+/// Whether a verification continues now, pauses, or is aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wanted {
     Now,
@@ -166,15 +167,15 @@ enum Wanted {
     Never,
 }
 
-/// Time as it goes by for a thread that reads.
+/// The clock that throttles a verification. Tests replace it.
 trait Elapsing {
-    /// How long it has read.
+    /// Returns the time since the verification started.
     fn elapsed(&self) -> Duration;
-    /// Waits. Blocks.
+    /// Blocks the thread for `time`.
     fn sleep(&self, time: Duration);
 }
 
-/// The machine's time since a moment.
+/// The real clock, measured from the contained start time.
 struct Waits(Instant);
 
 impl Elapsing for Waits {
@@ -187,11 +188,11 @@ impl Elapsing for Waits {
     }
 }
 
-/// Keeps a reading to its pace.
+/// The rate limiter of a verification.
 struct Paced<T> {
     pace: Pace,
     time: T,
-    /// How long it paused for other work. It does not catch up on that time.
+    /// The total time spent paused for other work, which earns no credit toward the rate.
     stood: Duration,
     looked: Option<u64>,
 }
@@ -201,7 +202,7 @@ impl<T: Elapsing> Paced<T> {
         Self { pace, time, stood: Duration::ZERO, looked: None }
     }
 
-    /// Waits until the byte `read` is due. Blocks.
+    /// Blocks until the verification may continue after `bytes_read` bytes. Fails if the replica has left this node.
     fn wait(&mut self, read: u64, wanted: &dyn Fn() -> Wanted) -> Result<(), Refusal> {
         if self.looked.is_some_and(|looked| read < looked + PACE_BYTES) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Which files this node has of VMs: replicas at its storage locations, images that VMs use, and images that none uses.
+//! Lists the VM files on this node (replicas, images in use and stale images), and reports the size of each replica.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,14 +27,14 @@ use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
 
-/// The prefix of a VM's file after the VM has left the folder; the failover's id follows.
+/// The name prefix of a VM definition that was archived when the VM left its folder. The failover id follows.
 const SET_ASIDE: &str = "vm.toml.";
 
-/// The longest file that is read: the bound of `vm.toml` itself.
+/// The size limit for reading an archived VM definition, the same as for `vm.toml`.
 const FILE_MAX: u64 = 256 << 10;
 
 impl Replicas {
-    /// The files stored on this node, with their status.
+    /// Returns the replica folders on this node, each with its usage status.
     pub async fn stored(&self) -> Result<Vec<(Stored, FileStatus)>, Refusal> {
         let locations = self.node.config.storage.clone();
         let vms = self.node.vms.vms();
@@ -63,7 +63,7 @@ impl Replicas {
         leftover::standing(state.replicas.get(&vm), node.me, files, Uses { told, by_vm, written: stored.written })
     }
 
-    /// What is stored on this node of VMs after `after`, as much as fits into an answer, and whether there is more.
+    /// Returns one page of this node's replica folders, starting after the VM `after`, and whether more pages follow.
     pub async fn stored_after(&self, after: Option<VmId>) -> Result<(Vec<StoredFiles>, bool), Refusal> {
         let files = |(stored, standing): (Stored, FileStatus)| StoredFiles {
             vm: stored.vm,
@@ -81,7 +81,7 @@ impl Replicas {
         Ok(page(self.stored().await?.into_iter().map(files).collect(), after))
     }
 
-    /// The files of `vm` on this node.
+    /// Returns the images, replica folder and stale images of `vm` on this node.
     pub async fn files_of(&self, vm: VmId) -> VmFiles {
         let node = &self.node;
         let vms = node.vms.vms();
@@ -113,10 +113,10 @@ impl Replicas {
     }
 }
 
-/// How often the replicas are measured: a line of a gigabit fills some tens of GiB meanwhile.
+/// How often replica sizes are measured. A gigabit link can add some tens of GiB in this time.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Reports to the cluster how much room each replica held here takes.
+/// Starts the worker that commits the disk usage of each replica hosted on this node.
 pub fn start(replicas: &Replicas) {
     replicas.node().start_worker("replica-sizes", Wake::every(MEASURE_INTERVAL), replicas, |replicas, ()| {
         Box::pin(measure(replicas))
@@ -140,7 +140,7 @@ async fn measure(replicas: &Replicas) {
     }
 }
 
-/// Whether a VM of this node is that VM, or has an image in the replica's folder. Blocks.
+/// Returns true if any of `vms` is the replica's VM or has an image in the replica's folder. Performs blocking I/O.
 fn has_images(stored: &Stored, vms: Option<&[VmReport]>) -> bool {
     let real = |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| path.clone());
     let folder = real(&stored.folder);
@@ -153,8 +153,8 @@ fn fitting<T: Serialize>(mut all: Vec<T>) -> Vec<T> {
     all
 }
 
-/// The part of `all` that follows `after` and fits into an answer, in the order of the VMs, and whether more follows. What
-/// one VM has at several locations stays together.
+/// Returns the entries after the VM `after` that fit into one message, sorted by VM, and whether more follow. Keeps the
+/// entries of one VM on the same page.
 fn page(mut all: Vec<StoredFiles>, after: Option<VmId>) -> (Vec<StoredFiles>, bool) {
     all.retain(|files| after.is_none_or(|after| files.vm > after));
     all.sort_by(|one, other| (one.vm, &one.storage).cmp(&(other.vm, &other.storage)));
@@ -165,14 +165,14 @@ fn page(mut all: Vec<StoredFiles>, after: Option<VmId>) -> (Vec<StoredFiles>, bo
     (all, true)
 }
 
-/// Blocks.
+/// Describes `image`, including its allocated size. Performs blocking I/O.
 fn local_image(image: &Image) -> Option<LocalImage> {
     let format = image.format.word().parse().ok()?;
     let path = image.path.to_string_lossy().into_owned();
     Some(LocalImage { target: image.target.clone(), path, format, allocated: allocated(image) })
 }
 
-/// Estimates the uncompressed data in an image and its backing files; `None` if that is unknown. Blocks.
+/// Estimates the uncompressed bytes in an image and its backing files, if possible. Performs blocking I/O.
 pub(crate) fn allocated(image: &Image) -> Option<u64> {
     let (layers, base) = match image.format {
         ImageFormat::Qcow2 => qcow2::chain(&image.path).ok()?,
@@ -182,14 +182,15 @@ pub(crate) fn allocated(image: &Image) -> Option<u64> {
         let found = fs::metadata(file).ok().filter(fs::Metadata::is_file)?;
         Some(uncompressed_file_bytes(file).unwrap_or(found.blocks().saturating_mul(STAT_BLOCK)))
     };
-    // Guests do not write compressed clusters, so only the bottom layer is worth the reads.
+    // Guests do not write compressed clusters, so scan only the bottom layer for them.
     let bottom = layers.last().map(|layer| file_bytes(&layer.path).max(uncompressed_layer_bytes(layer)));
     let others = layers.iter().rev().skip(1).map(|layer| &layer.path).chain(&base);
     others.map(|file| file_bytes(file)).chain(bottom).try_fold(0_u64, |sum, bytes| Some(sum.saturating_add(bytes?)))
 }
 
-/// The images that the descriptions set aside below `path` name for `vm`, as far as they are there. If the VM's `disks`
-/// are known, only those: the image of a disk that was not replicated is its only copy. Blocks.
+/// Returns the existing images that archived definitions of `vm` under `path` refer to. Performs blocking I/O.
+///
+/// If the replicated `disks` are known, other disks are omitted, because the image is their only copy.
 fn left_in(path: &Path, vm: VmId, disks: Option<&[DiskSpec]>) -> Vec<PathBuf> {
     let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
     let aside = |name: &str| name.strip_prefix(SET_ASIDE).is_some_and(|id| u128::from_str_radix(id, 16).is_ok());
@@ -203,7 +204,7 @@ fn left_in(path: &Path, vm: VmId, disks: Option<&[DiskSpec]>) -> Vec<PathBuf> {
     left.map(|(_, image)| image).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// The images that `file`, the description of a VM in `folder`, names by their targets, if it is of `vm`.
+/// Returns the target and image path of each disk in the VM definition `file`, or nothing if it defines another VM.
 fn images_of(folder: &Path, file: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
     let small = fs::metadata(file).is_ok_and(|found| found.len() <= FILE_MAX);
     let text = small.then(|| fs::read_to_string(file).ok()).flatten().unwrap_or_default();

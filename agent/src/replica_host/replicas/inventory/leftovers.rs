@@ -1,8 +1,8 @@
-//! Removes a node's leftover files of replicas that another node has taken over.
+//! Deletes this node's outdated files of replicas that another node has taken over.
 //!
-//! `decide/replica_host/leftover.rs` decides whether files may go: first on this node's applied state, and once they are due, again
-//! after the owner has asked a quorum. The files are set aside under the lock of the replica's folder, so that nothing
-//! opens or replaces them in between. The next sweep finishes what a crash interrupted.
+//! The `decide` crate determines whether files may be deleted: first from this node's applied state, and again after
+//! the grace period, once a quorum has confirmed that state. The files are moved away under the lock of the replica's
+//! folder, so nothing can open or replace them in between. The next sweep finishes a deletion that a crash interrupted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,10 +25,10 @@ use crate::node::workers::Wake;
 use crate::node::{Node, confirm};
 use crate::replica_host::replicas::Replicas;
 
-/// The time between sweeps: a fraction of the grace, and long enough to read each replica's manifest.
+/// The time between sweeps: a fraction of the grace period, and long enough to read each replica's manifest.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Removes the superseded files of this node.
+/// Starts the worker that deletes superseded replica files.
 pub fn start(replicas: &Replicas) {
     replicas.node().start_worker("leftovers", Wake::every(CHECK_INTERVAL), replicas, |replicas, superseded| {
         Box::pin(remove_all(replicas, superseded))
@@ -50,7 +50,7 @@ async fn remove_all(replicas: &Replicas, superseded: &mut BTreeMap<VmId, Time>) 
     outcome
 }
 
-/// Checks each replica that this node does not receive. `superseded` says since when its files have been so.
+/// Deletes the replica files whose grace period is over. `superseded` tracks when each was first found outdated.
 async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId, Time>) {
     let (state, now) = (node.state(), node.outside.clock.now());
     let mut before = std::mem::take(superseded);
@@ -73,7 +73,7 @@ async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId,
     }
 }
 
-/// What is there, and whether a branch or a failover's images are among it.
+/// Returns the local manifest of `replica`, and whether its folder contains a branch or a failover's images.
 async fn found(replicas: &Replicas, replica: &Replica) -> Option<(Manifest, bool)> {
     let (folder, vm) = (replicas.folder(&replica.storage, replica.vm.id).ok()?, replica.vm.id);
     blocking(move || {
@@ -87,14 +87,14 @@ async fn found(replicas: &Replicas, replica: &Replica) -> Option<(Manifest, bool
 
 fn files(node: &Node, replicas: &Replicas, vm: VmId, (manifest, branches): (&Manifest, bool)) -> Files {
     let listed = node.vms.vms();
-    // A silent VM service may still have it registered.
+    // If the VM service is unreachable, assume that the replica is still registered.
     let unknown = listed.is_none();
     let has = listed.is_some_and(|vms| vms.iter().any(|seen| seen.vm.id == vm && seen.role == VmRole::Replica));
     let registered = unknown || has || node.registered.borrow().contains_key(&vm);
     Files { epoch: manifest.epoch, registered, in_use: replicas.is_read(vm), branches }
 }
 
-/// Removes files that are due, if they still are by what is committed now.
+/// Deletes a replica's files if the quorum-confirmed state still allows it. Returns true if they were deleted.
 async fn discard(
     node: &Node,
     replicas: &Replicas,

@@ -1,4 +1,4 @@
-//! DESCRIBE
+//! Tracks the replica folders and VM images stored on this node, and deletes superseded replica files.
 
 pub mod files;
 pub mod leftovers;

@@ -1,7 +1,7 @@
-//! Which replicas have files at this node's storage locations, whether or not the cluster still knows them.
+//! Scans this node's storage locations for replica folders, including those that the cluster no longer knows.
 //!
-//! The name of a VM stands beside its files, because the committed state forgets a replica with its end, and nobody
-//! recognizes one by its UUID. Everything that reads a disk here blocks.
+//! Each folder also stores its VM's name, because the committed state forgets a removed replica and operators do not
+//! recognize a UUID. The synchronous scan functions perform blocking I/O.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,48 +24,48 @@ use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
 
-/// The file in a replica's folder that has the VM's name.
+/// The file in a replica's folder that contains the VM's name.
 const NAME: &str = "vm-name";
 
-/// The longest name that is read: a hundred characters of four bytes.
+/// The size limit of the name file: 100 characters of four bytes each.
 const NAME_MAX: u64 = 400;
 
-/// The prefix of the folders in which a failed-over VM writes.
+/// The name prefix of the folders that contain a failed-over VM's writable images.
 const RUN: &str = "run-";
 
-/// Bytes in a block of `stat`.
+/// The unit of `st_blocks`, in bytes.
 pub(in crate::replica_host::replicas) const STAT_BLOCK: u64 = 512;
 
-/// How often a name that is already written is checked.
+/// How often an existing name file is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often a name is tried again while its replica has no files yet.
+/// How often writing the name file is retried while the replica has no files yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The files of one replica.
+/// A summary of one replica folder on this node.
 #[derive(Clone, Debug)]
 pub struct Stored {
-    /// The VM.
+    /// The VM's id.
     pub vm: VmId,
-    /// Its name, if it was written down.
+    /// The VM's name, if the folder has a name file.
     pub name: Option<String>,
     /// The storage location.
     pub storage: StorageName,
-    /// Their folder.
+    /// The path of the replica's folder.
     pub folder: PathBuf,
-    /// What they take of the disk.
+    /// The folder's disk usage.
     pub bytes: u64,
     /// When the replica last changed.
     pub changed: Option<UnixMillis>,
-    /// Their manifest; `None` if it cannot be read.
+    /// The replica's manifest, or `None` if it cannot be read.
     pub manifest: Option<Manifest>,
-    /// Whether a branch is kept among them.
+    /// True if the folder contains a branch.
     pub branches: bool,
-    /// Whether a failed-over VM wrote among them.
+    /// True if the folder contains images that a failed-over VM wrote to.
     pub written: bool,
 }
 
-/// Every replica with files at `locations`.
+/// Returns a summary of every replica folder in `locations`.
 pub fn all_at(locations: &[StorageConfig]) -> Vec<Stored> {
     let at = |location: &StorageConfig| {
         let entries = fs::read_dir(&location.path).into_iter().flatten().flatten();
@@ -94,7 +94,7 @@ fn stored(vm: VmId, folder: PathBuf, storage: StorageName) -> Stored {
     }
 }
 
-/// What the files in a folder take of the disk, with those in the folders within.
+/// Returns the disk usage of `folder`, including its subfolders.
 pub(crate) fn size_of(folder: &Path) -> u64 {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let size = |entry: fs::DirEntry| match entry.metadata() {
@@ -111,7 +111,7 @@ fn name_in(folder: &Path) -> Option<String> {
     small.then(|| fs::read_to_string(file).ok()).flatten()
 }
 
-/// Keeps the name of each VM beside the files of its replica here.
+/// Starts the worker that writes each VM's name into its replica folder.
 pub fn start(replicas: &Replicas) {
     let wake = Wake::on_commit(RETRY_INTERVAL).only_if(|state| !state.replicas.is_empty());
     replicas
@@ -122,7 +122,7 @@ pub fn start(replicas: &Replicas) {
 async fn write_names(replicas: &Replicas, written: &mut BTreeMap<VmId, (String, Instant)>) {
     let node = replicas.node();
     let state = node.state();
-    // A copy may have come into the folder's place, without a name.
+    // Recheck periodically: a fresh copy without a name file may have replaced the folder.
     written.retain(|vm, (_, at)| state.replicas.contains(vm) && at.elapsed() < CHECK_INTERVAL);
     for replica in state.replicas.values().filter(|replica| replica.is_kept_at(node.me)) {
         let name = replica.vm.name.as_str();
@@ -133,7 +133,7 @@ async fn write_names(replicas: &Replicas, written: &mut BTreeMap<VmId, (String, 
     }
 }
 
-/// Returns whether the name is now written. The folder may not exist yet.
+/// Writes the name file if needed. Returns false if that fails or the replica has no files yet.
 async fn write_name(replicas: &Replicas, replica: &Replica) -> bool {
     let Ok(folder) = replicas.folder(&replica.storage, replica.vm.id) else { return false };
     let name = replica.vm.name.to_string();
@@ -141,7 +141,7 @@ async fn write_name(replicas: &Replicas, replica: &Replica) -> bool {
         if name_in(&folder).as_deref() == Some(&name) {
             return Ok(true);
         }
-        // Not before the replica is there: a folder with nothing but a name would be taken for one.
+        // Wait for the manifest: a folder with only a name file would be mistaken for a replica.
         if !folder.join(MANIFEST).exists() {
             return Ok(false);
         }

@@ -1,4 +1,6 @@
-//! The images that a VM has left on this node and that no point has, such as excluded disks. None of them is outdated.
+//! Records the images that a VM left on this node and that no recovery point contains, such as excluded disks.
+//!
+//! These images are the only copy of their data, so they are never reported as stale.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,12 +14,12 @@ fn file(data_dir: &Path, vm: VmId) -> PathBuf {
     data_dir.join("unsent").join(vm.to_string())
 }
 
-/// Their paths. Blocks.
+/// Returns the recorded paths of the unreplicated images of `vm`. Performs blocking I/O.
 pub fn read(data_dir: &Path, vm: VmId) -> BTreeSet<PathBuf> {
     serde_json::from_slice(&fs::read(file(data_dir, vm)).unwrap_or_default()).unwrap_or_default()
 }
 
-/// Replaces them. Blocks.
+/// Replaces the recorded paths of the unreplicated images of `vm`. Performs blocking I/O.
 pub fn write(data_dir: &Path, vm: VmId, paths: &BTreeSet<PathBuf>) -> Result<(), Refusal> {
     let file = file(data_dir, vm);
     if paths.is_empty() {

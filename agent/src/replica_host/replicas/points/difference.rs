@@ -1,4 +1,4 @@
-//! What differs between two recovery points of a replica that this node has.
+//! Compares two recovery points of a replica on this node.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -9,7 +9,7 @@ use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
 impl Replicas {
-    /// What differs between two points, at most `limit` ranges listed.
+    /// Returns the differences between the recovery points `from` and `to` by disk, listing at most `limit` ranges.
     pub async fn difference(&self, vm: VmId, from: u64, to: u64, limit: u32) -> Result<Vec<DiskDifference>, Refusal> {
         let reading = self.read(vm);
         let store = self.store(&self.history(vm).await?).await?;

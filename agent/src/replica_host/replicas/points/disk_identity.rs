@@ -1,4 +1,4 @@
-//! Compares the disks of a replica's points, to tell which is which.
+//! Matches disks across recovery points, because a disk may have been renamed or replaced in between.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root, VmId};
@@ -13,14 +13,14 @@ use crate::decide::replica_host::identity::{History, Listed};
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
-/// The disks of a larger point are not compared for a plan: their hashes would be more than 128 MiB.
+/// The largest recovery point whose disks are compared by content. Beyond this size, the hashes exceed 128 MiB.
 const COMPARED_MAX: u64 = 256 << 30;
 
 fn listed(point: &PointEntry) -> Listed {
     Listed { sequence: point.sequence, disks: point.specs().into_iter().map(|(disk, _)| disk).collect() }
 }
 
-/// Two pinned points of a replica, and what lies between them.
+/// Two pinned recovery points, with the disk lists of all points of the replica.
 pub(crate) struct TwoPoints {
     pub(crate) then: PinnedPoint,
     pub(crate) now: PinnedPoint,
@@ -32,7 +32,7 @@ impl TwoPoints {
         Self { then, now, all: store.manifest().points.iter().map(listed).collect() }
     }
 
-    /// The disks that both have. Blocks.
+    /// Returns the disks that exist in both points, possibly under different names. Performs blocking I/O.
     pub(crate) fn same_disks(&self, state: &State, vm: VmId) -> Vec<SameDisk> {
         let is_small = self.then.entry().disks.iter().map(|disk| disk.bytes).sum::<u64>() <= COMPARED_MAX;
         let compare = |then: &DiskTarget, now: &DiskTarget| {
@@ -44,7 +44,7 @@ impl TwoPoints {
     }
 }
 
-/// The disks of the newest point of `store`, which descends from the point `parent`. Blocks.
+/// Returns the guest disks of the newest point, and whether each still has data of `parent`. Performs blocking I/O.
 pub(crate) fn seen_disks(store: &ReplicaStore, parent: Option<u64>) -> Result<Vec<SeenDisk>, Refusal> {
     let newest = store.pin(None)?;
     let parent = parent.and_then(|parent| store.pin(Some(parent)).ok());

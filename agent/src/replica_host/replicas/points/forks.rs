@@ -1,4 +1,7 @@
-//! Every copy of a replica follows its committed fork. See `store/src/state/forks.rs`.
+//! Applies a replica's committed fork to the copy on this node.
+//!
+//! A *fork* lists an older recovery point again as the newest, so that later change sets build on it. See
+//! `store/src/state/forks.rs`.
 
 use std::time::Duration;
 
@@ -20,10 +23,10 @@ use crate::node::blocking::blocking;
 use crate::node::{member_view, question, rewind};
 use crate::replica_host::replicas::Replicas;
 
-/// How long the holder may take to say whether it has lost a run: less than whoever asks this node waits.
+/// The timeout for asking the replica host whether it has lost a failed-over VM. Shorter than the callers' timeouts.
 const HOLDER_DEADLINE: Duration = Duration::from_millis(700);
 
-/// Takes the points of a cancelled failover off the list of `vm`, until the primary's last point is the newest again.
+/// Removes the recovery points of a cancelled failover from `points`, until the fork back to the primary's last point.
 pub(in crate::replica_host::replicas) fn hide_cancelled(state: &State, vm: VmId, points: &mut Vec<Point>) {
     if state.must_fork_back(vm) && points.iter().any(|point| !state.is_own_point(vm, point.sequence)) {
         points.retain(|point| !state.is_own_point(vm, point.sequence));
@@ -31,11 +34,11 @@ pub(in crate::replica_host::replicas) fn hide_cancelled(state: &State, vm: VmId,
 }
 
 impl Replicas {
-    /// Makes the latest fork in `store`, unless it is made. Blocks.
+    /// Applies the latest committed fork to `store`, if it is not applied yet. Performs blocking I/O.
     pub(crate) fn follow_fork(&self, replica: &Replica, store: &mut ReplicaStore) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         let fork = self.node.state().fork_of(vm).filter(|fork| !store.has_fork(fork.number));
-        // A node that is being filled has none of the earlier points.
+        // A node that is receiving a new full copy has no earlier point to fork from.
         let Some(fork) = fork.filter(|_| replica.seeding.is_none()) else { return Ok(()) };
         let made = match is_relisting(&fork) {
             // A copy that lacks the target gets the restored blocks from the primary instead.
@@ -47,14 +50,14 @@ impl Replicas {
         made
     }
 
-    /// The store of `replica`, which has followed its fork.
+    /// Locks the store of `replica` and applies any pending fork.
     pub(crate) async fn forked(&self, replica: &Replica) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
         let mut store = self.store(replica).await?.lock_owned().await;
         let (this, replica) = (self.clone(), replica.clone());
         blocking(move || this.follow_fork(&replica, &mut store).map(|()| store)).await
     }
 
-    /// `why` the store of `replica` does not open. Its primary cannot send again what a failed-over VM has written.
+    /// Replaces the remedy of a "replica missing" error for a failed-over VM, whose writes the primary cannot resend.
     pub(in crate::replica_host::replicas) fn advise(&self, replica: &Replica, why: Refusal) -> Refusal {
         let state = self.node.state();
         let runs_here = replica.holder == self.node.me && state.vm(replica.vm.id).is_failed_over();
@@ -65,7 +68,8 @@ impl Replicas {
         }
     }
 
-    /// What this node still has of a failed-over VM whose run may be lost, although it has left the in-sync set.
+    /// Returns the statistics of this node's out-of-sync copy of a failed-over VM, if the replica host is unreachable
+    /// or has lost the VM's images.
     pub(in crate::replica_host::replicas) async fn older_copy(
         &self,
         state: &State,
@@ -87,7 +91,8 @@ impl Replicas {
         figures
     }
 
-    /// Lists `point` here too, if it is a tick that only the holder has made. Whoever needs it finds out if that fails.
+    /// Materializes `point` on this node if it is a rewind point. Errors are ignored, and surface when the point is
+    /// used.
     pub(crate) async fn make_if_tick(&self, vm: VmId, point: PointName) {
         if self.node.state().rewind_span().is_some() {
             let which = Which::Number(point.sequence);

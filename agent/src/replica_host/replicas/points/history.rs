@@ -1,4 +1,6 @@
-//! The points and branches of a VM on this node, whether or not the cluster keeps a replica of it.
+//! Lists, exports and removes a VM's recovery points on this node, and lists its branches.
+//!
+//! This also works for a *former* replica: one that the cluster no longer records but whose files remain.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,22 +24,22 @@ use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::inventory::stored::size_of;
 use crate::replica_host::replicas::retention::merge::merge_turn;
 
-/// What an export wrote.
+/// The result of exporting a recovery point.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exported {
-    /// The point.
+    /// The number of the exported recovery point.
     pub point: u64,
-    /// Each disk's name, size in bytes, and root.
+    /// Each disk's name, size in bytes, and root hash.
     pub files: Vec<(String, u64, Root)>,
 }
 
 impl Replicas {
-    /// The folder that the replica of `vm` has or would have at each storage location.
+    /// Returns the path of the replica folder of `vm` at each storage location, whether or not it exists.
     pub(crate) fn folders_of(&self, vm: VmId) -> Vec<(StorageName, PathBuf)> {
         self.node.config.storage.iter().map(|at| (at.name.clone(), at.path.join(vm.to_string()))).collect()
     }
 
-    /// The replica of `vm`, or else a stand-in for the points that a former one has left on this node.
+    /// Returns the replica of `vm`, or a synthetic record if this node only has the points of a former replica.
     pub(crate) async fn history(&self, vm: VmId) -> Result<Replica, Refusal> {
         let state = self.node.state();
         if let Some(replica) = self.known_history(&state, vm) {
@@ -54,7 +56,7 @@ impl Replicas {
         self.known_history(&state, vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
     }
 
-    /// The same as far as it is known without reading a disk.
+    /// Like `find_replica`, but uses only the committed state and the cache, without scanning the disks.
     pub(crate) fn known_history(&self, state: &State, vm: VmId) -> Option<Replica> {
         state.replicas.get(&vm).cloned().or_else(|| {
             let (storage, epoch) = self.former.lock().get(&vm).cloned()?;
@@ -62,7 +64,8 @@ impl Replicas {
         })
     }
 
-    /// The folders that may have images of tests, of the VMs that are `due`: also those of VMs that have moved here.
+    /// Returns the folders that may contain test failover images of the VMs that match `filter`, including VMs that
+    /// have moved to this site.
     pub(crate) fn test_folders(&self, state: &State, due: impl Fn(VmId) -> bool) -> Vec<(VmId, PathBuf)> {
         let of = |vm: VmId| {
             let is_it =
@@ -77,7 +80,8 @@ impl Replicas {
         state.replicas.keys().chain(moved).copied().filter(|vm| due(*vm)).flat_map(of).collect()
     }
 
-    /// Whether `replica` lies elsewhere than the former one of its VM, whose store may still be open.
+    /// Forgets the VM's former replica if `replica` uses another storage location. Returns true in that case, and the
+    /// caller must close the former replica's store.
     pub(in crate::replica_host::replicas) fn has_left_former(&self, replica: &Replica) -> bool {
         let mut former = self.former.lock();
         let has_left = former.get(&replica.vm.id).is_some_and(|(storage, _)| *storage != replica.storage);
@@ -96,7 +100,7 @@ impl Replicas {
         blocking(replace).await
     }
 
-    /// The points that a former replica has left here, oldest first, and where they lie.
+    /// Returns the storage location and the recovery points, oldest first, of a former replica on this node.
     pub(crate) async fn former_points(&self, vm: VmId) -> Result<(StorageName, Vec<Point>), Refusal> {
         let _reading = self.read(vm);
         let replica = self.history(vm).await?;
@@ -104,7 +108,7 @@ impl Replicas {
         Ok((replica.storage, self.points(&*store.lock().await)))
     }
 
-    /// The branches of `vm` that this node keeps, as many as fit into an answer.
+    /// Returns the branches of `vm` on this node, truncated to fit into one message.
     pub(crate) async fn branches_of(&self, vm: VmId) -> Result<Vec<KeptBranch>, Refusal> {
         let folders = self.folders_of(vm);
         let kept = |Branch { id, point, files, expires_at, .. }| {
@@ -117,7 +121,7 @@ impl Replicas {
         Ok(all)
     }
 
-    /// Why each point of `vm` stays, oldest first.
+    /// Returns each recovery point of `vm`, oldest first, with the reasons why it is retained.
     pub(crate) async fn holds(&self, vm: VmId) -> Result<Vec<HeldPoint>, Refusal> {
         let _reading = self.read(vm);
         let store = self.store(&self.history(vm).await?).await?.lock_owned().await;
@@ -131,7 +135,7 @@ impl Replicas {
         Ok(store.manifest().points.iter().map(held).collect())
     }
 
-    /// Removes points that an operator has named. Returns the bytes that have become free, and the newest point.
+    /// Removes the given recovery points. Returns the bytes freed and the newest remaining point.
     pub(crate) async fn remove_points(
         &self,
         vm: VmId,
@@ -156,7 +160,7 @@ impl Replicas {
         blocking(move || Ok((before.saturating_sub(size_of(store.folder())), store.points().pop()))).await
     }
 
-    /// Writes the disks of a point as raw images into `folder`, which is made if it is missing.
+    /// Exports the disks of a recovery point as raw images into `folder`, which is created if needed.
     pub async fn export(&self, vm: VmId, point: Option<u64>, folder: PathBuf) -> Result<Exported, Refusal> {
         exports::run(&self.node, vm, "point export", &folder, |export| {
             self.write_point(vm, point, folder.clone(), export)

@@ -1,4 +1,4 @@
-//! DESCRIBE
+//! Operations on the recovery points of this node's replicas: listing, comparing, exporting, forking and rewinding.
 
 pub mod difference;
 pub(crate) mod disk_identity;

@@ -1,4 +1,6 @@
-//! Makes points of ticks on request. That may take minutes, so it runs in a task of its own, and the asker asks again.
+//! Materializes a rewind point (tick) as a recovery point by replaying the rewind journal.
+//!
+//! A replay can take minutes, so it runs in a background task while the client polls.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,12 +24,12 @@ use crate::decide::replica_host::dating;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::{Replicas, SharedStore};
 
-/// How long a request waits for a replay, and for the store.
+/// How long a request waits for a replay or the store's lock before it tells the client to poll again.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 type Outcome = watch::Receiver<Option<Result<(), Refusal>>>;
 
-/// The replay of each replica, until somebody has got its outcome.
+/// The running or finished replay of each replica, kept until a request collects the outcome.
 pub(in crate::replica_host::replicas) type Replays = Arc<Mutex<BTreeMap<VmId, (Which, Outcome)>>>;
 
 impl Replicas {
@@ -86,7 +88,7 @@ impl Replicas {
         self.node.tasks.spawn(async move { _ = done.send_replace(Some(listed.await)) });
     }
 
-    /// The number of the newest point or tick that had arrived by `time`. Blocks.
+    /// Returns the number of the newest recovery or rewind point that had arrived by `time`. Performs blocking I/O.
     fn newest_before(&self, replica: &Replica, store: &ReplicaStore, time: UnixMillis) -> Result<u64, Refusal> {
         let (vm, state, points) = (store.manifest().vm, self.node.state(), store.points());
         let point = dating::newest_before(&state, vm, &points, Some(time), self.seen_by(vm, time).ok());

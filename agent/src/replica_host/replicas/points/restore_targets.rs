@@ -1,4 +1,5 @@
-//! The holder's part in a restore at the primary. See `store/src/state/restore_targets.rs`.
+//! Pins, releases and relists the recovery point to which a primary restores its VM. See
+//! `store/src/state/restore_targets.rs`.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::decide::replica_host::dating::name_of;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
-/// The primary starts its VM if it gets no answer, and the target must not be listed after that.
+/// The timeout for locking the store to relist a point. Without an answer the primary starts its VM, and the point must
+/// not be relisted after that.
 const RELIST_DEADLINE: Duration = Duration::from_secs(3);
 
 impl Replicas {
@@ -24,7 +26,7 @@ impl Replicas {
         UnixMillis(self.node.outside.clock.wall().0 + days * self.node.config.testing.day_ms())
     }
 
-    /// Keeps `point`, which was just made or asked for. The restore renews that with each session.
+    /// Pins `point` as the target of a restore. Each session of the restore renews the pin.
     pub(crate) async fn pin_target(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
         let listed = self.figures(vm).await.map(|figures| figures.points).unwrap_or_default();
         listed
@@ -47,7 +49,7 @@ impl Replicas {
         self.node.proposer.commit(RecoveryStep::Pin(point, self.in_days(Label::DAYS_MAX)).command(vm)).await.map(drop)
     }
 
-    /// Lets the pin on `point` end now, or after so many `days`.
+    /// Releases the pin on `point`, immediately or after `days` days.
     pub(crate) async fn release_target(&self, vm: VmId, point: PointName, days: Option<u64>) -> Result<(), Refusal> {
         if pinned_points(&self.node.state(), vm).all(|pinned| pinned != point) {
             return Ok(());
@@ -60,7 +62,7 @@ impl Replicas {
     pub(crate) async fn relist_target(&self, vm: VmId, from: PointName) -> Result<(), Refusal> {
         let replica = self.history(vm).await?;
         let busy = |_| Refusal::new(Class::Failed, codes::POINT_IN_USE, "the replica is busy receiving changes");
-        // Held over the commit: a change set in between would take the number.
+        // Hold the store's lock across the commit, or a change set could take the same sequence number.
         let numbered = async {
             let mut store = self.forked(&replica).await?;
             blocking(move || store.fork_number().map(|number| (store, number))).await

@@ -1,4 +1,6 @@
-//! The trails of this node: what they hold, their giving way to everything else, and what operators are to know of them.
+//! Lists the rewind journals (trails) on this node, prunes them when disk space is short, and reports their problems.
+//!
+//! A journal consists of segments (legs), each a base recovery point followed by rewind points (ticks).
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -24,15 +26,16 @@ use crate::decide::replica_host::share::Limit;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
-/// So many intervals without a tick are a gap.
+/// The number of replication intervals without a rewind point that counts as a gap.
 const PAUSE_INTERVALS: u64 = 3;
-/// Trails leave this part of a quota free: a holder cannot shorten those of other nodes when it needs the room.
+/// Rewind journals leave the quota divided by this value free, because a replica host that needs space cannot prune the
+/// journals on other nodes.
 const QUOTA_PART: u64 = 20;
 
-/// What becomes of trails whose logs are smaller than the room that is lacking.
+/// What to do if pruning all journal logs would free less disk space than is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::replica_host::replicas) enum IfTooSmall {
-    /// Their bases may free the rest.
+    /// Prune them anyway, because merging their base points may free the rest.
     Remove,
     Spare,
 }
@@ -43,7 +46,7 @@ fn sound(points: &[Point]) -> Vec<Tip> {
 }
 
 impl Replicas {
-    /// The replica of `vm`, its folder and its points, without waiting for a change set that is being applied.
+    /// Returns the replica of `vm`, its folder and its recovery points. Uses the cache to avoid waiting for the store.
     async fn past(&self, vm: VmId) -> Result<(Replica, PathBuf, Vec<Point>), Refusal> {
         let replica = self.history(vm).await?;
         let points = match self.figures(vm).await {
@@ -71,7 +74,8 @@ impl Replicas {
         PAUSE_INTERVALS * interval.unwrap_or(u64::from(u32::from(replica.frequency)) * 1000)
     }
 
-    /// The newest tick of the VM's own lineage that had arrived by `time`. Blocks.
+    /// Returns the newest rewind point that had arrived by `time` and that no failover has abandoned. Fails if `time`
+    /// is ambiguous because the clock was set back. Performs blocking I/O.
     pub(in crate::replica_host::replicas) fn own_tick(
         &self,
         replica: &Replica,
@@ -97,7 +101,7 @@ impl Replicas {
         Ok(trail.before(time, sound, |sequence| !abandoned(sequence)))
     }
 
-    /// The same, without waiting for the store.
+    /// Returns the newest usable rewind point of `vm` that had arrived by `time`, without waiting for the store.
     pub(crate) async fn tick_before(&self, vm: VmId, time: UnixMillis) -> Result<Point, Refusal> {
         let (replica, folder, points) = self.past(vm).await?;
         let this = self.clone();
@@ -105,15 +109,18 @@ impl Replicas {
         tick.map(|tick| tick.point()).ok_or_else(|| Refusal::not_found("point", "for the requested time"))
     }
 
-    /// The trails at the storage locations that `count`, also those that former replicas have left. Blocks.
+    /// Returns the rewind journals at the storage locations that match `filter`, including those of former replicas.
+    /// Performs blocking I/O.
     fn trails(&self, count: impl Fn(&landfall_proto::id::StorageName) -> bool) -> Vec<(VmId, Trail)> {
         let locations = self.node.config.storage.iter().filter(|at| count(&at.name));
         let folders = locations.flat_map(|at| std::fs::read_dir(&at.path)).flatten().flatten();
         folders.filter_map(|one| Some((one.file_name().to_str()?.parse().ok()?, Trail::of(&one.path())))).collect()
     }
 
-    /// Removes the oldest legs that count against `limit`, until `replica` has got `bytes`, or will get them from
-    /// merges. Those cost no history, so replication waits for them. Blocks.
+    /// Prunes the oldest journal segments that count against `limit`, to free `bytes` for `replica`. Performs blocking
+    /// I/O.
+    ///
+    /// Stops once running merges will free the rest. Merges lose no history, so replication waits for them instead.
     pub(in crate::replica_host::replicas) fn shorten_trails(
         &self,
         replica: &Replica,
@@ -124,7 +131,7 @@ impl Replicas {
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
         let counts = |vm: VmId| {
             let is_of_primary = state.replicas.get(&vm).is_some_and(|one| one.primary == replica.primary);
-            // A run or a command may be about to make one of its ticks.
+            // Skip a journal that is being replayed, or from which a failover may be about to choose a rewind point.
             let is_needed = state.site.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
                 || self.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.borrow().is_none());
             (is_of_primary || matches!(limit, Limit::Reserve(_))) && !is_needed
@@ -133,7 +140,7 @@ impl Replicas {
         let legs = trails.iter().filter(|(vm, _)| counts(*vm));
         let mut legs: Vec<(VmId, &Leg)> =
             legs.flat_map(|(vm, trail)| trail.legs_that_take_room().iter().map(|leg| (*vm, leg))).collect();
-        // The ticks from before a failover may be the clean history, so those of the failed-over VM give way first.
+        // Prune rewind points from after a failover first. The earlier points may be the only clean history.
         let is_own = |vm: VmId, leg: &Leg| state.is_own_point(vm, leg.base);
         if state.makes_own_points(replica.vm.id) {
             legs.retain(|(vm, leg)| is_own(*vm, leg) || !state.vm(*vm).is_failed_over());
@@ -146,7 +153,7 @@ impl Replicas {
             (other.primary == replica.primary || matches!(limit, Limit::Reserve(_)))
                 && (other.storage == replica.storage || matches!(limit, Limit::Quota(_)))
         };
-        // By their sizes: some file systems show freed room only later.
+        // Count segment sizes instead of measuring free space, which some file systems update only later.
         for (vm, leg) in legs {
             if bytes <= self.bytes_being_merged(is_limited) {
                 return;
@@ -166,7 +173,8 @@ impl Replicas {
         }
     }
 
-    /// Keeps the trails within their room, and removes them when `rewind` is turned off. Never ends.
+    /// Keeps rewind journals within their disk space limits, and deletes them when `rewind` is turned off. Never
+    /// returns.
     pub(crate) async fn watch_trails(&self) {
         let mut states = self.node.consensus.watch_state();
         while states.wait_for(|state| state.rewind_span().is_some()).await.is_ok() {
@@ -209,7 +217,7 @@ impl Replicas {
     }
 }
 
-/// A trail that is only young is no finding.
+/// Returns a warning if the journal was pruned within the `rewind` period. A journal that is merely new gets none.
 fn short(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixMillis) -> Option<Note> {
     let age = |at: UnixMillis| now.0.saturating_sub(at.0) / 1000;
     let (vm, cut_at) = (replica.vm.id, trail.cut_at().filter(|at| age(*at) < rewind.as_secs())?);

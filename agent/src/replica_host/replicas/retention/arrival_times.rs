@@ -1,4 +1,5 @@
-//! When this node first saw each point. The holder commits these times, so that they outlive it.
+//! Tracks when this node first saw each recovery point. The replica host commits these times so that they survive its
+//! loss.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,23 +14,23 @@ use crate::decide::replica_host::dating::{Sighting, latest_date, name_of};
 use crate::decide::replica_host::holds;
 use crate::replica_host::replicas::Replicas;
 
-/// The hosts of a site may differ by so much, and a clock may be corrected by so much, without counting as behind.
+/// The clock skew between hosts, or backward correction, that is tolerated before this node's clock counts as behind.
 const SLACK_MS: u64 = 60_000;
 
-/// What this node has seen of each open replica.
+/// The arrival times of the recovery points of each open replica.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sightings(Arc<Mutex<BTreeMap<VmId, Seen>>>);
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// The listed points, oldest first, without those that have come while the clock was behind.
+    /// The listed points, oldest first, except undated points that arrived while the clock was behind.
     listed: Vec<Sighting>,
-    /// The last point that it has seen, which may be listed no more.
+    /// The most recent arrival, whose point may no longer be listed.
     last: Option<Sighting>,
 }
 
 impl Sightings {
-    /// The replica lists `points` at `now`.
+    /// Updates the arrival times of `vm` from its current `points`. New points get the time `now`.
     pub(in crate::replica_host::replicas) fn see(&self, state: &State, vm: VmId, points: &[Point], now: UnixMillis) {
         let mut all = self.0.lock();
         let was_open = all.contains_key(&vm);
@@ -39,7 +40,7 @@ impl Sightings {
             |point: &Point| state.site.dates_of(vm).into_iter().flatten().any(|(dated, _)| *dated == name_of(point));
         let seen = |point: &Point| {
             let known = before.listed.iter().find(|known| known.point == name_of(point)).copied();
-            // A dated point must stay in sight, or its date would be dropped.
+            // Track a point with a committed date even while the clock is behind, or that date would be dropped.
             let new = || Sighting::of(point, if is_behind { UnixMillis(u64::MAX) } else { now }, !was_open);
             known.or_else(|| (!is_behind || is_dated(point)).then(new))
         };
@@ -59,7 +60,7 @@ impl Sightings {
 }
 
 impl Replicas {
-    /// The number of the newest point that this node had seen by `time`, and that is not abandoned.
+    /// Returns the number of the newest point that had arrived by `time` and that no failover has abandoned.
     pub(crate) fn seen_by(&self, vm: VmId, time: UnixMillis) -> Result<u64, Refusal> {
         let is_abandoned = holds::abandoned(&self.node.state(), vm, Some(time));
         let newest =

@@ -1,5 +1,6 @@
-//! Keeps the point that a failover has chosen until the failover is committed. While its primary sends, the next change
-//! set would replace the newest point.
+//! Short-lived, in-memory pins on recovery points that a failover or restore is about to use.
+//!
+//! Without a pin, the primary's next change set could replace the chosen point before the failover is committed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,17 +16,17 @@ use tokio::time::Instant;
 use crate::decide::vms::verb::no_replica;
 use crate::replica_host::replicas::Replicas;
 
-/// How long a choice lasts after it was made or its point was read back: enough for a commit across an election.
+/// How long a failover's point stays pinned after it was chosen or verified. Allows for a commit across an election.
 const CHOSEN_FOR: Duration = Duration::from_secs(20);
 
-/// How long a point stays that was asked for by a time, or for a restore: a person looks at it, and then uses it.
+/// How long a point requested by time or for a restore stays pinned. Allows the operator to inspect it before use.
 const HELD_FOR: Duration = Duration::from_secs(15 * 60);
-/// How many of those stay for each replica.
+/// The maximum number of requested points pinned per replica.
 const HELD_MAX: usize = 4;
 
 type ByReplica<T> = Arc<Mutex<BTreeMap<VmId, T>>>;
 
-/// By replica: the chosen point, and the held ones; each with the time until which it stays.
+/// For each replica, the point chosen for a failover and the requested points, each with the expiry of its pin.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Chosen(ByReplica<(u64, Instant)>, ByReplica<Vec<(u64, Instant)>>);
 
@@ -34,7 +35,7 @@ impl Chosen {
         self.0.lock().insert(vm, (sequence, now + CHOSEN_FOR));
     }
 
-    /// Begins the time anew if `sequence` is the chosen point: reading it back may have taken hours.
+    /// Restarts the timer of any pin on the point `sequence`, for example after a verification that took hours.
     pub(crate) fn renew(&self, vm: VmId, sequence: u64, now: Instant) {
         if let Some((_, until)) = self.0.lock().get_mut(&vm).filter(|(chosen, _)| *chosen == sequence) {
             *until = now + CHOSEN_FOR;
@@ -52,7 +53,7 @@ impl Chosen {
         held.push((sequence, now + HELD_FOR));
     }
 
-    /// Why the point `sequence` stays `now`, which is `wall` by the clock.
+    /// Returns the unexpired pins on the point `sequence` as holds. `wall` is the wall-clock time at `now`.
     pub(in crate::replica_host::replicas) fn holds(
         &self,
         vm: VmId,
@@ -77,14 +78,14 @@ impl Chosen {
         self.0.lock().get(&vm).is_some_and(|(chosen, until)| *chosen == sequence && now < *until)
     }
 
-    /// Ends the choice: the committed failover keeps its point from now on.
+    /// Releases the failover pin of `vm`. Once the failover is committed, the committed state retains the point.
     pub(crate) fn forget(&self, vm: VmId) {
         self.0.lock().remove(&vm);
     }
 }
 
 impl Replicas {
-    /// Chooses the newest point, once a change set that is being applied is listed, and returns its number.
+    /// Pins the newest point for a failover and returns its number. Waits for a change set that is being applied.
     pub(crate) async fn choose_newest(&self, vm: VmId) -> Result<u64, Refusal> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).filter(|replica| replica.holder == self.node.me);

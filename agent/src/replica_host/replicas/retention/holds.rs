@@ -1,4 +1,5 @@
-//! Tells a replica's store why its points stay, as far as its folder does not show that.
+//! Supplies a replica's store with the settings and *holds* (reasons to retain a point) that are not stored in its
+//! folder.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -17,11 +18,11 @@ use super::merge::{MergeQueue, SLICE_BYTES};
 use crate::decide::replica_host::{holds, reserve};
 use crate::replica_host::replicas::Replicas;
 
-/// How long after its start a node without the committed state drops no point: longer than an election takes. After
-/// that it drops points anyway, because they would become too many.
+/// How long after startup a node that has not caught up with the log retains every point. Longer than an election.
+/// After this time it prunes anyway, or the points would pile up.
 const UNKNOWING: Duration = Duration::from_secs(30);
 
-/// What the committed state says of one VM.
+/// The retention policy of one replica, derived from the committed state and the temporary pins.
 #[derive(Debug)]
 pub(in crate::replica_host::replicas) struct Committed {
     consensus: Consensus,
@@ -32,7 +33,7 @@ pub(in crate::replica_host::replicas) struct Committed {
     pulse: Pulse,
     chosen: Chosen,
     merge_queue: MergeQueue,
-    /// The newest point when the replica was opened. Until the state is known, any point up to it may be a kept one.
+    /// The newest point when the store was opened. Until the log has caught up, points up to this one count as kept.
     pub(in crate::replica_host::replicas) opened_with: OnceLock<u64>,
 }
 
@@ -64,7 +65,7 @@ impl Wants for Committed {
             holds.extend((self.since.elapsed() < UNKNOWING).then_some(HoldReason::Chosen.undated()));
             holds.extend(may_be_kept.then_some(HoldReason::Kept.undated()));
         } else if !state.replicas.contains(&self.vm) {
-            // Reading the points of a former replica must not cost any of them.
+            // Opening a former replica to read it must not prune any of its points.
             holds.push(HoldReason::Former.undated());
         }
         holds

@@ -1,4 +1,4 @@
-//! Merges old recovery points in the background, a slice at a time. Failovers and change sets get the store in between.
+//! Merges old recovery points in the background. The store is unlocked between turns for failovers and change sets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,25 +18,25 @@ use crate::decide::replica_host::holds;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
-/// What is merged between two syncs: half a second of a hard disk, far less than a holder waits for its second copy.
+/// The bytes merged between syncs: half a second on a hard disk, far less than the timeout for a second copy.
 pub(in crate::replica_host::replicas) const SLICE_BYTES: u64 = 32 << 20;
-/// For how long further slices are begun before the store is released.
+/// How long a merge keeps starting new slices before it unlocks the store.
 const TURN: Duration = Duration::from_millis(250);
-/// How long a replica whose store is in use holds up the others.
+/// How long to wait for a locked store before moving on to the next replica.
 const STORE_DEADLINE: Duration = Duration::from_secs(2);
-/// The pause before merges that wait are tried again.
+/// The delay before a blocked merge is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// The same after a failure, since the merge then begins anew.
+/// The delay before a failed merge is retried. Long, because the merge restarts from the beginning.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 
-/// The replicas that have asked for merges. Clones share it.
+/// The queue of replicas that need merging. Clones share the same queue.
 #[derive(Clone, Debug, Default)]
 pub(in crate::replica_host::replicas) struct MergeQueue {
     vms: Arc<Mutex<BTreeSet<VmId>>>,
     added: Arc<Notify>,
-    /// Those whose merges are queued or making progress.
+    /// The replicas whose merges are queued or making progress.
     active: Arc<Mutex<BTreeSet<VmId>>>,
-    /// Those whose trails were shortened, so that points may have expired.
+    /// The replicas whose rewind journals were pruned, which may allow recovery points to expire.
     shortened: Arc<Mutex<BTreeSet<VmId>>>,
 }
 
@@ -47,7 +47,7 @@ impl MergeQueue {
         self.added.notify_one();
     }
 
-    /// The same after the trail of `vm` has released a point.
+    /// Queues `vm` after its rewind journal was pruned, so that the released points are expired and merged.
     pub(in crate::replica_host::replicas) fn add_shortened(&self, vm: VmId) {
         self.shortened.lock().insert(vm);
         self.add(vm);
@@ -55,7 +55,7 @@ impl MergeQueue {
 }
 
 impl Replicas {
-    /// Gives each replica of the queue its turn, one at a time. Never ends.
+    /// Merges the queued replicas in turns, one at a time. Never returns.
     pub(in crate::replica_host::replicas) async fn merge_all(&self) {
         let mut due: BTreeMap<VmId, Instant> = BTreeMap::new();
         let mut reported = BTreeSet::new();
@@ -120,8 +120,8 @@ impl Replicas {
         Ok(store)
     }
 
-    /// The most bytes that the merges under way will free in the replicas that `count`. It is 0 while a failed-over VM runs on
-    /// this host, because a guest cannot wait for a merge. Blocks.
+    /// Returns an upper bound on the bytes that active merges will free in the replicas that match `filter`. Returns 0
+    /// while a failed-over VM runs on this host, because a guest cannot wait for a merge. Performs blocking I/O.
     pub(in crate::replica_host::replicas) fn bytes_being_merged(&self, count: impl Fn(&Replica) -> bool) -> u64 {
         let state = self.node.state();
         if state.failovers().any(|vm| vm.promotion.is_some_and(|promotion| promotion.holder == self.node.me)) {
@@ -139,7 +139,7 @@ impl Replicas {
     }
 }
 
-/// Merges for one turn. If more is left, it then leaves the store and the disk to others for as long.
+/// Merges for one turn. If work remains, sleeps for about as long to let other tasks use the store and the disk.
 pub(in crate::replica_host::replicas) async fn merge_turn(
     mut store: OwnedMutexGuard<ReplicaStore>,
 ) -> Result<Merges, Refusal> {

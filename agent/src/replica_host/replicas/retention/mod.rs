@@ -1,4 +1,4 @@
-//! DESCRIBE
+//! Retention of recovery points: which points are kept or pinned, and how the others are merged or pruned.
 
 pub(super) mod arrival_times;
 pub(super) mod failover_pins;

@@ -1,5 +1,4 @@
-//! Which change sets stay as points: the settings, the holder's clock and what is listed, brought to
-//! `decide/replica_host/points.rs`.
+//! Applies `point_interval`: measures the time since the last retained point to decide which change sets are retained.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,11 +13,11 @@ use parking_lot::Mutex;
 use crate::decide::replica_host::points;
 use crate::node::Node;
 
-/// When the last point that stays was applied here, of each replica that this node receives.
+/// Tracks when the last retained recovery point of each replica was applied on this node.
 #[derive(Clone, Debug, Default)]
 pub struct Spacing(Arc<Mutex<BTreeMap<VmId, Seen>>>);
 
-/// The last point that stays, and since when it counts as applied.
+/// A replica's last retained point, and when this node applied or first saw it.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     sequence: u64,
@@ -28,7 +27,7 @@ struct Seen {
 }
 
 impl Spacing {
-    /// Whether the change set that is about to be applied stays as a point once there is a newer one.
+    /// Returns true if the next change set is to be retained as a recovery point after newer change sets arrive.
     pub fn stays(&self, node: &Node, replica: &Replica, listed: &Manifest) -> bool {
         let interval =
             node.config.testing.point_interval.unwrap_or_else(|| node.state().resolved_settings().point_interval);
@@ -49,7 +48,7 @@ impl Spacing {
         Some(now.since(seen.at) + seen.credited)
     }
 
-    /// A point that stays was just listed: the next one is due an interval from now.
+    /// Restarts the interval if the newest point in `manifest`, which was just committed, is retained.
     pub fn listed(&self, node: &Node, vm: VmId, listed: &Manifest) {
         if let Some(newest) = listed.newest().filter(|newest| newest.stays) {
             let seen = Seen { sequence: newest.sequence, at: node.outside.clock.now(), credited: Duration::ZERO };
@@ -57,7 +56,7 @@ impl Spacing {
         }
     }
 
-    /// Forgets a replica that is not here any more.
+    /// Drops the timer of a replica that was closed.
     pub fn forget(&self, vm: VmId) {
         self.0.lock().remove(&vm);
     }

@@ -1,6 +1,7 @@
-//! Watches the room of the VMs that are failed over to this node, and gives them that of their own points at last.
+//! Keeps failed-over VMs running when disk space is low, by pruning their post-failover recovery points as a last
+//! resort.
 //!
-//! A second copy keeps its points: unlike this node, its node does not have the VM's images.
+//! Second copies keep those points because, unlike this node, they do not have the VM's live images.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -19,11 +20,11 @@ use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::points::trails::IfTooSmall;
 
-/// How often the room is measured, and how long one busy store holds up the others.
+/// How often free space is measured, and how long to wait for a locked store.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Replicas {
-    /// Never ends.
+    /// Monitors the free space of the VMs failed over to this node, and prunes points as needed. Never returns.
     pub(crate) async fn watch_room_of_guests(&self) {
         let mut states = self.node.consensus.watch_state();
         while states.wait_for(|state| !self.with_own_points(state).is_empty()).await.is_ok() {
@@ -42,7 +43,7 @@ impl Replicas {
             // The largest first, so that the fewest VMs lose their points.
             weighed.sort_by_key(|(bytes, _)| Reverse(*bytes));
             for (_, replica) in weighed {
-                // One a round: some file systems show freed room only later.
+                // Prune one VM per iteration, because some file systems report freed space only later.
                 if self.with_store(&replica, Self::give_points_up).await == Some(true) {
                     break;
                 }
@@ -56,24 +57,25 @@ impl Replicas {
         own.filter_map(|vm| vm.replica.cloned()).collect()
     }
 
-    /// The points of `vm` that may give way here. A run or a restart may be about to choose any of them.
+    /// Returns the post-failover points of `vm` that may be pruned here. Returns `None` while a site operation or a
+    /// restart may be about to use one of them.
     fn own_points(&self, state: &State, vm: VmId) -> Option<OwnPoints> {
         let is_here = state.replicas.get(&vm)?.holder == self.node.me && state.makes_own_points(vm);
-        // The rounds of a failback may take days, and can begin anew from any point.
+        // Pruning is allowed during failback rounds, which may take days and can restart from any point.
         let is_in_rounds = state.outbound(vm).is_some() && state.stops_for_failback(vm).is_none();
         let is_moving = (state.site.run_of(vm).is_some() && !is_in_rounds) || state.planned_restart(vm).is_some();
         let fork = state.fork_of(vm).filter(|_| is_here && !is_moving)?;
         Some(OwnPoints { first: fork.first, fork: fork.number, start: fork.from })
     }
 
-    /// The room that the guest of `replica` should have at least, if it has less. Blocks.
+    /// Returns the minimum free space for the guest of `replica`, if less than that is free. Performs blocking I/O.
     fn missed_room(&self, replica: &Replica) -> Option<u64> {
         let balance = self.balance(replica)?;
         let last = reserve::last_of(self.node.state().settings_values(), balance.total).max(balance.kept);
         (balance.free < last).then_some(last)
     }
 
-    /// Does `work` if the store is free, and its VM still makes points. Otherwise the next round tries again.
+    /// Runs `work` on the locked store. Returns `None` if the store is busy, pruning is not allowed, or `work` fails.
     async fn with_store<T: Send + 'static>(
         &self,
         replica: &Replica,
@@ -88,10 +90,10 @@ impl Replicas {
         done.inspect_err(|refusal| tracing::warn!(%vm, %refusal, "failed to prune recovery points to free disk space for a failed-over VM")).ok()
     }
 
-    /// Returns whether points have gone. Blocks.
+    /// Frees disk space for a failed-over VM. Returns true if recovery points were deleted. Performs blocking I/O.
     fn give_points_up(&self, replica: &Replica, store: &mut ReplicaStore, own: OwnPoints) -> Result<bool, Refusal> {
         let vm = replica.vm.id;
-        // Trails go first, and then parts.
+        // First prune rewind journals, then the batches of an unfinished transfer.
         self.give_way(replica, IfTooSmall::Remove, |_| 1);
         if self.missed_room(replica).is_some() {
             store.drop_parts()?;
@@ -102,7 +104,7 @@ impl Replicas {
         }
         let outcome = store.give_way(own);
         self.record(vm, replica.epoch, store);
-        // Once they are off the list, the alert is due whatever has failed after that.
+        // Raise the alert if the points are gone from the manifest, even if a later step failed.
         if store.last_part().is_some() || surplus.points.iter().any(|point| store.manifest().point(*point).is_some()) {
             return outcome.map(|_| false);
         }
@@ -114,7 +116,7 @@ impl Replicas {
             size(surplus.bytes)
         );
         self.node.events.record(Happening::critical("points_gave_way", message.clone()).vm(vm).node(&self.node.name));
-        // Once for the change set, and once for the point.
+        // The data needs space twice: as a staged change set and as a recovery point.
         let needed = surplus.bytes.saturating_mul(2);
         let remedy = format!(
             "add disk space, or run `landfall storage list` to see what uses it. Recovery points resume once {} \

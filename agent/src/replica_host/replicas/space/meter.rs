@@ -1,6 +1,6 @@
-//! Reserves the room for what arrives for a replica. Everything here blocks.
+//! Reserves disk space for a replica's incoming data. Reserving performs blocking I/O.
 //!
-//! A session reserves in steps, so that folders are measured once a step and not for each extent.
+//! A session reserves space in steps, so that folders are measured once per step instead of once per extent.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -15,28 +15,29 @@ use crate::decide::replica_host::share::Room;
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::points::trails::IfTooSmall;
 
-/// The largest step, and its largest part of the room that is left: other sessions need some as well.
+/// The largest reservation step. A step is also limited to a fraction of the free space, to leave some for other
+/// sessions.
 pub(in crate::replica_host::replicas) const STEP_MOST: u64 = 64 << 20;
 pub(in crate::replica_host::replicas) const STEP_PART: u64 = 16;
 
-/// The room of one session, until it is dropped.
+/// The disk space reservation of one session. Released on drop.
 pub(crate) struct Meter {
     replicas: Replicas,
     vm: VmId,
-    /// Whether the holder sends, which has held the primary to its share already.
+    /// True for a second copy, which skips quota checks because the replica host has already made them.
     is_copy: bool,
-    /// The bytes of the present change set in the log.
+    /// The bytes of the current change set that are in the staging log.
     staged: u64,
-    /// What their clusters take beside them.
+    /// The extra bytes needed to round the staged data up to whole qcow2 clusters.
     padding: u64,
-    /// The room of the parts that are dropped with it, if it does not fit.
+    /// The disk space of the earlier batches, which are also dropped if this change set does not fit.
     pub(crate) parts: u64,
-    /// Applying them takes as much again, but no more than this.
+    /// An upper bound on the extra space needed to apply the change set, which otherwise equals the staged size.
     growth_most: u64,
-    /// The room that is reserved and not used.
+    /// The bytes that are reserved but not used yet.
     left: u64,
     reservation: Option<Reservation>,
-    /// What this session has added to what its replica counts against the quota.
+    /// The bytes that this session has charged to its replica's quota.
     counted: u64,
 }
 
@@ -56,14 +57,14 @@ impl Meter {
         }
     }
 
-    /// For what comes from the holder.
+    /// Creates a meter for data that arrives from the replica host instead of the primary.
     pub(crate) fn of_copy(replicas: Replicas, vm: VmId) -> Self {
         let mut meter = Self::new(replicas, vm);
         meter.is_copy = true;
         meter
     }
 
-    /// Begins a change set, of which `staged` bytes are here already; or ends one, with 0.
+    /// Resets the meter for a change set of which `staged` bytes are already stored. Pass 0 when a change set ends.
     pub(crate) fn restart(&mut self, staged: u64, growth_most: Option<u64>) {
         self.staged = staged;
         self.padding = 0;
@@ -71,20 +72,20 @@ impl Meter {
         self.end_step();
     }
 
-    /// What applying the staged bytes will take.
+    /// Returns the disk space needed to apply the staged data.
     fn growth(&self) -> u64 {
         (self.staged + self.padding).min(self.growth_most)
     }
 
-    /// Takes room for `bytes` of a first copy.
+    /// Reserves `bytes` for data that is written without staging, in an initial replication or a replica transfer.
     pub(crate) fn fill(&mut self, bytes: u64) -> Result<(), Refusal> {
         self.take(bytes)
     }
 
-    /// Takes room for the next `extent` of the change set in `store`. After a refusal the caller drops what is staged.
+    /// Reserves space to stage and apply `extent`. On failure, the replica host drops the staged change set.
     pub(crate) fn stage(&mut self, store: &ReplicaStore, extent: &Extent) -> Result<(), Refusal> {
         let bytes = data_length(extent);
-        // A base that is overwritten takes single blocks.
+        // Only overlays need padding. A base image is overwritten block by block.
         let has_overlays = self.growth_most == u64::MAX;
         let padding = if has_overlays {
             (store.staged_padding() + store.padding_of(extent)).saturating_sub(self.padding)
@@ -103,7 +104,7 @@ impl Meter {
             let state = self.replicas.node.state();
             let step = match state.replicas.get(&self.vm) {
                 Some(replica) => self.reserve_step(replica, bytes)?,
-                // The session ends with its next check.
+                // The replica was removed, so the session will fail its next check.
                 None => bytes,
             };
             self.left = step;
@@ -113,7 +114,7 @@ impl Meter {
         Ok(())
     }
 
-    /// Reserves at least `bytes` beside the growth, and returns how many.
+    /// Reserves at least `bytes`, in addition to the space for applying the staged data. Returns the size of the step.
     fn reserve_step(&mut self, replica: &Replica, bytes: u64) -> Result<u64, Refusal> {
         let folder = self.replicas.folder(&replica.storage, self.vm)?;
         let kept = reserve::of(self.replicas.node.state().settings_values(), room::balance(&folder)?.total);
@@ -121,7 +122,7 @@ impl Meter {
         let growth = self.growth();
         let reservation = self.reservation.take().map_or_else(|| room::reserve(&folder, "a replica", 0), Ok)?;
         let reservation = self.reservation.insert(reservation);
-        // Another writer may have come between, or the change set is resumed and its growth not reserved yet.
+        // This can fail if another writer took the space, or a resumed change set has not reserved its growth yet.
         if reservation.resize(growth + step, kept).is_ok() {
             return Ok(step);
         }
@@ -129,7 +130,8 @@ impl Meter {
         reservation.resize(growth + bytes, kept.saturating_sub(self.replicas.loan_for_copy(replica))).map(|()| bytes)
     }
 
-    /// How much to reserve next, if at least `bytes` are within all limits.
+    /// Returns the size of the next reservation step, pruning rewind journals if needed. Fails if `bytes` exceeds a
+    /// limit.
     fn step(&self, replica: &Replica, bytes: u64) -> Result<u64, Refusal> {
         let room = if self.is_copy {
             self.replicas.check_reserve(replica, bytes)?;
@@ -145,10 +147,10 @@ impl Meter {
         };
         match room {
             Some(room) if room.bytes < bytes && !self.is_copy => {
-                // As it will be without this change set.
+                // Report the space that will be available once this change set is dropped.
                 let staged = self.staged + self.growth() + self.parts;
                 let room = Room { bytes: room.bytes + staged, taken: room.taken.saturating_sub(staged), ..room };
-                // The log's own bytes are freed too, and must not look like new room.
+                // Add a margin: dropping the log also frees its overhead, which must not look like newly added space.
                 let needed = (staged + bytes).max(room.bytes + room.bytes / STEP_PART);
                 Err(self.replicas.record_lack(self.vm, needed, &room))
             }
@@ -156,7 +158,7 @@ impl Meter {
         }
     }
 
-    /// Keeps only the room for applying what is staged.
+    /// Shrinks the reservation to the space needed to apply the staged data.
     fn end_step(&mut self) {
         let growth = self.growth();
         if let Some(reservation) = &mut self.reservation {

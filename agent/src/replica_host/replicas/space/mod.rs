@@ -1,4 +1,4 @@
-//! DESCRIBE
+//! Disk space for replicas: reservations for incoming data, quotas, the failover reserve, and write errors.
 
 pub(crate) mod meter;
 pub(crate) mod quotas;

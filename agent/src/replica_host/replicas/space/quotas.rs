@@ -1,4 +1,7 @@
-//! Keeps each primary within its room on this node ([`crate::decide::replica_host::share`]). Everything here blocks.
+//! Enforces the disk space limits of each primary on this node ([`crate::decide::replica_host::share`]).
+//!
+//! There are three limits: the primary's quota, the space kept free for other primaries, and the failover reserve.
+//! Functions that measure or free space perform blocking I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,32 +26,34 @@ use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::inventory::stored::size_of;
 use crate::replica_host::replicas::points::trails::IfTooSmall;
 
-/// For how long changes that did not fit are refused unseen, unless there is more room. Sending them again costs
-/// traffic, but the sender may have smaller ones by then.
+/// How long sessions are rejected after a change set did not fit, unless space is freed. A retry costs bandwidth, but
+/// the sender may have a smaller change set by then.
 const REFUSED_FOR: Duration = Duration::from_secs(3600);
 
-/// What the sessions of this node have reserved, and which replicas wait for room.
+/// The disk space reserved by this node's sessions, and the replicas that are waiting for space.
 #[derive(Clone, Debug, Default)]
 pub(in crate::replica_host::replicas) struct Shares {
-    /// For quotas, which the account of a file system does not know.
+    /// The reserved bytes per VM. Quotas need this, because the file system's ledger does not track VMs.
     pub(in crate::replica_host::replicas) reserved: Arc<Mutex<BTreeMap<VmId, u64>>>,
     waiting: Arc<Mutex<BTreeMap<VmId, Lack>>>,
-    /// Held while trails give way. Whoever measured meanwhile would count logs that are going, and remove more.
+    /// Serializes the pruning of rewind journals. A concurrent caller would count logs being deleted, and prune too
+    /// much.
     shortening: Arc<Mutex<()>>,
 }
 
 #[derive(Clone, Debug)]
 struct Lack {
-    /// The room that the changes need at least.
+    /// The minimum disk space that the rejected changes need.
     needed: u64,
     since: Time,
     refusal: Refusal,
-    /// The fork whose points have given way to the guest, if that is the reason. Time does not end such a lack.
+    /// The fork whose points were pruned to keep the guest running, if that is the cause. Such a shortage never times
+    /// out.
     gave_way: Option<u64>,
 }
 
 impl Shares {
-    /// Why the replica of `vm` waits for room, if it does.
+    /// Returns the error if the replica of `vm` is waiting for disk space.
     pub(in crate::replica_host::replicas) fn lack(&self, vm: VmId) -> Option<Refusal> {
         self.waiting.lock().get(&vm).map(|lack| lack.refusal.clone())
     }
@@ -59,12 +64,13 @@ impl Shares {
 }
 
 impl Replicas {
-    /// Refuses a session while the changes that were refused last still do not fit.
+    /// Fails if the change set that was last rejected for lack of disk space still does not fit.
     pub(crate) fn check_share(&self, vm: VmId) -> Result<(), Refusal> {
         let Some(lack) = self.shares.waiting.lock().get(&vm).cloned() else { return Ok(()) };
         let state = self.node.state();
         if let Some(replica) = state.replicas.get(&vm).filter(|_| lack.gave_way.is_none()) {
-            // The trails of that time have gone. Those that other VMs have made since must not go in vain at each retry.
+            // Journals were already pruned at the rejection. On a retry, prune newer segments only if that frees
+            // enough.
             self.give_way(replica, IfTooSmall::Spare, |_| lack.needed);
         }
         let is_fresh = match lack.gave_way {
@@ -83,7 +89,7 @@ impl Replicas {
         Err(refusal)
     }
 
-    /// Whether the last change set of `vm` has found no room.
+    /// Returns true if the replica of `vm` is waiting for disk space.
     pub(crate) fn lacks_room(&self, vm: VmId) -> bool {
         self.shares.lack(vm).is_some()
     }
@@ -95,7 +101,7 @@ impl Replicas {
         refusal
     }
 
-    /// Takes no change set that follows `fork` until there is the room that is `needed`: it would only give way again.
+    /// Rejects change sets on `fork` until `needed` bytes are free, because new points would only be pruned again.
     pub(in crate::replica_host::replicas) fn record_giving_way(
         &self,
         vm: VmId,
@@ -115,19 +121,20 @@ impl Replicas {
         }
     }
 
-    /// What may still be stored for `vm`; `None` if nothing limits it. `needed` is the room for changes that were refused.
+    /// Returns the space available to `vm` under its tightest limit, or `None` if there is no limit. `needed` is the
+    /// size of previously rejected changes.
     pub(in crate::replica_host::replicas) fn room(&self, vm: VmId, needed: Option<u64>) -> Option<Room> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm)?;
         if state.makes_own_points(vm) {
-            // A quota protects this site from a primary, and these points are its own.
+            // Quotas limit a primary, so they do not apply to the points that this site creates for a failed-over VM.
             return self.before_reserve(&state, replica);
         }
         let limits = self.within_quota(&state, replica).into_iter().chain(self.beside_others(&state, replica, needed));
         limits.chain(self.before_reserve(&state, replica)).min_by_key(|room| room.bytes)
     }
 
-    /// Shortens trails by what `replica` lacks of the room that is `wanted` below each of its limits.
+    /// Prunes rewind journals until `replica` has `wanted(limit)` bytes available under each of its limits.
     pub(in crate::replica_host::replicas) fn give_way(
         &self,
         replica: &Replica,
@@ -159,19 +166,19 @@ impl Replicas {
         }
     }
 
-    /// The account of the file system of `replica`.
+    /// Returns the total, free and reserved space of the file system that stores `replica`.
     pub(in crate::replica_host::replicas) fn balance(&self, replica: &Replica) -> Option<Balance> {
         room::balance(&self.folder(&replica.storage, replica.vm.id).ok()?).ok()
     }
 
-    /// The room that leaves the reserve for failovers.
+    /// Returns the space available without using the failover reserve.
     pub(in crate::replica_host::replicas) fn before_reserve(&self, state: &State, replica: &Replica) -> Option<Room> {
         let balance = self.balance(replica)?;
         let kept = reserve::of(state.settings_values(), balance.total).max(balance.kept);
         Some(Room { bytes: balance.leaving(kept), node: self.node.name.clone(), taken: 0, limit: Limit::Reserve(kept) })
     }
 
-    /// Refuses `bytes` more for a second copy of `replica` if they would take of the reserve.
+    /// Fails if `bytes` more for a second copy would use the failover reserve, even after pruning rewind journals.
     pub(crate) fn check_reserve(&self, replica: &Replica, bytes: u64) -> Result<(), Refusal> {
         let lack = || self.before_reserve(&self.node.state(), replica).filter(|room| room.bytes < bytes);
         if lack().is_none() {
@@ -183,8 +190,8 @@ impl Replicas {
         lack().filter(|room| !fits(room)).map_or(Ok(()), |room| Err(self.no_room(replica.vm.id, bytes, &room)))
     }
 
-    /// How much of the reserve a second copy may use until merges have freed as much. Unlike a holder it cannot wait for them,
-    /// so the alternative would be to delete rewind history.
+    /// Returns the bytes of the failover reserve that a second copy may borrow until running merges free them. Unlike
+    /// the replica host, a second copy cannot wait for merges, so it would otherwise have to delete rewind history.
     pub(in crate::replica_host::replicas) fn loan_for_copy(&self, replica: &Replica) -> u64 {
         let state = self.node.state();
         let is_copy = replica.holder != self.node.me && state.rewind_span().is_some();
@@ -193,7 +200,8 @@ impl Replicas {
             .min(reserve::of(state.settings_values(), balance.total) / 2)
     }
 
-    /// Refuses `bytes` of an old copy beyond the quota of its site, or within the reserve. Nothing gives way to them.
+    /// Fails if uploading `bytes` of an old copy would exceed its site's quota or use the failover reserve. Prunes
+    /// nothing.
     pub(crate) fn check_upload(&self, replica: &Replica, bytes: u64) -> Result<(), Refusal> {
         let state = self.node.state();
         let mut limits = self.within_quota(&state, replica).into_iter().chain(self.before_reserve(&state, replica));
@@ -207,9 +215,9 @@ impl Replicas {
         Err(Refusal { class: Class::Refused, message, ..why }.remedy(remedy))
     }
 
-    /// Frees what a failover of `replica` can do without. Folding takes time, so it is done only near the reserve.
+    /// Frees data that a failover of `replica` does not need. Merges overlays, which is slow, only if space is low.
     pub(crate) fn make_room(&self, replica: &Replica, store: &mut ReplicaStore) -> Result<(), Refusal> {
-        // Neither can ever become a point.
+        // After a failover, neither batches nor a partly staged change set can become a recovery point.
         store.drop_parts()?;
         store.partly_staged_bytes().map_or(Ok(()), |_| store.drop_staged())?;
         let is_near = |room: Room| matches!(room.limit, Limit::Reserve(kept) if room.bytes < kept);
@@ -221,7 +229,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// The room at each storage location that can be measured.
+    /// Returns the free space and failover reserve of each storage location that can be measured.
     pub(crate) fn storage_rooms(&self) -> Vec<StorageRoom> {
         let state = self.node.state();
         let measure = |at: &StorageConfig| {
@@ -231,7 +239,8 @@ impl Replicas {
         self.node.config.storage.iter().filter_map(measure).collect()
     }
 
-    /// The room on the fullest node that keeps `replica`. The holder decides for its copies, which refuse nothing.
+    /// Returns the remaining quota on the fullest node that stores `replica`. The replica host enforces the quota on
+    /// behalf of the second copies.
     fn within_quota(&self, state: &State, replica: &Replica) -> Option<Room> {
         let quota = state.allowance(&replica.primary).quota.0?;
         let mut taken: BTreeMap<MemberId, u64> = keepers(replica).map(|member| (member, 0)).collect();
@@ -246,7 +255,8 @@ impl Replicas {
         Some(Room { bytes: quota.saturating_sub(taken), node, taken, limit: Limit::Quota(quota) })
     }
 
-    /// The room that leaves the other primaries of the same storage location enough for their next change sets.
+    /// Returns the space available after leaving enough for the next change sets of other primaries at the same storage
+    /// location, or `None` if this limit does not apply.
     fn beside_others(&self, state: &State, replica: &Replica, needed: Option<u64>) -> Option<Room> {
         let beside =
             || state.replicas.values().filter(|one| one.storage == replica.storage && one.is_kept_at(self.node.me));
@@ -257,7 +267,7 @@ impl Replicas {
         let balance = self.balance(replica)?;
         let kept = share::kept(balance.total, others);
         let bytes = balance.available().saturating_sub(kept);
-        // Far from the end, no folder needs to be measured.
+        // With plenty of free space, skip measuring the folders.
         if bytes >= needed.unwrap_or(STEP_MOST * STEP_PART) {
             return None;
         }
@@ -271,7 +281,8 @@ impl Replicas {
         leaves.then(|| Room { bytes, node: self.node.name.clone(), taken: own, limit: Limit::Kept(kept) })
     }
 
-    /// What a replica takes on a node, or is about to. Of one that is not here, its holder's last measurement counts.
+    /// Returns the bytes that a replica uses or has reserved. For a replica on another node, returns its last committed
+    /// size.
     fn taken_by(&self, replica: &Replica) -> u64 {
         match self.folder(&replica.storage, replica.vm.id) {
             Ok(folder) if replica.is_kept_at(self.node.me) => size_of(&folder) + self.reserved(replica.vm.id),
@@ -284,7 +295,7 @@ impl Replicas {
     }
 }
 
-/// The nodes that have the files of `replica`, or are getting them.
+/// Returns the nodes that store the files of `replica` or are copying them.
 fn keepers(replica: &Replica) -> impl Iterator<Item = MemberId> {
     let joiner = replica.joiner.map(|joiner| joiner.member);
     replica.in_sync.iter().copied().chain([replica.receiver()]).chain(joiner)

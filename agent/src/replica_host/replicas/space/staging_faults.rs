@@ -1,7 +1,8 @@
-//! Replicas that a disk fault keeps from staging here. This node reports the fault until staging works again.
+//! Tracks replicas that cannot store incoming changes because of a disk error, and reports them until the disk
+//! recovers.
 //!
-//! The sender's next change set shows whether the disk has recovered. If none comes (the primary is paused or gone), a
-//! probe file is written and synced beside the replica's files.
+//! The sender's next change set shows whether the disk has recovered. If none arrives (the primary is paused or down),
+//! a probe file is written and synced in the replica's folder.
 
 use std::io::Write;
 use std::path::Path;
@@ -15,25 +16,25 @@ use landfall_replica::image::room;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
-/// What is written: as much as a change set of a quiet VM.
+/// The size of the probe file: about one change set of an idle VM.
 const PROBE_BYTES: usize = 1 << 20;
 
-/// The probe's unique name. Opening a replica removes it like any incomplete file.
+/// The name of the temporary probe file. Opening a replica deletes it like any other incomplete file.
 const PROBE: &str = "room";
 
-/// This node probes after so many times `node_down_after` without a try by the sender. By then the owner has acted, if
-/// another node could take over.
+/// The time without an attempt by the sender before the disk is probed, in multiples of `node_down_after`. By then the
+/// leader has reassigned the replica if another node can take it.
 const PATIENCE: u32 = 2;
 
 impl Replicas {
-    /// Records how the last staging ended. A fault is reported until staging succeeds.
+    /// Records the result of staging a change set. A disk error is reported until staging succeeds.
     pub fn record_staging(&self, vm: VmId, refusal: Option<&Refusal>) {
         let now = self.node.outside.clock.now();
         match refusal {
             Some(refusal) if durable::is_fault(refusal) => {
                 self.unstaged.lock().insert(vm, (now, refusal.clone()));
             }
-            // Whatever else was wrong was not this node's disk.
+            // Other errors say nothing about this node's disk.
             Some(_) => {}
             None => {
                 self.unstaged.lock().remove(&vm);
